@@ -16,6 +16,7 @@ from struct import Struct
 from typing import Any, Final, NamedTuple
 
 from raft_actors.kv import errors
+from raft_actors.kv.commands import Scanned
 from raft_actors.kv.encoded import Encoded, Field, Rope, Versioned, pack, pack_many, unpack, unpack_many
 from raft_actors.kv.errors import AnswerMalformed, StoreRefusal
 
@@ -281,6 +282,16 @@ def decode_found_many(result: bytes, keys: Sequence[str]) -> list[Versioned[Enco
         raise malformed()
     pairs = zip(fields[::2], fields[1::2], strict=True)
     return [None if version == 0 and data is None else _versioned(version, data) for version, data in pairs]
+
+
+def range_of(page: Page, start_after: str | None) -> Scanned:
+    """What a scan found behind this key, for a commit to depend on."""
+    return Scanned(
+        after=None if start_after is None else start_after.encode(),
+        until=list(page.items)[-1].encode() if page.more else None,
+        key_count=len(page.items),
+        newest=max((found.version for found in page.items.values()), default=0),
+    )
 
 
 def decode_page(result: bytes) -> Page:

@@ -30,7 +30,7 @@ from raft_actors.kv.commands import SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, Conditio
 from raft_actors.kv.encoded import Encoded, Versioned
 from raft_actors.kv.errors import ArgumentInvalid, Conflict, KVError, UseAio
 from raft_actors.kv.requests import LeaseToken, each_once
-from raft_actors.kv.results import Committed, Page
+from raft_actors.kv.results import Committed, Page, range_of
 from raft_actors.kv.values import plain
 from raft_actors.kv.waiting import Calls, Steps, awaited, blocking, left_s, run, run_async
 
@@ -296,16 +296,6 @@ class AsyncTransaction(_Transaction):
 
     async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
         await run_async(self._end(failure))
-
-
-def range_of(page: Page, start_after: str | None) -> Scanned:
-    """What a scan found behind this key, for a commit to depend on."""
-    return Scanned(
-        after=None if start_after is None else start_after.encode(),
-        until=list(page.items)[-1].encode() if page.more else None,
-        key_count=len(page.items),
-        newest=max((found.version for found in page.items.values()), default=0),
-    )
 
 
 def _may_come_of_reads(failure: BaseException | None) -> bool:

@@ -29,8 +29,7 @@ from raft_actors.kv.commands import (
 )
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Encoded, ValueKind
-from raft_actors.kv.results import Page, decode_found, decode_number, decode_page
-from raft_actors.kv.transactions import range_of
+from raft_actors.kv.results import Page, decode_found, decode_number, decode_page, range_of
 from tests.sim.batches import Copies
 from tests.sim.checks.clients import written
 from tests.sim.consumer import Consumer
