@@ -165,8 +165,7 @@ class ClientEngine:
             times.append(self._fence_from_ms)
         for pending in self._pending.values():
             if pending or (pending.kind is OperationKind.CONTACT and self._seeks_leader):
-                openings_ms = (pending.backoff.until_ms, pending.expected_until_ms, *pending.slots.openings_ms())
-                times += [at_ms for at_ms in openings_ms if at_ms > self._looked_ms]
+                times += [at_ms for at_ms in pending.openings_ms() if at_ms > self._looked_ms]
         return min(times, default=None)
 
     def _deadline_passed(self, operation: Operation, now_ms: int) -> None:
@@ -241,7 +240,7 @@ class ClientEngine:
         members = [
             member_id
             for member_id in self._route.in_turn(now_ms)
-            if member_id not in awaited and contact.slots.is_free(member_id, now_ms)
+            if member_id not in awaited and contact.slots[member_id].is_free(now_ms)
         ]
         if not self._timeouts.is_quick:
             members = [] if awaited else members[:1]
@@ -259,7 +258,7 @@ class ClientEngine:
         else:
             members = [] if self._route.leader is None else [self._route.leader]
         for member_id in members:
-            if pending.slots.is_free(member_id, now_ms):
+            if pending.slots[member_id].is_free(now_ms):
                 batch = self._next_batch(pending, member_id, now_ms)
                 if batch is not None:
                     return self._call(pending.kind, member_id, batch, now_ms)
@@ -285,7 +284,7 @@ class ClientEngine:
                 pending.again.remove(batch)
                 return batch
         expected_count = pending.expected_count if now_ms < pending.expected_until_ms else 0
-        if len(pending.waiting) < max(expected_count, pending.slots.last_count(member_id, now_ms)):
+        if len(pending.waiting) < max(expected_count, pending.last_count(member_id, now_ms)):
             return None
         while operations := pending.cut(room):
             leaving = [operation for operation in operations if operation.claim()]
@@ -325,7 +324,7 @@ class ClientEngine:
             batch.tried.add(member_id)
             batch.open[call.number] = call
         self._calls[call.number] = call
-        self._pending[kind].slots.take(call, now_ms)
+        self._pending[kind].slots[member_id].take(call.number, call, now_ms)
         self._route.was_asked(member_id)
         return call
 
@@ -480,7 +479,7 @@ class ClientEngine:
     def _over(self, call_number: int) -> ServerCall | None:
         call = self._calls.pop(call_number, None)
         if call is not None:
-            self._pending[call.kind].slots.free(call)
+            self._pending[call.kind].slots[call.member_id].free(call_number)
             if call.batch is not None:
                 del call.batch.open[call_number]
         return call

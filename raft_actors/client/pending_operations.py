@@ -1,9 +1,6 @@
 """Operations of one kind that are to be sent, and the calls in flight that carry others of that kind.
 
 Never:  which server the batches go to, what an answer means (engine.py).
-
-A slot is freed by the call's end, never by a deadline: the call still stands in Ray's queue, and a stopped server would
-collect thousands. When all are overdue, a probe now and then finds out whether the server is back.
 """
 
 from __future__ import annotations
@@ -17,55 +14,7 @@ from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind, PendingBatch, ServerCall
 from raft_actors.client.route import Backoff
 from raft_actors.core.types import MemberId
-
-
-class Slots:
-    """Used by one thread at a time."""
-
-    def __init__(self, limits: ClientLimits) -> None:
-        self._limits = limits
-        self._open: defaultdict[MemberId, dict[int, ServerCall]] = defaultdict(dict)
-        self._probe_at_ms: dict[MemberId, int] = {}
-
-    def is_free(self, member_id: MemberId, now_ms: int) -> bool:
-        """Whether another call to this server may begin."""
-        calls = self._open[member_id]
-        if len(calls) < self._limits.calls_in_flight_max:
-            return True
-        return len(calls) < self._limits.calls_overdue_max and now_ms >= self._next_probe_ms(member_id)
-
-    def last_count(self, member_id: MemberId, now_ms: int) -> int:
-        """Operations in the call that began last at this server; 0 when none is open, or its answer is late."""
-        calls = self._open[member_id]
-        last = next(reversed(calls.values())) if calls else None
-        return len(last.batch.operations) if last and last.batch and now_ms < last.late_from_ms else 0
-
-    def openings_ms(self) -> Iterator[int]:
-        """When another call may begin by time alone."""
-        for member_id, calls in self._open.items():
-            if 0 < len(calls) < self._limits.calls_in_flight_max:
-                yield next(reversed(calls.values())).late_from_ms
-            elif self._limits.calls_in_flight_max <= len(calls) < self._limits.calls_overdue_max:
-                yield self._next_probe_ms(member_id)
-
-    def _next_probe_ms(self, member_id: MemberId) -> int:
-        overdue_at_ms = max(call.overdue_at_ms for call in self._open[member_id].values())
-        return max(overdue_at_ms, self._probe_at_ms.get(member_id, 0))
-
-    def take(self, call: ServerCall, now_ms: int) -> None:
-        calls = self._open[call.member_id]
-        calls[call.number] = call
-        if len(calls) > self._limits.calls_in_flight_max:
-            self._probe_at_ms[call.member_id] = now_ms + self._limits.probe_ms
-
-    def free(self, call: ServerCall) -> None:
-        """The call has ended. If it was a probe, the next one need not wait: what is still open then may never end."""
-        del self._open[call.member_id][call.number]
-        self._probe_at_ms.pop(call.member_id, None)
-
-
-# -- operations -------------------------------------------------------------------------------------------------------
-
+from raft_actors.slots import Slots
 
 SPREAD_MS: Final = 1_000
 SPREAD_SHARE: Final = 10
@@ -78,7 +27,11 @@ class PendingOperations:
     def __init__(self, kind: OperationKind, limits: ClientLimits, rng: random.Random) -> None:
         self.kind = kind
         self.backoff = Backoff(limits, rng)
-        self.slots = Slots(limits)
+        self.slots: defaultdict[MemberId, Slots[ServerCall]] = defaultdict(
+            lambda: Slots(
+                open_max=limits.calls_in_flight_max, pending_max=limits.calls_overdue_max, probe_ms=limits.probe_ms
+            )
+        )
         self.waiting: deque[Operation] = deque()
         """Never sent. In the order of arrival."""
         self.again: list[PendingBatch] = []
@@ -90,6 +43,23 @@ class PendingOperations:
 
     def __bool__(self) -> bool:
         return bool(self.waiting or self.again)
+
+    def last_count(self, member_id: MemberId, now_ms: int) -> int:
+        """Operations in the call that began last at this server; 0 when none is open, or its answer is late."""
+        last = next(reversed(self.slots[member_id].calls.values()), None)
+        return len(last.batch.operations) if last and last.batch and now_ms < last.late_from_ms else 0
+
+    def openings_ms(self) -> Iterator[int]:
+        """When another call may begin by time alone."""
+        yield self.backoff.until_ms
+        yield self.expected_until_ms
+        for slots in self.slots.values():
+            if not slots.calls:
+                continue
+            if not slots.is_full:
+                yield next(reversed(slots.calls.values())).late_from_ms
+            elif (probe_ms := slots.next_probe_ms) is not None:
+                yield probe_ms
 
     def expect(self, answered_count: int, until_ms: int) -> None:
         """So many callers have their answers, and may come back with more operations. One alone is not waited for."""

@@ -71,6 +71,20 @@ class TestProbes:
         assert not admit(window, 12, DEADLINE_MS + PROBE_INTERVAL_MS - 1)
         assert admit(window, 13, DEADLINE_MS + PROBE_INTERVAL_MS)
 
+    def test_a_target_that_answers_them_is_not_held_to_one_call_a_second(self) -> None:
+        """Lost calls keep their slots for ever, and a heartbeat a second is less than a follower waits for."""
+        window = window_with(OPEN_MAX)
+        window.take_overdue(DEADLINE_MS)
+        for number in range(10, 20):
+            assert admit(window, number, DEADLINE_MS + number)
+            assert not admit(window, 99, DEADLINE_MS + number), "one at a time"
+            window.ended(RpcId(number))
+
+    def test_they_stay_a_second_apart_where_deadlines_are_shorter(self) -> None:
+        window = CallWindow(open_max=1, pending_max=PENDING_MAX, deadline_ms=10)
+        admitted = [now_ms for now_ms in range(2500) if admit(window, now_ms, now_ms)]
+        assert admitted == [0, 10, 10 + PROBE_INTERVAL_MS, 10 + 2 * PROBE_INTERVAL_MS]
+
     def test_none_goes_out_while_one_may_still_be_answered_in_time(self) -> None:
         window = window_with(OPEN_MAX - 1)
         admit(window, 10, 1)
