@@ -15,7 +15,7 @@ from struct import Struct
 from typing import Final, NamedTuple, NewType, TypeAlias
 from zlib import crc32
 
-from raft_actors.application.packing import Malformed, join_pieces, split_pieces
+from raft_actors.application.packing import Malformed, count_pieces, join_pieces, split_pieces
 
 ClientId = NewType("ClientId", bytes)
 """16 random bytes, drawn by a client for one session and never used for another."""
@@ -65,9 +65,9 @@ def raw_batch(commands: Sequence[bytes]) -> bytes:
 
 def read_head(data: bytes) -> tuple[ClientId, int, int]:
     """What a server needs to know of a batch that it passes on: client, sequence, and how many commands it has. Raises
-    `Malformed` for what `decode_batch` refuses."""
+    `Malformed` for a wrong head or length; the commands stay unopened."""
     client_id, sequence, _, _ = _read_numbers(data)
-    return client_id, sequence, len(split_pieces(data, _HEAD.size))
+    return client_id, sequence, count_pieces(data, _HEAD.size)
 
 
 def decode_batch(data: bytes) -> Batch:

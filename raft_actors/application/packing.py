@@ -230,6 +230,24 @@ def join_pieces(pieces: Sequence[bytes]) -> bytes:
     return bytes(msgpack.packb(pieces))
 
 
+def count_pieces(data: bytes, start: int = 0) -> int:
+    """How many pieces fill `data` from `start` to its end. It follows their lengths and makes none of them, so it does
+    not see whether they are byte strings. Raises `Malformed`."""
+    unpacker = msgpack.Unpacker(max_buffer_size=len(data) + PIECE_OVERHEAD_BYTES)
+    try:
+        unpacker.feed(memoryview(data)[start:])
+        unpacker.skip()
+        if unpacker.tell() != len(data) - start:
+            raise msgpack.ExtraData(None, None)
+        unpacker.feed(data[start : start + PIECE_OVERHEAD_BYTES])  # the head once more: `skip` tells nothing of it
+        count: int = unpacker.read_array_header()
+    except (ValueError, msgpack.UnpackException) as failure:
+        raise Malformed(f"{len(data) - start} bytes are no pieces: {type(failure).__name__}") from failure
+    if count > ITEMS_MAX:
+        raise Malformed(f"{count} pieces at once; at most {ITEMS_MAX}")
+    return count
+
+
 def split_pieces(data: bytes, start: int = 0) -> list[bytes]:
     """The pieces that fill `data` from `start` to its end, each with memory of its own. Raises `Malformed`."""
     try:
