@@ -242,6 +242,12 @@ def in_pieces(data: bytes) -> list[bytes]:
     return [data[at : at + PIECE_BYTES] for at in range(0, len(data), PIECE_BYTES)] or [data]
 
 
+def call_with_bytes(actor: Any, method: str, data: bytes) -> Future[Any]:
+    """Begin a call that carries `data` in pieces. Raises `RayError` when Ray takes no more calls for the actor."""
+    future: Future[Any] = getattr(actor, method).remote(*in_pieces(data)).future()
+    return future
+
+
 class Wire(Protocol):
     """How calls leave a process."""
 

@@ -2,9 +2,8 @@
 
 Never:  retries, sessions, what the bytes mean.
 
-Looking up has a thread of its own, because it goes through Ray's head and hangs while that is down; calls go on
-meanwhile. It happens when a handle is missing, with pauses that double, and otherwise only now and then. The same
-thread asks each server through Ray where it listens (docs/adr/0022), and after a while again.
+The thread that looks servers up (lookups.py) also asks each through Ray where it listens (docs/adr/0022), and after a
+while again.
 
 The thread that sends, and those that bring answers, wait for no lock of this file. A thread with one may have to run a
 user's `__del__`, which may wait for that very sender.
@@ -15,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import queue
 import random
 import threading
 import time
@@ -31,21 +29,20 @@ from raft_actors.client.server_link import LinkEnded, ServerLink
 from raft_actors.connection import (
     DIRECT,
     Wire,
+    call_with_bytes,
     connection,
     find_actor,
     has_left_ray,
-    in_pieces,
     members_with,
     require_ray,
 )
 from raft_actors.core.types import MemberId
+from raft_actors.lookups import REFRESH_S, Lookups
 from raft_actors.names import check_group, server_name
 from raft_actors.recording.calls import CallRecords
 
 log = logging.getLogger(__name__)
 
-REFRESH_S: Final = 60.0
-"""How often new members are looked for when nothing is wrong."""
 RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 5.0
 """Pauses between look-ups while a server is missing."""
@@ -83,8 +80,7 @@ class _Server:
                 return self.link.call(IpcKind[method.upper()], data)
         if is_over:
             raise _ConnectionOver("the connection to Ray that this call was for is over")
-        future: Future[Any] = getattr(self.handle, method).remote(*in_pieces(data)).future()
-        return future
+        return call_with_bytes(self.handle, method, data)
 
     def note_asked(self, now_s: float) -> None:
         """It is asked now, and whatever happens again after a while: Ray loses a call now and then."""
@@ -140,13 +136,9 @@ class RayServers:
         self._under_way: dict[Done, None] = {}
         """What to call when a call ends; taken out by who does so."""
         self._tell_changed: Callable[[], None] | None = None
-        self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
-        """Wakes the thread that looks up."""
-        self._has_news = False
-        """Whether there is a reason to look up soon."""
         self._closed = False
-        self._thread = threading.Thread(target=self._look_up_forever, name=f"raft-look-up-{group}", daemon=True)
-        self._thread.start()
+        self._lookups = Lookups(f"raft-look-up-{group}", self._look_up, (RETRY_S_MIN, RETRY_S_MAX), self._ask_where)
+        self._lookups.start()
 
     def members(self) -> tuple[MemberId, ...]:
         """Those known by now, ascending, the ones that are away at the moment too."""
@@ -157,8 +149,7 @@ class RayServers:
         changed()
 
     def look_again(self) -> None:
-        self._has_news = True
-        self._bell.put(None)
+        self._lookups.again()
 
     def handles(self, timeout_s: float) -> list[Any]:
         """The actor handles, like `Servers.handles`. Those that were not found in time are left out.
@@ -205,10 +196,8 @@ class RayServers:
 
     def close(self) -> None:
         self._closed = True
-        self._bell.put(None)
         self._wire.close()
-        if threading.current_thread() is not self._thread:
-            self._thread.join(CLOSE_S)
+        self._lookups.close(CLOSE_S)
         servers, self._servers = self._servers, {}
         for server in servers.values():
             server.forget()
@@ -262,28 +251,11 @@ class RayServers:
             self._end(done, None)
         self.look_again()
 
-    def _look_up_forever(self) -> None:
-        looked_s, pause_s = -math.inf, RETRY_S_MIN
-        while not self._closed:
-            now_s = time.monotonic()
-            next_s = looked_s + (RETRY_S_MIN if self._has_news else REFRESH_S if self._has_all() else pause_s)
-            if now_s >= next_s:
-                self._has_news = False
-                try:
-                    self._look_up()
-                except Exception as failure:  # whatever Ray raises: without this thread nobody would be found again
-                    log.debug("group %s: looking up its servers failed: %s", self._group, failure)
-                looked_s = time.monotonic()
-                pause_s = RETRY_S_MIN if self._has_all() else min(2 * pause_s, RETRY_S_MAX)
-            else:
-                next_s = min(next_s, self._ask_where(now_s))
-                with contextlib.suppress(queue.Empty):
-                    self._bell.get(timeout=max(0.0, next_s - now_s))
-
-    def _look_up(self) -> None:
+    def _look_up(self) -> bool:
+        """Returns whether all servers are known now."""
         present = connection()
         if present is None:
-            return
+            return False
         with self._changed:
             self._follow_connection()
         found = members_with(self._group, "server")
@@ -297,7 +269,7 @@ class RayServers:
                 servers[member_id] = _Server(handle, present, self._rng)
         with self._changed:
             if present != self._connection:
-                return
+                return False
             self._looked = True
             before, self._members = self._members, tuple(sorted(found | self._still_away(found)))
             for member_id in servers.keys() - set(self._members):
@@ -306,6 +278,7 @@ class RayServers:
             self._changed.notify_all()
         if self._members != before and self._tell_changed is not None:
             self._tell_changed()
+        return self._has_all()
 
     def _still_away(self, found: set[MemberId]) -> set[MemberId]:
         """Known members who were not found now, and not long ago."""
@@ -345,4 +318,4 @@ class RayServers:
     def _ask_again(self, server: _Server) -> None:
         if not server.is_dead:
             server.ask_again()
-            self._bell.put(None)
+            self._lookups.wake()

@@ -1,9 +1,8 @@
 """Other peers as Ray actor handles. A lost reply is a normal outcome.
 
-Never:  deadlines and slots (window.py), what the bytes mean.
+Never:  deadlines and slots (window.py), when names are looked up (lookups.py), what the bytes mean.
 
-Ray completes calls in one thread of its own, where our callbacks only put into a queue. Nothing is looked up by name
-per message: with Ray's head down, established calls go on, and a lookup may hang, so lookups have their own thread.
+Ray completes calls in one thread of its own, where our callbacks only put into a queue.
 """
 
 from __future__ import annotations
@@ -16,9 +15,10 @@ from typing import Any, Final
 
 from ray.exceptions import ActorDiedError, RayError
 
-from raft_actors.connection import Wire, find_actor, in_pieces
+from raft_actors.connection import Wire, call_with_bytes, find_actor
 from raft_actors.core.types import MemberId
 from raft_actors.envelopes import headline
+from raft_actors.lookups import Lookups
 from raft_actors.names import peer_name
 from raft_actors.peer.environment import Done, Fetched, SliceLost
 from raft_actors.recording.calls import CallRecords
@@ -27,6 +27,7 @@ _RAFTS_OWN: Final = frozenset({"append_entries", "request_vote", "install_snapsh
 """Calls with an envelope."""
 LOOKUP_RETRY_S: Final = (0.05, 1.0)
 """First and longest wait between lookups of a name that is not there."""
+CLOSE_S: Final = 0.2
 
 
 def _slice_answered(done: Callable[[Fetched], None], answer: tuple[bytes, Any] | None) -> None:
@@ -60,10 +61,7 @@ class RayTransport:
         self._missing = set(others)
         self._ungreeted = set(others)
         self._lock = threading.Lock()
-        self._look = threading.Event()
-        self._closed = threading.Event()
-        self._lookups = threading.Thread(target=self._look_up_run, name="peer lookups", daemon=True)
-        self._look.set()
+        self._lookups = Lookups("peer lookups", self._look_up, LOOKUP_RETRY_S)
         self._lookups.start()
 
     def call(self, to: MemberId, method: str, data: bytes, done: Done) -> None:
@@ -89,7 +87,7 @@ class RayTransport:
         put into a queue."""
         handle = self._handles.get(to)
         if handle is None:
-            self._lost(to)
+            self._lost(to, None)
             lost()
             return
 
@@ -98,8 +96,8 @@ class RayTransport:
             if error is None:
                 answered(future.result())
                 return
-            if isinstance(error, ActorDiedError) and self._handles.get(to) is handle:
-                self._lost(to)
+            if isinstance(error, ActorDiedError):
+                self._lost(to, handle)
             lost()
 
         try:
@@ -107,7 +105,7 @@ class RayTransport:
                 to,
                 method,
                 len(data),
-                lambda: getattr(handle, method).remote(*in_pieces(data)).future(),
+                partial(call_with_bytes, handle, method, data),
                 self._records.watch(to, method, len(data), ended, **recorded),
             )
         except RayError:  # PendingCallsLimitExceeded, or the actor is known to be dead
@@ -117,43 +115,36 @@ class RayTransport:
         with self._lock:
             self._missing &= set(others)
             self._missing |= {member_id for member_id in others if member_id not in self._handles}
-        self._look.set()
+        self._lookups.again()
 
     def close(self) -> None:
-        self._closed.set()
-        self._look.set()
         self._wire.close()
-        if threading.current_thread() is not self._lookups:
-            self._lookups.join(0.2)  # a lookup may hang while Ray's head is down; the thread ends after it
+        self._lookups.close(CLOSE_S)
 
-    def _lost(self, to: MemberId) -> None:
+    def _lost(self, to: MemberId, handle: Any) -> None:
+        """Look the member up, unless that is under way or has brought another handle than this one."""
         with self._lock:
+            if to in self._missing or self._handles.get(to) is not handle:
+                return
             self._handles.pop(to, None)
             self._missing.add(to)
-        self._look.set()
+        self._lookups.again()
 
-    def _look_up_run(self) -> None:
-        wait_s = LOOKUP_RETRY_S[0]
-        while not self._closed.is_set():
-            self._look.wait()
-            if self._closed.is_set():
-                return
-            with self._lock:
-                missing = sorted(self._missing)
-            found = [member_id for member_id in missing if self._resolve(member_id)]
-            with self._lock:
-                if not self._missing:
-                    self._look.clear()
-            wait_s = LOOKUP_RETRY_S[0] if found else min(wait_s * 2, LOOKUP_RETRY_S[1])
-            self._closed.wait(wait_s)
+    def _look_up(self) -> bool:
+        """Returns whether all peers are known now."""
+        with self._lock:
+            missing = sorted(self._missing)
+        for member_id in missing:
+            self._resolve(member_id)
+        return not self._missing
 
-    def _resolve(self, member_id: MemberId) -> bool:
+    def _resolve(self, member_id: MemberId) -> None:
         try:
             handle = find_actor(peer_name(self._group, member_id))
-        except Exception:  # whatever Ray raises: without this thread nobody would ever be found again
-            handle = None
+        except Exception:  # whatever Ray raises for one name, the others are looked up
+            return
         if handle is None:
-            return False
+            return
         with self._lock:
             self._handles[member_id] = handle
             self._missing.discard(member_id)
@@ -161,4 +152,3 @@ class RayTransport:
             self._ungreeted.discard(member_id)
         if greet:
             self.call(member_id, "hello", self._hello, lambda answer: None)
-        return True

@@ -317,7 +317,7 @@ class TestSockets:
         count = len(near.handle.client_address.calls)
         for _ in range(3):
             servers.look_again()
-            wait_for(lambda: not servers._has_news)
+            wait_for(lambda: not servers._lookups._is_requested)
         assert len(near.handle.client_address.calls) == count
 
     def test_one_that_restarts_for_long_has_nobody_else_looked_up(
