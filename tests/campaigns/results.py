@@ -45,7 +45,7 @@ def row_of(state: RunState, *, noun: str, end: str, planned: int | None, workers
     return {
         "started": state.started,
         "commit": commit(),
-        "python": platform.python_version(),
+        "python": f"{platform.python_implementation()} {platform.python_version()}".removeprefix("CPython "),
         "cores": str(len(os.sched_getaffinity(0))),
         "workers": str(workers),
         "end": end,

@@ -32,9 +32,10 @@ RunUnit: TypeAlias = Callable[[int], UnitResult]
 GRACE_S: Final = 5.0
 """What a worker gets to clean up after its watchdog or SIGTERM, before it is killed."""
 
-UNITS_PER_PROCESS: Final = 20
+UNITS_PER_PROCESS: Final = 20 if sys.implementation.name == "cpython" else sys.maxsize
 """Then a fresh one goes on: each start and stop of tracemalloc leaves something behind in CPython, a kilobyte or some,
-and hundreds of units ran into the limit of their own address space."""
+and hundreds of units ran into the limit of their own address space. PyPy has no tracemalloc, and a fresh process would
+lose what its compiler has learned."""
 
 _SPAWN: Final = multiprocessing.get_context("spawn")
 """A fresh interpreter: a fork of a process with threads (a test's watchdog is one) may deadlock."""

@@ -10,6 +10,7 @@ all of it again and again while it is in use, which takes a fifth of the time.
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -21,6 +22,9 @@ WORLDS_KEPT: Final = 10
 
 def each_seed(seeds: Iterable[int]) -> Iterator[int]:
     """For whoever makes a world of each and keeps none of them: few are in memory at a time."""
+    if sys.implementation.name != "cpython":  # PyPy frees everything by its collector
+        yield from seeds
+        return
     gc.collect()
     gc.freeze()
     gc.disable()
