@@ -188,6 +188,9 @@ class Lease(Held):
                 raise
             except UNREACHABLE:
                 self._end_later()
+            except BaseException:  # Ctrl-C: the request may not have left, or may end unanswered
+                self._end_later()
+                raise
 
     def __enter__(self) -> Self:
         return self

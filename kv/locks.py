@@ -88,7 +88,7 @@ class _Given:
         The rest of those that were lost stays: without it, who gives it back would take somebody else's. One by one: a
         list made anew would lack what another thread, or a signal handler, adds meanwhile.
         """
-        over = [given for given in self._permits if not given[1].alive]
+        over = [given for given in self._permits if not given[1].may_last()]  # `alive` would end it by the clock
         lost = [given for given in over if given[0]() is who and not given[1].is_given_back]
         for given in over:
             if given[1].is_given_back or given[0]() is None or given in lost[:-count]:

@@ -269,8 +269,9 @@ class TestItsEnd:
         until_none_is_left(servers)
 
     def test_ctrl_c_while_it_is_given_back_does_not_keep_it(
-        self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+        self, store: kv.Client, servers: FakeServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
+        """Its request may not have left, or may end unanswered with no caller there to try again."""
         lease = store.lease()
 
         def interrupted(*_: Any) -> None:
@@ -281,6 +282,7 @@ class TestItsEnd:
         with pytest.raises(KeyboardInterrupt):
             lease.end()
         assert leases._renewer.held() == []
+        until_none_is_left(servers)
 
     def test_a_blocking_end_in_a_coroutine_changes_nothing(self, store: kv.Client) -> None:
         lease = store.lease()

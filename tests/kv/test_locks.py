@@ -185,6 +185,16 @@ class TestALock:
             held.release()
             store.put("a", 2, fence=waiting.result(LONG_S))
 
+    def test_an_acquire_right_after_an_outage_ends_no_other_permit(self, store: kv.Client, clocks: Clocks) -> None:
+        """Only its holder's own look at the clock ends a permit that the store still has."""
+        semaphore = store.semaphore("x", permits=2)
+        held = semaphore.acquire()
+        clocks.now_s += 2 * held.ttl_s  # log time stood still, and the renewal has not come yet
+        with ThreadPoolExecutor(1) as threads:
+            threads.submit(semaphore.acquire).result(LONG_S)
+        clocks.pass_outage(0)
+        assert held.alive
+
     def test_every_write_takes_a_fence(self, store: kv.Client) -> None:
         held = store.lock("x").acquire()
         waiting = store._calls.wait(store._requests.enter("x", 15, 1, b"", resize=False), None)
@@ -365,10 +375,11 @@ class TestALock:
         """Its release would give back somebody else's, and let one more in."""
         given = locks._Given()
         threads = [threading.Thread(), threading.Thread()]
-        held = [SimpleNamespace(is_given_back=False, alive=True, name=name) for name in "ab"]
+        held = [SimpleNamespace(is_given_back=False, may_last=lambda: True, name=name) for name in "ab"]
 
         class GivenBack:
-            alive = False
+            def may_last(self) -> bool:
+                return False
 
             @property
             def is_given_back(self) -> bool:
