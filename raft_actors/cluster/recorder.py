@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import itertools
 import logging
 import math
 import os
@@ -29,6 +30,7 @@ from raft_actors.connection import (
     ANSWERED_S,
     answers_of,
     begin,
+    begin_named,
     connection,
     create_or_find,
     detached,
@@ -96,6 +98,7 @@ class RunRecorder:
         """When, and what each member said of itself last."""
         self._unfinished: set[str] = set()
         """Client processes that may hold more rows. Who is still here at the end was killed, or goes on working."""
+        self._injectors = itertools.count(1)
         self._closing = threading.Lock()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._collect_for_ever, name="collect", daemon=True)
@@ -111,6 +114,10 @@ class RunRecorder:
     def directory(self) -> str:
         """Where the run lies, on this actor's node."""
         return str(self._writer.directory)
+
+    def count_injector(self) -> int:
+        """Which fault injector of this run the caller is, from 1."""
+        return next(self._injectors)
 
     def append(
         self,
@@ -383,6 +390,14 @@ def start_recorder(group: str, began: str, members: int, record_dir: str, config
             f"group {group!r} runs, and is not recorded: its recorder did not begin in {record_dir!r} "
             f"({type(failure).__name__}); can that be written to?"
         ) from failure
+
+
+def count_injector(group: str) -> int:
+    """Which fault injector of the group's run this process is; 1 where no recorder answers."""
+    with contextlib.suppress(RayError):
+        if connection() is not None and (asked := begin_named(recorder_name(group), "count_injector")) is not None:
+            return int(result_of(asked, ANSWER_TIMEOUT_S))
+    return 1
 
 
 def find_recorder(group: str) -> RemoteRecorder | None:

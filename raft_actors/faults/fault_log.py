@@ -102,7 +102,9 @@ class Fault:
 class FaultLog:
     """All faults of one injector."""
 
-    def __init__(self) -> None:
+    def __init__(self, injector: int = 1) -> None:
+        """`injector`: which one of its run. The first one's ids are f1, f2; its successor's f2.1, f2.2."""
+        self._prefix = "f" if injector == 1 else f"f{injector}."
         self.faults: list[Fault] = []
 
     def begin(
@@ -118,7 +120,7 @@ class FaultLog:
         if len(self.faults) >= FAULTS_MAX:
             raise ValueError(f"{FAULTS_MAX} faults in one run; begin another run")
         fault = Fault(
-            fault_id=f"f{len(self.faults) + 1}",
+            fault_id=f"{self._prefix}{len(self.faults) + 1}",
             kind=kind,
             target=target,
             params=dict(params),

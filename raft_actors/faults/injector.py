@@ -22,7 +22,7 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors.client.operation import OperationKind
-from raft_actors.cluster.recorder import find_recorder
+from raft_actors.cluster.recorder import count_injector, find_recorder
 from raft_actors.connection import detached, find_actor
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, RaftActorsError
@@ -151,7 +151,7 @@ class FaultInjector:
         self._version = 1
         self._changed = asyncio.Condition()
         self._totals = Totals()
-        self._fault_log = FaultLog()
+        self._fault_log = FaultLog(count_injector(group))
         self._process_faults = ProcessFaults(
             group, data_dir, self._fault_log, Random(seed), spared_node_id=node_id, gone=self._gone
         )

@@ -19,7 +19,7 @@ from raft_actors import analysis, faults, kv
 from raft_actors.analysis.linearizability import Judgement
 from raft_actors.cluster import group, recorder
 from raft_actors.connection import answer_of, find_actor
-from raft_actors.names import NAMESPACE, recorder_name
+from raft_actors.names import NAMESPACE, faults_name, recorder_name
 from raft_actors.recording import recorder as recording
 from raft_actors.recording.recorder import RecorderSilent
 from tests.campaigns.outcome import ROOT
@@ -176,6 +176,21 @@ class TestARun:
             kv.shutdown(group_name)
         (directory,) = recorded(tmp_path)
         assert "late" in set(analysis.load_run(directory).ops.client)
+
+    def test_the_faults_of_two_injectors_have_ids_of_their_own(
+        self, group_name: str, data_dir: str, tmp_path: Path
+    ) -> None:
+        with kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path), faults=True):
+            first = faults.connect(group_name)
+            first.isolate(0)
+            first.heal()
+            (directory,) = recorded(tmp_path)
+            eventually(lambda: len(analysis.load_run(directory).faults) == 1)
+            ray.kill(ray.get_actor(faults_name(group_name), namespace=NAMESPACE), no_restart=True)
+            eventually(lambda: find_actor(faults_name(group_name)) is None)
+            faults.connect(group_name).isolate(0)
+            kv.shutdown(group_name)
+        assert list(analysis.load_run(directory).faults["fault_id"]) == ["f1", "f2.1"]
 
     def test_where_nothing_can_be_written_that_is_told(self, group_name: str, data_dir: str) -> None:
         with pytest.raises(RecorderSilent, match="can that be written to"):
