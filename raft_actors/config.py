@@ -40,7 +40,7 @@ class RaftConfig:
     rpc_deadline_ms: int = 1000
     """When an unanswered call between peers counts as failed. Its slot stays taken until Ray ends the call."""
     calls_in_flight_max: int = 6
-    """Ray calls to one follower that may be open at a time; beyond it one probe a second goes out."""
+    """Ray calls to one follower that may be open at a time; when all are overdue, probes go out one by one."""
     appends_in_flight_max: int = 3
     """AppendEntries with entries under way to one follower; more hides latency, less makes bigger batches."""
     append_bytes_max: int = 1 * MIB

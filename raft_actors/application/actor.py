@@ -377,7 +377,7 @@ class ApplicationActor:
     async def submit(self, *data: bytes) -> bytes:
         """One attempt at one batch of commands; answered when all of them have their result.
 
-        Bytes that `apply` could not open are answered `Unreadable`, and reach no log.
+        Bytes that are no batch are answered `Unreadable`: at once for a wrong head or length, else by `apply`.
         """
         try:
             attempt, timeout_ms = decode_submit(b"".join(data))

@@ -137,8 +137,8 @@ def encode_submit(batch: bytes, *, timeout_ms: int, attempt: int, is_urgent: boo
 
 
 def decode_submit(data: bytes) -> tuple[Attempt, int]:
-    """The attempt, and how long its client listens in ms. Raises `Malformed`, also for a batch that could not be
-    applied."""
+    """The attempt, and how long its client listens in ms. Raises `Malformed`, also for a batch with a wrong head
+    or length."""
     _check(data, _SUBMIT)
     _, timeout_ms, attempt, is_urgent = _SUBMIT.unpack_from(data)
     batch = data[_SUBMIT.size :]

@@ -15,7 +15,19 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from types import NoneType, UnionType
-from typing import Any, Final, Generic, NewType, TypeAlias, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import (
+    Any,
+    Final,
+    Generic,
+    NewType,
+    NoReturn,
+    TypeAlias,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 import msgpack
 
@@ -249,17 +261,38 @@ def count_pieces(data: bytes, start: int = 0) -> int:
 
 
 def split_pieces(data: bytes, start: int = 0) -> list[bytes]:
-    """The pieces that fill `data` from `start` to its end, each with memory of its own. Raises `Malformed`."""
+    """The pieces that fill `data` from `start` to its end, each with memory of its own. Raises `Malformed`.
+
+    It gives up at a second list and at the first map or extension: every member opens a batch of the log, again at each
+    restart, so other things than pieces must not cost much more than pieces do.
+    """
+    lists: list[list[Any]] = []
+
+    def only_list(found: list[Any]) -> list[Any]:
+        lists.append(found)
+        return found if len(lists) == 1 else _no_piece()
+
     try:
         require_whole(data, start)
         pieces: list[bytes] = msgpack.unpackb(
-            memoryview(data)[start:], max_array_len=min(ITEMS_MAX, len(data)), max_map_len=0, max_ext_len=0
+            memoryview(data)[start:],
+            max_array_len=min(ITEMS_MAX, len(data)),
+            max_map_len=0,
+            max_ext_len=0,
+            max_str_len=0,
+            list_hook=only_list,
+            object_hook=_no_piece,
+            ext_hook=_no_piece,
         )
     except (ValueError, msgpack.UnpackException) as failure:
         raise Malformed(f"{len(data) - start} bytes are no pieces: {type(failure).__name__}") from failure
     if type(pieces) is not list or not _ONLY_BYTES.issuperset(map(type, pieces)):
         raise Malformed("pieces that are no byte strings")
     return pieces
+
+
+def _no_piece(*_: object) -> NoReturn:
+    raise ValueError("no byte string")
 
 
 # -- a state as a stream of fields ------------------------------------------------------------------------------------

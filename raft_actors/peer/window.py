@@ -16,7 +16,7 @@ from raft_actors.core.types import DirectoryId, MemberId, RpcId
 from raft_actors.slots import Slots
 
 PROBE_INTERVAL_MS: Final = 1000
-"""How often one more call is tried when all open ones are overdue."""
+"""How often one more call is tried while all open ones are overdue and none ends."""
 
 
 class CallKind(StrEnum):

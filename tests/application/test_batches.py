@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import msgpack
 import pytest
 from hypothesis import given
@@ -36,7 +38,14 @@ from raft_actors.application.client_protocol import (
     encode_query,
     encode_submit,
 )
-from raft_actors.application.packing import PIECE_OVERHEAD_BYTES, Malformed, join_pieces, split_pieces
+from raft_actors.application.packing import (
+    ITEMS_MAX,
+    PIECE_OVERHEAD_BYTES,
+    Malformed,
+    count_pieces,
+    join_pieces,
+    split_pieces,
+)
 
 NUMBERS = st.integers(0, 2**63 - 1)
 BATCHES = st.builds(
@@ -142,6 +151,34 @@ class TestPieces:
     def test_anything_else_is_malformed(self, data: bytes) -> None:
         with pytest.raises(Malformed):
             split_pieces(data)
+
+    @pytest.mark.parametrize("count", [0, 1, 15, 16, ITEMS_MAX])
+    def test_are_counted(self, count: int) -> None:
+        assert count_pieces(b"head" + join_pieces([b"piece"] * count), 4) == count
+
+    @pytest.mark.parametrize(
+        "data",
+        [b"", msgpack.packb(1), msgpack.packb({}), join_pieces([b"a"]) + b"x", msgpack.packb([b""] * (ITEMS_MAX + 1))],
+        ids=["nothing", "a number", "a map", "bytes behind them", "too many"],
+    )
+    def test_are_not_counted_where_the_list_is_wrong(self, data: bytes) -> None:
+        with pytest.raises(Malformed):
+            count_pieces(data)
+
+    @pytest.mark.parametrize("other", [[], {}, "text", msgpack.ExtType(1, b"")], ids=repr)
+    def test_other_things_are_refused_before_many_are_made(self, other: object) -> None:
+        """A server passes them on unopened, so every member pays for what is made here."""
+        count = 5_000
+        data = msgpack.packb([other] * count)
+        assert count_pieces(data) == count
+        tracemalloc.start()
+        try:
+            with pytest.raises(Malformed):
+                split_pieces(data)
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert peak_bytes < 30 * count, "an object takes 50 bytes and more"
 
     def test_a_few_bytes_ask_for_no_memory(self) -> None:
         with pytest.raises(Malformed):

@@ -158,7 +158,7 @@ class Rest:
 
     def _lacking_calm(self) -> str | None:
         """Who still waits for calls that were lost before the healing. While they take all slots to a member, it gets
-        one message a second, which may be less often than it has elections."""
+        only probes, which may come less often than it has elections."""
         before_us = self._world.timeline.now_us - self._world.options.config.rpc_deadline_ms * 1000
         whole = {member.member_id: member.peer for member in self._world.whole_members()}
         for member_id, peer in whole.items():
