@@ -9,7 +9,6 @@ constructor without a loop, also after a restart, so the actor calls itself to b
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 import os
 import time
@@ -41,6 +40,7 @@ from raft_actors.application.proposals import EndedAttempts
 from raft_actors.application.reads import ReadRounds, settle
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
+from raft_actors.application.waits import Waits
 from raft_actors.connection import detached
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.process import (
@@ -126,8 +126,7 @@ class ApplicationActor:
         self._peer_end = PeerEnd(group, member_id)
         self._attach_answer: asyncio.Future[peer_protocol.AttachAnswer] | None = None
         self._epoch: Epoch | None = None
-        self._tickets = itertools.count(1)
-        self._futures: dict[Ticket, asyncio.Future[Any]] = {}
+        self._waits: Waits[Answer | QueryAnswer] = Waits()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._reads = ReadRounds(self._ask_read_index)
         self._error: str | None = None
@@ -272,7 +271,7 @@ class ApplicationActor:
     def _look(self, due_s: float) -> None:
         """Notice what only time shows: deadlines of callers above all."""
         self._look_timer = None
-        self._look_in(EXPIRE_S if self._futures else IDLE_S)
+        self._look_in(EXPIRE_S if self._waits else IDLE_S)
         self._stalls.look(due_s)
         freeze_what_lasts()
         self._snapshots.expire()
@@ -389,11 +388,11 @@ class ApplicationActor:
         try:
             if self._host is None:
                 self._ended.add(attempt.key)
-                self._end(ticket, peer_protocol.NotLeader(leader=None))
+                self._waits.end(ticket, peer_protocol.NotLeader(leader=None))
             else:
                 self._host.submit(ticket, attempt, _now_ms() + timeout_ms)
         except ApplicationStopped:  # this process proposes nothing any more
-            self._end(ticket, peer_protocol.NotLeader(leader=None))
+            self._waits.end(ticket, peer_protocol.NotLeader(leader=None))
         self._go_on()
         answer: Answer = await future
         self._times["submit"].add(time.perf_counter() - began_s, attempt.command_count)
@@ -418,11 +417,11 @@ class ApplicationActor:
         ticket, future = self._ticket()
         try:
             if self._host is None or self._is_disowned or self._spoilt:
-                self._end(ticket, NO_STATE)
+                self._waits.end(ticket, NO_STATE)
             else:
                 self._host.read(ticket, request.requests, index, deadline_ms)
         except ApplicationStopped:
-            self._end(ticket, NO_STATE)
+            self._waits.end(ticket, NO_STATE)
         self._deliver()
         answer: QueryAnswer = await future
         self._times["query"].add(time.perf_counter() - began_s, len(request.requests))
@@ -464,9 +463,8 @@ class ApplicationActor:
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _ticket(self) -> tuple[Ticket, asyncio.Future[Any]]:
-        ticket = Ticket(next(self._tickets))
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self._futures[ticket] = future
+        ticket = Ticket(self._waits.begin(partial(settle, future)))
         self._look_in(EXPIRE_S)
         return ticket, future
 
@@ -476,12 +474,7 @@ class ApplicationActor:
             return
         for answers in self._host.take_answers():
             for ticket, answer in answers:
-                self._end(ticket, answer)
-
-    def _end(self, ticket: Ticket, answer: Answer | QueryAnswer) -> None:
-        future = self._futures.pop(ticket, None)
-        if future is not None and not future.done():  # done: its caller was cancelled
-            future.set_result(answer)
+                self._waits.end(ticket, answer)
 
     def _go_on(self) -> None:
         """Propose what there is room for now, and answer who has waited."""

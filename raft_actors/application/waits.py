@@ -23,6 +23,9 @@ class Waits(Generic[T]):
         self._ended: dict[int, Callable[[T | None], None]] = {}
         self._is_over = False
 
+    def __len__(self) -> int:
+        return len(self._ended)
+
     def begin(self, ended: Callable[[T | None], None]) -> int:
         """The number to ask under. After `end_all`, `ended` has been called when this returns."""
         number = next(self._numbers)
@@ -31,11 +34,12 @@ class Waits(Generic[T]):
             self.end(number, None)
         return number
 
-    def end(self, number: int, answer: T | None) -> None:
-        """Does nothing for a number that has ended."""
+    def end(self, number: int, answer: T | None) -> bool:
+        """Returns False, and does nothing, if no call waits under this number."""
         ended = self._ended.pop(number, None)
         if ended is not None:
             ended(answer)
+        return ended is not None
 
     def end_all(self) -> None:
         """Those who wait, and those who come later, get None."""

@@ -7,15 +7,16 @@ Never:  which server (ray_servers.py), what is said (application/client_protocol
 from __future__ import annotations
 
 import contextlib
-import itertools
 import queue
 import socket
 import threading
 from concurrent.futures import Future
+from functools import partial
 from typing import Final
 
 from raft_actors.application.ipc_frames import FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.application.packing import Malformed
+from raft_actors.application.waits import Waits
 from raft_actors.process import keep_from_forks, same_user
 
 READ_BYTES: Final = 256 * 1024
@@ -53,9 +54,7 @@ class ServerLink:
         self.ended: Final[Future[None]] = Future()
         self._sending = threading.Lock()
         """Only a wire with faults sends from a second thread."""
-        self._numbers = itertools.count(1)
-        self._calls: dict[int, Future[bytes]] = {}
-        self._is_over = False
+        self._calls: Waits[IpcFrame] = Waits()
         self._rests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         """What the socket had no room for, and what came behind that. None: the end."""
         self._rests_begun = self._rests_written = 0
@@ -81,15 +80,12 @@ class ServerLink:
     def call(self, kind: IpcKind, payload: bytes) -> Future[bytes]:
         """The method's answer; or `LinkEnded`, `NoAnswer`. Raises `LinkEnded` if nothing was sent."""
         answer: Future[bytes] = Future()
-        number = next(self._numbers)
-        frame = encode_frame(kind, number, payload)
-        self._calls[number] = answer  # first: the reader thread ends what is there when it ends
+        number = self._calls.begin(partial(_settle, answer))  # on a link that has ended, it is settled at once
         with self._sending:
-            is_sent = not self._is_over and self._send(frame)
-        if (not is_sent or self._is_over) and self._calls.pop(number, None) is not None:
-            if not is_sent:
-                raise LinkEnded("the server's process has ended: nothing was sent")
-            answer.set_exception(LinkEnded("the server's process ended before its answer"))
+            is_sent = not answer.done() and self._send(encode_frame(kind, number, payload))
+        if not is_sent:
+            self._calls.forget(number)
+            raise LinkEnded("the server's process has ended: nothing was sent")
         return answer
 
     def close(self) -> None:
@@ -136,20 +132,20 @@ class ServerLink:
             self._end()
 
     def _take(self, frame: IpcFrame) -> None:
-        is_answer = frame.kind in (IpcKind.ANSWER, IpcKind.NO_ANSWER)
-        answer = self._calls.pop(frame.number, None) if is_answer else None
-        if answer is None:
+        if frame.kind not in (IpcKind.ANSWER, IpcKind.NO_ANSWER) or not self._calls.end(frame.number, frame):
             raise Malformed(f"a server does not send {frame.kind.name} {frame.number}")
-        if frame.kind is IpcKind.ANSWER:
-            answer.set_result(frame.payload)
-        else:
-            answer.set_exception(NoAnswer("the server's method failed; its log says why"))
 
     def _end(self) -> None:
         self.close()
-        self._is_over = True
         self._rests.put(None)
-        with contextlib.suppress(KeyError):
-            while True:
-                self._calls.popitem()[1].set_exception(LinkEnded("the server's process ended before its answer"))
+        self._calls.end_all()
         self.ended.set_result(None)
+
+
+def _settle(answer: Future[bytes], frame: IpcFrame | None) -> None:
+    if frame is None:
+        answer.set_exception(LinkEnded("the server's process ended before its answer"))
+    elif frame.kind is IpcKind.ANSWER:
+        answer.set_result(frame.payload)
+    else:
+        answer.set_exception(NoAnswer("the server's method failed; its log says why"))
