@@ -1,6 +1,6 @@
 """Reading a run: what raft-actors recorded becomes dataframes, numbers and verdicts.
 
-Here:   the public names, found when they are first asked for, so that the package loads without pandas.
+Here:   the public names, imported on first use, so that the package loads without pandas.
 Never:  Ray, actors, the store: a run is read wherever pandas is, also long after its cluster is gone.
 """
 

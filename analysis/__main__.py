@@ -1,6 +1,6 @@
 """`raft-analysis`, the same as `python -m raft_actors.analysis`: a run's numbers on the terminal.
 
-Here:   the command line, and how numbers are printed. Data on stdout, talk on stderr, exit code not 0 on failure.
+Here:   the command line, and how numbers are printed. Data on stdout, messages on stderr, nonzero exit on failure.
 Never:  computing anything.
 """
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:  # pandas is an extra: without it the command still says what 
 
 FORMATS: Final = ("table", "json", "yaml")
 EXIT_CODES: Final = {"ok": 0, "illegal": NO, "unknown": 3}
-"""Exit codes of `check`; an end without a verdict has 2 (raft_actors/questions.py)."""
+"""Exit codes of `check`. A failure before any verdict exits with 2 (raft_actors/questions.py)."""
 FIGURES_MAX: Final = 10
 HEADLINE: Final = ("name", "cluster_size", "cpu_count", "fsync", "host", "complete")
 
@@ -161,7 +161,7 @@ def _dump_rows(output: str, table: pd.DataFrame) -> str:
 
 
 def _judged(path: Path, time_budget_s: float, memory_budget_mb: int) -> tuple[analysis.Run, analysis.RunVerdict]:
-    """The run there and the verdict on it, while a bar on stderr shows how far that is."""
+    """Loads and checks the run, with a progress bar on stderr. Returns the run and its verdict."""
     try:
         run = analysis.load_run(path)
         with click.progressbar(length=1, label="judging keys", file=sys.stderr) as bar:
@@ -176,12 +176,12 @@ def _judged(path: Path, time_budget_s: float, memory_budget_mb: int) -> tuple[an
     except (RunError, ImportError) as error:
         raise click.ClickException(str(error)) from error
     except MemoryError:
-        pass  # until here the error holds all that was loaded, and there is no room for a sentence
+        pass  # raise outside the handler: the traceback keeps all loaded data alive
     raise click.ClickException("the memory ran out before there was a verdict: give it more")
 
 
 def _draw(verdict: analysis.RunVerdict, directory: Path) -> None:
-    """Draws each key that has no order of its calls, and the calls that contradict the numbers of the writes."""
+    """Draws a timeline of each key that is not linearizable, and of the calls that contradict the write numbers."""
     directory.mkdir(parents=True, exist_ok=True)
     if verdict.order.calls:
         path = directory / "illegal-numbers.png"
@@ -194,7 +194,7 @@ def _draw(verdict: analysis.RunVerdict, directory: Path) -> None:
 
 
 def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
-    """The verdict as text. A table shows the calls that look wrong only where they show a fault."""
+    """Renders the verdict. The table format lists the suspect calls only if the verdict is "illegal"."""
     document = verdict.document()
     rows = verdict.failing_rows()
     if output == "table":
@@ -220,7 +220,7 @@ def _warnings(run: analysis.Run) -> list[str]:
 
 
 def _render(output: str, headline: dict[str, Any], table: pd.DataFrame, gaps: pd.DataFrame) -> str:
-    """The first leader that was seen took the place of none: it is told apart from the changes."""
+    """Renders the summary. The first leader replaced no other, so it is listed apart from the leader changes."""
     is_first = gaps["leader_before"].isna()
     first = _plain(gaps.loc[is_first, ["term", "leader_after", "t_leader"]])
     changes = gaps[~is_first]

@@ -27,14 +27,14 @@ from raft_actors.analysis.history import (
 )
 
 NEVER: Final = 1 << 64
-"""Above every number."""
+"""Greater than every write number."""
 
 Span: TypeAlias = tuple[int, int]
-"""From the first position to before the last."""
+"""A half-open range of positions: [start, end)."""
 
 
 class NoOrder(Exception):
-    """No order has a place for these calls. `judge_by_version` makes it a verdict."""
+    """These calls fit no order. `judge_by_version` turns this exception into a verdict."""
 
     def __init__(self, fault: str, *calls: Call | None) -> None:
         super().__init__(fault)
@@ -43,7 +43,7 @@ class NoOrder(Exception):
 
 
 class OperationAnswers:
-    """Calls with one `op_id`: one moment."""
+    """The calls that share an `op_id`, and so take effect atomically."""
 
     __slots__ = ("calls", "floor", "invoked", "is_open", "numbers", "position", "returned")
 
@@ -71,33 +71,33 @@ class KeyAnswers:
     def __init__(self, name: str) -> None:
         self.name = name
         self.named: dict[int, Call] = {}
-        """By known number: the call that told it."""
+        """Maps each known write number to the call that revealed it."""
         self.numbers: list[int] = []
         """The known numbers, sorted."""
         self.next: dict[int, int] = {}
-        """By number: the position by which that version had certainly ended, with the next one or a removal."""
+        """Maps each version to the position by which the next write or a removal had certainly ended it."""
         self.previous: dict[int, int] = {}
-        """By number: the version that was there before; 0: none."""
+        """Maps each write number to the key's previous version; 0 if there was none."""
         self.told: dict[int, Call] = {}
-        """By number: a get that told a value."""
+        """Maps each version to a get that returned its value."""
         self.missing: Call | None = None
         """A call that found the key missing."""
         self.before = 0
         """The version from before the run; 0: none is known."""
         self.seen: dict[int, Call] = {}
-        """By number: a call that saw it as the key's version."""
+        """Maps each version to a call that saw it."""
         self.removed_at: set[int] = set()
         """Numbers of deletes that removed something."""
         self.removals: list[OperationAnswers] = []
-        """Deletes that may have removed something, and said no number."""
+        """Deletes that may have removed something, but whose write number is unknown."""
         self.absences: list[Span] = [(0, NEVER)]
-        """Where it may be missing; rising."""
+        """The spans in which the key may be missing, in ascending order."""
         self.is_shared = False
-        """A part of a put_many of unknown outcome may have been seen."""
+        """Whether a part of a put_many of unknown outcome may have been seen."""
         self.open_puts: list[OperationAnswers] = []
         self.open_appends = 0
         self.unacknowledged: list[int] = []
-        """Numbers that were seen, of writes of this run that were never acknowledged; rising."""
+        """Numbers of this run's writes that were seen but never acknowledged, in ascending order."""
 
     def sort(self) -> None:
         self.numbers = sorted(self.named)
@@ -115,23 +115,23 @@ class KeyAnswers:
 
 
 class AnswersIndex:
-    """All calls of a history. What contradicts by itself raises `NoOrder`."""
+    """All calls of a history. Raises `NoOrder` for answers that contradict each other directly."""
 
     def __init__(self, begins_empty: bool) -> None:
         self.begins_empty = begins_empty
         self.keys: dict[str, KeyAnswers] = {}
         self.operations: dict[str, OperationAnswers] = {}
         self.writers: dict[int, Call] = {}
-        """By number: the acknowledged write."""
+        """Acknowledged writes by write number."""
         self.named: dict[int, Call] = {}
-        """By known number: the call that told it first."""
+        """Maps each known write number to the first call that revealed it."""
         self.claimed: dict[int, Call] = {}
-        """By number: the part of a put_many of unknown outcome, which happened."""
+        """Parts of a put_many of unknown outcome that must have happened, by write number."""
         self.undecided: set[str] = set()
-        """Keys."""
+        """Keys that the write numbers alone cannot decide."""
 
     def take(self, call: Call) -> None:
-        """One more call, in any order."""
+        """Adds a call. Calls may be added in any order."""
         if call.outcome is Outcome.NOT_DONE or (call.outcome is Outcome.UNKNOWN and call.op is Op.GET):
             return
         key = self.keys.get(call.key)
@@ -181,7 +181,7 @@ class AnswersIndex:
                 key.removals.append(operation)
                 self.undecided.add(key.name)
             case ((Op.PUT | Op.APPEND | Op.DELETE), Mismatch(current=None)):
-                if call.if_version is not None:  # else any version is another one
+                if call.if_version is not None:  # without a condition, every version differs
                     self.undecided.add(key.name)
             case ((Op.PUT | Op.APPEND | Op.DELETE), Mismatch(current=int(number))):
                 if call.if_version in (None, number):
@@ -193,7 +193,7 @@ class AnswersIndex:
                 raise NoOrder(f"{key.name}: an answer that belongs to another operation", call)
 
     def _see(self, key: KeyAnswers, number: int, call: Call) -> None:
-        """The key had this version; 0: it was missing."""
+        """Records that the call saw this version of the key; 0 means that the key was missing."""
         if number:
             self._name(key, number, call)
             key.seen.setdefault(number, call)
@@ -209,7 +209,7 @@ class AnswersIndex:
             raise NoOrder(f"number {number} is of a write of {key.name} and of one of {other.key}", other, call)
 
     def call_of(self, number: int) -> Call | None:
-        """The operation that wrote it, or else one that saw it."""
+        """Returns the call that wrote this number, or else a call that saw it."""
         return self.writers.get(number) or self.claimed.get(number) or self.named.get(number)
 
 
@@ -241,7 +241,7 @@ def _span(key: KeyAnswers, removal: OperationAnswers, clock: _Clock) -> Span:
 
 
 def _joined(spans: list[Span]) -> list[Span]:
-    """Joins spans that touch or overlap; returns them rising."""
+    """Merges spans that touch or overlap, and returns them in ascending order."""
     joined: list[Span] = []
     for start, end in sorted(spans):
         if joined and start <= joined[-1][1]:
@@ -280,8 +280,8 @@ _UNSEEN_CLASS: Final = class_of(UNSEEN)
 def find_unacknowledged(index: AnswersIndex) -> None:
     """Finds the unacknowledged versions. Each belongs to a put of unknown outcome, or is from before the run.
 
-    A key has one version from before at most, its first, and every number of the run is above all of these. Who
-    takes as many as possible to be from before asks the least of the others.
+    A key has at most one version from before the run, its first, and every number of the run is above all of these.
+    Assigning as many versions as possible to the time before the run leaves the fewest for the puts to explain.
     """
     ceiling = min(index.writers, default=NEVER)
     maybe_before: list[KeyAnswers] = []
@@ -303,9 +303,9 @@ def find_unacknowledged(index: AnswersIndex) -> None:
 
 
 def place_groups(index: AnswersIndex) -> None:
-    """put_many of unknown outcome: none of it seen, or all of it happened, or undecided.
+    """Classifies each put_many of unknown outcome: no part was seen, all parts happened, or undecided.
 
-    It happened if an unacknowledged version can only be its own. Its unread parts then have the versions beside that.
+    It happened if no other write explains some unacknowledged version. Its unread parts then get adjacent versions.
     """
     views: dict[str, _UnacknowledgedView] = {}
     happened: list[OperationAnswers] = []
@@ -340,7 +340,7 @@ def place_groups(index: AnswersIndex) -> None:
 
 
 def _number_unseen_parts(index: AnswersIndex, happened: list[OperationAnswers]) -> None:
-    """Any free numbers beside the known ones will do; those further down first, which leaves most to the next."""
+    """Gives unread parts any free adjacent numbers, lower ones first, which leaves the most to the next put_many."""
     known = sorted(index.named)
     for operation in sorted(happened, key=lambda operation: min(operation.numbers)):
         lowest, highest = min(operation.numbers), max(operation.numbers)
@@ -364,7 +364,7 @@ def _number_unseen_parts(index: AnswersIndex, happened: list[OperationAnswers]) 
 
 
 def match_puts(index: AnswersIndex, key: KeyAnswers) -> None:
-    """Each unacknowledged number to a put of its own, or a fault, or the key is undecided."""
+    """Matches each unacknowledged number to a distinct put; else raises `NoOrder` or marks the key undecided."""
     puts = [operation for operation in key.open_puts if len(operation.calls) == 1]
     values = [key.value_told(number) for number in key.unacknowledged]
     any_told = any(value is not UNSEEN for value in values)
@@ -414,12 +414,12 @@ class _UnacknowledgedView:
         self._puts = Counter(class_of(key.value_put(operation)) for operation in key.open_puts)
 
     def numbers(self, value: Hashable) -> list[int]:
-        """Which a put of this value may have; only the first two matter."""
+        """Returns numbers that a put of this value may have; only the first two matter."""
         if value is UNSEEN:
             return self._key.unacknowledged[:2]
         return self._numbers.get(class_of(value), [])[:2] + self._numbers.get(_UNSEEN_CLASS, [])[:2]
 
     def puts(self, number: int) -> int:
-        """How many may have this number."""
+        """Returns how many puts may have written this number."""
         value = self._key.value_told(number)
         return len(self._key.open_puts) if value is UNSEEN else self._puts[class_of(value)] + self._puts[_UNSEEN_CLASS]

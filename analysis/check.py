@@ -1,14 +1,14 @@
-"""Is what clients were told in this run possible for one store that does one thing at a time?
+"""Checks whether a run is linearizable: could one store that does one thing at a time have given these answers?
 
 Never:  how histories are judged (linearizability.py, write_order.py), files, figures.
 
-The two judges know different things. The search (linearizability.py) knows nothing but the calls, key by key, and may
-run out of time. The numbers of the writes (write_order.py) decide whole runs at once, across keys, but for keys whose
-writes have no known number. So: illegal is what either finds; decided is a key that either decides.
+Two checkers complement each other. The search (linearizability.py) uses only the calls, key by key, and may run out of
+time. The write numbers (write_order.py) decide a whole run at once, across keys, except for keys whose writes have no
+known number. A run is illegal if either checker says so, and a key is decided if either decides it.
 
-A judge can only be asked about a run that is whole. Where rows are missing (a driver was killed, a recorder fell
-behind, a batch named no keys), a read may have seen what no row tells: nothing found then is a verdict, but `UNKNOWN`.
-Where clients on several machines stamped rows, how far their clocks agree was measured, and decides what can be told.
+A verdict needs a complete run. If rows are missing (a driver was killed, a recorder fell behind, a batch named no
+keys), a read may have seen an unrecorded write, so the verdict is `UNKNOWN` whatever the checkers find. If clients on
+several machines stamped the rows, their measured clock skew limits what can be decided.
 """
 
 from __future__ import annotations
@@ -38,24 +38,24 @@ Progress = Callable[[int, int], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunVerdict:
-    """On one run."""
+    """The verdict on one run."""
 
     judgement: Judgement
     reasons: tuple[str, ...]
-    """Why it is not OK; empty where it is."""
+    """Why the judgement is not OK; empty if it is."""
     keys: tuple[Verdict, ...]
-    """What the search found, by key."""
+    """The search's verdict on each key."""
     order: OrderVerdict
-    """What the numbers of the writes say, of all keys together."""
+    """The verdict of the write numbers, on all keys together."""
     judged_alone: tuple[str, ...]
-    """Keys that operations on several keys concerned, and that were judged each by itself: that all parts of such an
-    operation happened at one moment is not certain there."""
+    """Keys that multi-key operations touched but that were checked only one by one. The atomicity of those operations
+    is not verified for these keys."""
     begins_empty: bool
-    """Whether the store was made with the run: its starter said so, or the first write was acknowledged."""
+    """Whether the store was created with the run: the run's meta says so, or write number 1 was acknowledged."""
 
     @property
     def call_count(self) -> int:
-        """Calls judged; an operation on several keys is one for each."""
+        """Number of calls checked. A multi-key operation counts once per key."""
         return sum(verdict.call_count for verdict in self.keys)
 
     @property
@@ -64,8 +64,8 @@ class RunVerdict:
         return tuple(verdict for verdict in self.keys if verdict.judgement is Judgement.ILLEGAL)
 
     def failing_rows(self) -> pd.DataFrame:
-        """The calls that show what is wrong: of each illegal key its failing prefix, and those whose numbers contradict
-        time. No rows where nothing is."""
+        """Returns the calls that show a violation: each illegal key's failing prefix, and the calls whose write numbers
+        contradict real time. The frame is empty if there is no violation."""
         rows = [row for verdict in self.illegal for row in verdict.rows()] + [call.row() for call in self.order.calls]
         found = pd.DataFrame({(row["op_id"], row["key"]): row for row in rows}.values())
         return found.astype({name: "Int64" for name in ("if_version", "t_return") if name in found})
@@ -89,16 +89,16 @@ def check_run(
     memory_budget_mb: int = MEMORY_BUDGET_MB,
     progress: Progress | None = None,
 ) -> RunVerdict:
-    """Judge all operations of a run. The budgets are those of the search for an order: seconds for all keys, megabytes
-    for one. `progress` is told how many keys of how many are done."""
+    """Checks all operations of a run for linearizability. The budgets limit the search: seconds for all keys together,
+    megabytes per key. `progress` is called with the number of keys done and the total."""
     states_max = memory_budget_mb * 1_000_000 // STATE_BYTES
     judge = partial(_judged, states_max=states_max, progress=progress)
     bound_ns = run.meta.get("clock_bounds_ns", {}).get("ops", 0)
     if not bound_ns:
         return judge(run, time_budget_s=time_budget_s)
     end_s = time.monotonic() + time_budget_s
-    # Clocks of several machines. If there is an order though each call was as short as it may have been, there is one,
-    # and if there is none though each was as long as it may have been, there is none.
+    # Clocks of several machines. The run is linearizable if it has an order with every call as short as the skew
+    # allows, and illegal if it has none with every call as long as the skew allows.
     if (run.ops["t_return"] - run.ops["t_invoke"] >= 2 * bound_ns).all():
         shortest = judge(replace(run, ops=_shortened(run.ops, bound_ns)), time_budget_s=time_budget_s / 2)
         if shortest.judgement is Judgement.OK:
@@ -115,7 +115,7 @@ def check_run(
 
 
 def _shortened(ops: pd.DataFrame, by_ns: int) -> pd.DataFrame:
-    """Each call begins so much later and ends so much earlier."""
+    """Returns `ops` with each call starting `by_ns` later and ending `by_ns` earlier."""
     return ops.assign(t_invoke=ops["t_invoke"] + by_ns, t_return=ops["t_return"] - by_ns)
 
 
@@ -215,8 +215,8 @@ def _search(
     states_max: int,
     progress: Progress | None,
 ) -> list[Verdict]:
-    """Look for an order of each key in `sought` (None: all). Small histories first: one large one does not use up the
-    time of all. When it is spent, the rest is undecided."""
+    """Searches for an order of each key in `sought` (None: all). Small histories go first, so that a large one cannot
+    use up their time. Once the budget is spent, the remaining keys are undecided."""
     histories = sorted(by_key(calls).values(), key=lambda history: (len(history), history[0].key))
     end_s = time.monotonic() + time_budget_s
     verdicts = []
@@ -236,19 +236,19 @@ def _search(
 
 
 def _judged_alone(calls: list[Call], order: OrderVerdict) -> tuple[str, ...]:
-    """The search takes key by key, and the other judge knows too little of these."""
+    """Returns the keys of multi-key operations that the write numbers left to the key-by-key search."""
     parts = Counter(call.op_id for call in calls)
     together = {call.key for call in calls if parts[call.op_id] > 1}
     return tuple(key for key in order.undecided_keys if key in together)
 
 
 def _gaps(run: Run) -> Iterator[str]:
-    """Why this run is no whole history, or none that shows anything."""
+    """Yields the reasons why this run's history is incomplete or proves nothing."""
     yield from gaps_of(run, ["ops"])
     if "ops" in run.meta.get("other_clocks", []):
         yield "ops were stamped by the clocks of other machines: run all clients on the one that starts the store"
     yield from void(run)
-    numbers: dict[str, set[int]] = defaultdict(set)  # each client counts what it asks; the last ones may be missing
+    numbers: dict[str, set[int]] = defaultdict(set)  # each client numbers its calls; the last may be missing
     for op_id in run.ops["op_id"]:
         if named := _NUMBERED.fullmatch(op_id):
             numbers[named[1]].add(int(named[2]))
@@ -266,7 +266,7 @@ def _rows(ops: pd.DataFrame) -> Iterator[dict[str, Any]]:
 
 
 _NUMBERED: Final = re.compile(r"(.+)-([1-9][0-9]*)")
-"""An `op_id` that counts."""
+"""Matches an `op_id` that ends in a sequence number."""
 _COLUMNS: Final = (
     *("op_id", "client", "op", "key", "status", "t_invoke", "t_return", "version", "error"),
     *("value", "found", "if_version", "consistency", "parts", "scanned"),

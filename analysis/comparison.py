@@ -2,10 +2,10 @@
 
 Never:  whether the two runs had the same machine and settings; their meta says that (figures.conditions).
 
-A slow disk slows down all operations of a second, and often those of the seconds behind it.
-The bootstrap (Efron, by blocks) therefore draws a few long blocks of whole seconds with replacement, not single
-operations. How far the draws lie apart is itself known from few blocks only, so the interval is Student's. It is wide
-enough for all rows of a table together (Bonferroni): two runs of the same differ in no row in 95 of 100 tables.
+A slow disk slows down all operations of a second, and often those of the following seconds. The block bootstrap (Efron)
+therefore resamples a few long blocks of whole seconds, not single operations. The spread is itself estimated from few
+blocks, so the interval uses Student's t. It is wide enough for all rows of a table together (Bonferroni): two runs of
+the same setup differ in no row in 95 of 100 tables.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raft_actors.analysis.metrics import is_enough
 
 DRAWS: Final = 400
 ERRORS: Final = 0.05
-"""Share of the tables in which a difference may be told that is none."""
+"""Significance level: the fraction of tables that may report a difference where there is none."""
 QUANTILES: Final = (0.5, 0.99)
 VERDICTS: Final = ("no change", "too short", "slower", "faster")
 BLOCKS: Final = 5
@@ -30,11 +30,11 @@ BLOCKS: Final = 5
 
 
 def compare(one: Run, other: Run, *, by: str = "op", quantiles: Sequence[float] = QUANTILES) -> pd.DataFrame:
-    """One row for each value of `by` that both runs have and each quantile of the latency of acknowledged operations.
+    """Compares the latency of acknowledged operations: a row per quantile and per value of `by` that both runs have.
 
-    Columns: `by`, quantile, one_ms, other_ms, ratio (other / one), low and high (the true ratios of all rows lie
-    between theirs, with 95 % certainty), verdict: "faster" or "slower" (the other one), "no change", or "too short":
-    a run has fewer than five seconds with such operations, or too few of them for this quantile, which is NaN then.
+    Columns: `by`, quantile, one_ms, other_ms, ratio (other / one), low and high (95 % confidence bounds of the ratio,
+    for all rows jointly), verdict: `other` is "faster" or "slower", "no change", or "too short": a run has fewer than
+    five seconds with such operations, or too few operations for this quantile, which is then NaN.
     """
     groups = [dict(list(_acknowledged(run, by).groupby(by, observed=True))) for run in (one, other)]
     rows = []
@@ -52,7 +52,7 @@ def compare(one: Run, other: Run, *, by: str = "op", quantiles: Sequence[float] 
 
 
 def _student(errors: float) -> float:
-    """How many standard errors to each side leave out this share, with four degrees of freedom (Shaw 2006)."""
+    """Returns Student's two-sided critical value at level `errors`, for four degrees of freedom (Shaw 2006)."""
     root = math.sqrt(errors * (2 - errors))
     return 2 * math.sqrt(math.cos(math.acos(root) / 3) / root - 1)
 
@@ -63,7 +63,7 @@ def _acknowledged(run: Run, by: str) -> pd.DataFrame:
 
 
 class _Sample:
-    """Latencies in ascending order, and how many of each block lie up to each."""
+    """Latencies in ascending order, with cumulative counts per block."""
 
     def __init__(self, ops: pd.DataFrame) -> None:
         ordered = ops.sort_values("latency_ms")
@@ -74,20 +74,20 @@ class _Sample:
         self._counted: Any = np.array([np.cumsum(block_of == block) for block in range(BLOCKS)])
 
     def quantile(self, share: float) -> float:
-        """Latency at this quantile, in ms; NaN where too few operations are behind it."""
+        """Returns the latency at this quantile, in ms; NaN if there are too few operations."""
         if not is_enough(len(self._latencies), share):
             return math.nan
         return float(self._at(np.ones((1, BLOCKS), dtype="int64"), share)[0])
 
     def error(self, share: float, seed: int) -> float:
-        """The standard error of the quantile's logarithm; NaN where there is nothing to tell it from."""
+        """Returns the standard error of the quantile's logarithm; NaN if there is too little data."""
         if self._is_short or not is_enough(len(self._latencies), share):
             return math.nan
         draws = np.random.default_rng(seed).multinomial(BLOCKS, np.full(BLOCKS, 1 / BLOCKS), size=DRAWS)
         return float(np.log(self._at(draws, share)).std() * math.sqrt(BLOCKS / (BLOCKS - 1)))
 
     def _at(self, draws: Any, share: float) -> Any:
-        """For each draw (how often each block is in it) the first latency up to which at least `share` of it lies."""
+        """Returns the `share` quantile of each draw. A draw holds how often each block was picked."""
         wanted = share * (draws @ self._counted[:, -1])
         low, high = np.zeros(len(draws), dtype="int64"), np.full(len(draws), len(self._latencies) - 1)
         while (low < high).any():

@@ -1,4 +1,4 @@
-"""A call in a few words, and why some calls cannot all have happened, where that is plain.
+"""Describes a call in a few words, and explains a linearizability violation where the reason is simple.
 
 Never:  pictures (timeline.py), verdicts (linearizability.py).
 """
@@ -25,7 +25,7 @@ from raft_actors.analysis.history import (
 )
 
 VALUE_SHOWN: Final = 16
-"""Characters of a value; of a longer one its beginning and its end."""
+"""Maximum characters shown of a value. A longer value keeps its beginning and its end."""
 NAME_SHOWN: Final = 18
 
 
@@ -88,7 +88,7 @@ def shortened(text: str, count_max: int) -> str:
 
 
 def plain(text: str) -> str:
-    """Without what a font may not have."""
+    """Escapes non-ASCII characters, which a font may lack."""
     return text.encode("ascii", "backslashreplace").decode()
 
 
@@ -101,7 +101,7 @@ class Reason:
 
     text: str
     calls: tuple[Call, ...]
-    """Those it speaks of: first one that has no place, then one that contradicts it, if two are enough to see it."""
+    """The calls that the text mentions: the call that fits no order, then a call that contradicts it, if found."""
 
 
 def last_returned(calls: Sequence[Call]) -> list[Call]:
@@ -112,7 +112,7 @@ def last_returned(calls: Sequence[Call]) -> list[Call]:
 
 
 def why(calls: Sequence[Call], *, is_smallest: bool = True) -> Reason:
-    """Why a failing prefix has no order, as far as two calls show it; what they show is a proof."""
+    """Explains why a failing prefix has no order. If two calls contradict each other, the explanation is a proof."""
     last = last_returned(calls)
     others = [call for call in calls if call.outcome is Outcome.OK]
     others.sort(key=lambda call: (isinstance(call.result, Written), call.returned or 0, _version(call.result) or 0))
@@ -169,12 +169,12 @@ def _heard(call: Call) -> str:
 
 
 def _version(result: Result | None) -> int | None:
-    """That the key had when the call took effect; 0: missing. None: not told."""
+    """Returns the key's version when the call took effect; 0 if the key was missing, None if unknown."""
     return result.version if isinstance(result, Written) else version_seen(result)
 
 
 def _value(call: Call) -> Hashable:
-    """That its version has, as far as the call alone tells."""
+    """Returns the value of the call's version, as far as the call alone reveals it."""
     match call.result:
         case Found(value=value):
             return value

@@ -43,13 +43,13 @@ FAULT: Final = "#999999"
 SIZED: Final = ("put", "get", "append")
 """Operations on one value each."""
 POINTS_MAX: Final = 100_000
-"""Operations in a picture. Of more a sample is drawn, and the title says so."""
+"""Maximum operations in a picture. Beyond that a sample is drawn, and the title says so."""
 FAULT_WIDTH: Final = 0.008
-"""Least width of a fault, as a share of the picture's: one that lasted for a moment is seen, too."""
+"""Minimum width of a fault, as a fraction of the picture's width, so that a momentary fault is visible."""
 LINE_CHARACTERS: Final = 105
 """Characters in a line of a title: more are cut off at the picture's edge."""
 TERM_WIDTH: Final = 0.08
-"""Least width of a term with its name, as a share of the picture's."""
+"""Minimum width of a term that gets a label, as a fraction of the picture's width."""
 SILENT_S: Final = 3.0
 """Each member is sampled twice a second. Its line breaks where samples are missing for longer than this."""
 STYLE: Final[dict[Any, Any]] = {
@@ -70,7 +70,7 @@ class Picture(Figure):
 
 
 def overview(run: Run) -> Figure:
-    """What one wants first: outcomes a second, latencies, and who led, one below the other."""
+    """Returns a figure of three stacked plots: outcomes per second, latencies, and the members' roles."""
     with rc_context(STYLE):
         figure = Picture(figsize=(10, 8), layout="constrained")
         top, middle, bottom = figure.subplots(3, 1, sharex=True, height_ratios=(2, 3, 1.2))
@@ -84,7 +84,7 @@ def overview(run: Run) -> Figure:
 
 
 def conditions(run: Run, *, named: bool = True) -> str:
-    """What numbers of this run hold for, in one line, which begins with its name unless that is told elsewhere."""
+    """Describes the run's setup in one line, which starts with the run's name if `named`."""
     meta = run.meta
     machines = len(meta.get("nodes") or ())
     facts = [
@@ -104,7 +104,7 @@ def _counted(count: int | None, what: str) -> str:
 
 
 def _load(ops: pd.DataFrame) -> str:
-    """How clients asked: a closed loop asks less of a slow store, so its latencies say less."""
+    """Describes the load. A closed loop asks less of a slow store, so its latencies mean less."""
     if ops.empty:
         return ""
     is_open = ops["t_intended"].notna()
@@ -204,8 +204,8 @@ def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
 
 
 def _roles(run: Run, member: str) -> list[tuple[int, str, Any]]:
-    """Moments at which a member took a role, or went down: time in ns, role, term. One that is killed says nothing of
-    it: the fault does."""
+    """Returns (time in ns, role, term) for each time that a member changed role or went down. A killed member records
+    no event, so kills come from the faults."""
     killed = run.faults[(run.faults["kind"] == "kill") & (run.faults["target"] == member)]
     found: list[tuple[int, str, Any]] = [(int(at_ns), "down", None) for at_ns in killed["t_start"]]
     events = run.events[run.events["member"] == member]
@@ -219,7 +219,7 @@ def _roles(run: Run, member: str) -> list[tuple[int, str, Any]]:
 
 
 def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
-    """Committed entries that each member did not know yet. The line breaks where it said nothing."""
+    """Plots how many committed entries each member did not know yet. A line breaks where samples are missing."""
     axes = _axes(ax)
     for look, (member, lag) in zip(
         _looks(), replication_lag(run.samples).groupby("member", observed=True), strict=False
@@ -237,7 +237,7 @@ def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
 
 
 def plot_tail(run: Run, by: str = "op", *, ax: Axes | None = None) -> Axes:
-    """The share of acknowledged operations that took longer, for each latency; both axes by powers of ten."""
+    """Plots, for each latency, the fraction of acknowledged operations that took longer, on log-log axes."""
     return _tail(run.ops, by, ax, [run])
 
 
@@ -268,7 +268,7 @@ def _tail(ops: pd.DataFrame, by: str, ax: Axes | None, runs: Iterable[Run]) -> A
 
 
 def _looks() -> Iterator[dict[str, Any]]:
-    """Colours and line styles, without an end: one for each line, however many there are."""
+    """Returns an endless cycle of colours and line styles, one for each plotted line."""
     return cycle({"color": colour, "linestyle": style} for style in ("-", "--", ":", "-.") for colour in SERIES)
 
 
@@ -280,14 +280,14 @@ def _axes(ax: Axes | None) -> Axes:
 
 
 def _title(axes: Axes, title: str, *runs: Run) -> None:
-    """With the conditions of the runs, where this is the only picture of its figure: several would repeat them."""
+    """Sets the title. Adds the runs' conditions only if the figure has no other plot, to avoid repeating them."""
     alone = len(axes.figure.axes) == 1
     facts = [fill(conditions(run), LINE_CHARACTERS) for run in (runs if alone else ())]
     axes.set_title("\n".join([title, *facts]), fontsize="medium", loc="left")
 
 
 def _plain_numbers(axis: Axis) -> None:
-    """Numbers at a logarithmic axis as people write them, and enough of them where it spans little."""
+    """Labels a logarithmic axis with plain numbers, including the minor ticks if its range is small."""
 
     def between(value: float, _: float) -> str:
         low, high = axis.get_view_interval()
@@ -309,7 +309,7 @@ def _end_s(run: Run) -> float:
 
 
 def _over_time(axes: Axes, run: Run, title: str, *, leaders: bool = True, named: Sequence[Artist] = ()) -> Axes:
-    """Shade the faults, mark changes of leader, and name what is seen; `named`, too."""
+    """Shades the faults, marks the leader changes, and adds a legend that includes `named`."""
     end_s = _end_s(run)
     for start, end in zip(run.faults["t_start"], run.faults["t_end"], strict=True):
         begin = start / 1e9
@@ -318,7 +318,7 @@ def _over_time(axes: Axes, run: Run, title: str, *, leaders: bool = True, named:
     if leaders:
         changes = run.events[run.events["kind"] == "leader"].assign(term=lambda found: detail(found, "term"))
         moments = changes.drop_duplicates("term")["t_event"]
-        for number, at_ns in enumerate(moments[moments > 0]):  # one that led before the run began is no change
+        for number, at_ns in enumerate(moments[moments > 0]):  # a leader from before the run is no change
             label = "_" if number else "new leader"  # the legend names one of them
             axes.axvline(at_ns / 1e9, color="#000000", linewidth=0.8, linestyle=":", zorder=1, label=label)
     axes.set_xlim(0, end_s)

@@ -62,24 +62,24 @@ UNSEEN: Final = _Unseen()
 
 
 def class_of(value: Hashable) -> ValueClass:
-    """A value as it is compared: 1, 1.0 and True are three."""
+    """Returns the key by which values are compared: 1, 1.0 and True all differ."""
     return type(value), value
 
 
 def fits(one: Hashable, other: Hashable) -> bool:
-    """Whether they can be the same value; one that is not seen may be any."""
+    """Whether the two values can be equal. `UNSEEN` matches any value."""
     return one is UNSEEN or other is UNSEEN or class_of(one) == class_of(other)
 
 
 def appends_as(value: Hashable) -> Hashable:
-    """Two values can be appended to each other if they have the same here; None: to none."""
+    """Returns the value's kind: only values of the same kind can be appended to each other. None: not appendable."""
     if isinstance(value, Fingerprint):
         return value.kind if value.kind in _APPENDABLE_KINDS else None
     return type(value) if isinstance(value, _APPENDABLE) else None
 
 
 def joined(value: Hashable, appended: Hashable) -> Hashable | None:
-    """The value that an append makes of two known ones; None: they cannot be appended."""
+    """Returns the result of appending one known value to another; None if their kinds do not allow it."""
     kind = appends_as(appended)
     if kind is None or appends_as(value) != kind:
         return None
@@ -103,10 +103,10 @@ def size_of(value: Hashable) -> int:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Found:
-    """A get saw this."""
+    """The result of a get."""
 
     value: Hashable
-    """`UNSEEN` where it was not written down; of no meaning for a missing key."""
+    """`UNSEEN` if the value was not recorded; meaningless for a missing key."""
     version: int
     """0: the key is missing."""
 
@@ -123,9 +123,9 @@ class Deleted:
     """A delete happened."""
 
     found: bool | None
-    """Whether there was something to remove; None where it was not written down."""
+    """Whether there was something to remove; None if not recorded."""
     version: int | None = None
-    """The number of the write that removed it; None: there was none, or it was not written down."""
+    """The delete's write number; None if it removed nothing or the number was not recorded."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,12 +133,12 @@ class Mismatch:
     """Refused: the key had another version than `if_version`."""
 
     current: int | None
-    """Which; 0: the key is missing. None where it was not written down."""
+    """The key's actual version; 0 if the key is missing, None if not recorded."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WrongType:
-    """Refused: what the key holds and what was to be appended do not go together."""
+    """Refused: the stored value and the appended value have incompatible types."""
 
 
 Result: TypeAlias = Found | Written | Deleted | Mismatch | WrongType
@@ -157,7 +157,7 @@ def version_seen(result: Result | None) -> int | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Call:
-    """One operation on one key. Times are of one clock, in any unit."""
+    """One operation on one key. All times come from one clock, in any unit."""
 
     op_id: str
     client: str
@@ -206,12 +206,12 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
     """The calls of a run's `ops`, in the rows' order; an operation on several keys is one call for each of them, all
     with its op_id and its times.
 
-    A row holds the fingerprints of values: enough to tell whether two are the same, and what an append makes. In runs
-    of format 1 it holds none; versions are unique in a store, so they tell which write a get has seen, and not whether
-    the value was right. A scan has also seen which keys are missing, of those that the history knows; a key that was
-    gone for good is not mentioned, or a queue would have as many calls as the square of its jobs. Left out are stale
-    reads, which promise nothing that a history could break, and operations whose row does not name their keys: see
-    `unnamed_writes`, `unnamed_reads`. The end of a lease is no row; a call of unknown outcome stands for it.
+    A row holds fingerprints of values, enough to compare two values and to compute an append. Runs of format 1 have
+    none: their versions, unique in a store, show which write a get saw, but not whether the value was right. A scan
+    also counts as finding the history's other keys in its range missing, except keys already gone for good; otherwise a
+    queue's calls would be quadratic in its jobs. Stale reads are omitted, because they promise nothing that a history
+    could break, and so are operations whose row names no keys: see `unnamed_writes`, `unnamed_reads`. The end of a
+    lease has no row; a call of unknown outcome represents it.
     """
     promised = [row for row in rows if row.get("consistency") != "stale"]
     names = {row["key"] for row in promised if row.get("key") is not None}
@@ -227,7 +227,7 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
 
 
 def _ends_of_lease(call: Call) -> Iterator[Call]:
-    """What was written with a lease may go with it: a delete of that version, which happens at some time or never."""
+    """Models the expiry of a leased write: a delete of that version, which happens at any time or never."""
     if (
         call.op in (Op.PUT, Op.APPEND)
         and call.outcome is not Outcome.NOT_DONE
@@ -247,15 +247,15 @@ def _ends_of_lease(call: Call) -> Iterator[Call]:
 
 
 def unnamed_writes(rows: Iterable[Mapping[str, Any]]) -> int:
-    """How many rows are of writes that may have happened to keys that they do not name; with one, reads of any key may
-    see what no row tells."""
+    """Counts the writes that may have happened but whose row names no keys. With even one, a read of any key may see an
+    unrecorded value."""
     return sum(
         row["op"] in (_PUT_MANY, _COMMIT) and row.get("parts") is None and row["status"] != _NOT_DONE for row in rows
     )
 
 
 def unnamed_reads(rows: Iterable[Mapping[str, Any]]) -> int:
-    """How many rows are of answered reads that do not name what they saw, so that it cannot be judged."""
+    """Counts the answered reads whose row does not record what they saw, so that they cannot be checked."""
     return sum(
         row["op"] in _SEVERAL_READ
         and row.get("parts") is None
@@ -274,8 +274,8 @@ _NOT_DONE: Final = Outcome.NOT_DONE.value
 
 
 def _gone(rows: Iterable[Mapping[str, Any]]) -> dict[str, int]:
-    """By key: the time from which on it was certainly missing for good, because a delete that began after all of the
-    key's writes had returned had itself returned by then."""
+    """Maps keys to the time after which they are missing for good: the earliest return of a delete that began after all
+    of the key's writes had returned."""
     written: defaultdict[str, float] = defaultdict(lambda: -inf)
     deletes = []
     for row in rows:
@@ -306,7 +306,7 @@ def _calls(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int])
         returned=None if returned is None else int(returned),
     )
     if row.get("key") is not None and row["op"] in _OPS:
-        op = Op.PUT if row["op"] == _ADD else Op(row["op"])  # of the sum, if the key had the version before
+        op = Op.PUT if row["op"] == _ADD else Op(row["op"])  # an add is a conditional put of the sum
         result = _result(op, outcome, row)
         yield call(
             op=op,
@@ -368,7 +368,7 @@ def _left_out(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, in
 
 
 def _result(op: Op, outcome: Outcome, row: Mapping[str, Any]) -> Result | None:
-    """What the store computed; None: nothing, or the client did not learn it."""
+    """Returns the result that the store computed; None if there is none or the client did not learn it."""
     if outcome is Outcome.NOT_DONE and row.get("error") in COMPUTED:
         return Mismatch(current=_number(row.get("version"))) if row["error"] == COMPUTED[0] else WrongType()
     if outcome is not Outcome.OK:
@@ -393,12 +393,12 @@ def _number(number: Any) -> int | None:
 
 
 def occupied_until(call: Call) -> int | None:
-    """Its return; None: for ever, since it may take effect at any time, whatever its caller has heard."""
+    """Returns the call's return time, or None if its outcome is unknown: it may then take effect at any time."""
     return None if call.outcome is Outcome.UNKNOWN else call.returned
 
 
 def lanes(calls: Sequence[Call]) -> list[int]:
-    """For each call the lowest lane of its client, from 0, that is free when the call is invoked.
+    """Assigns each call the lowest lane of its client, from 0, that is free when the call is invoked.
 
     Calls that overlap never share a lane. An invocation at the moment of a return overlaps, as it does for the judge.
     """

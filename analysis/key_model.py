@@ -34,9 +34,9 @@ State: TypeAlias = tuple[int, int, int]
 """(value's number, its version or `UNHEARD`, the lowest number that the newest write of this key can have had)."""
 
 MISSING: Final = 0
-"""The value's number of a key that is not there; its version is 0."""
+"""The value number of a missing key, whose version is 0."""
 ANYTHING: Final = 1
-"""The value's number of a key of which nothing is known yet: it may be missing, too."""
+"""The value number of a key about which nothing is known yet; the key may also be missing."""
 UNHEARD: Final = -1
 BEGINNING: Final[State] = (MISSING, 0, 0)
 """State of a key in a store that was made with the history."""
@@ -46,7 +46,7 @@ RESUMED: Final[State] = (ANYTHING, UNHEARD, 0)
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """A value of which only this is known: what was appended since anything may have been there."""
+    """A value of which only a suffix is known: the part appended to an unknown value."""
 
     end: Hashable
 
@@ -61,11 +61,11 @@ class KeyModel:
 
     @property
     def value_count(self) -> int:
-        """Values that it keeps: each that an append can have made is one."""
+        """Number of values kept, including each value that an append may have produced."""
         return len(self._values)
 
     def step(self, state: State, call: Call) -> State | None:
-        """What is there after `call` took effect; None: it cannot have happened here, or had no effect that shows.
+        """Returns the state after `call` takes effect; None if it cannot happen here or has no visible effect.
 
         The latter is for calls whose outcome is unknown: they need not happen at all.
         """
@@ -92,7 +92,7 @@ class KeyModel:
             may_be = may_end_in(found.value, stored.end) if isinstance(stored, Ending) else stored is UNSEEN
             if seen != number and not may_be:
                 return None
-            state = (seen, *state[1:])  # who knew nothing of it knows it from now on
+            state = (seen, *state[1:])  # an unknown value is known from now on
         return self._told(state, found.version)
 
     def _write(self, state: State, call: Call) -> State | None:
@@ -117,7 +117,7 @@ class KeyModel:
         return (number, result.version, result.version) if result.version > lowest else None
 
     def _append(self, before: int, call: Call) -> int | None:
-        """The number of the value that is there afterwards; None: they do not go together."""
+        """Returns the value number after the append; None if the types are incompatible."""
         if call.value is not UNSEEN and appends_as(call.value) is None:
             return None
         if before == MISSING:
@@ -141,7 +141,7 @@ class KeyModel:
         number, _, lowest = told
         if number == MISSING:
             return told if call.outcome is Outcome.OK and not found else None
-        if number == ANYTHING and not found:  # it was missing, or who knows
+        if number == ANYTHING and not found:  # the key was missing, or the result is unknown
             return (MISSING, 0, lowest) if found is None else self._told(told, 0)
         if found is False:
             return None
@@ -166,7 +166,7 @@ class KeyModel:
         return state if if_version is None else self._told(state, if_version)
 
     def _mismatch(self, state: State, call: Call, result: Mismatch) -> State | None:
-        """One that names no version (the store's do) is not held against reads that tell the version later."""
+        """Applies a refusal. If it names no version (the store's refusals do), later reads are not held against it."""
         if result.current is not None:
             refuses = call.if_version not in (None, result.current)
             return self._told(state, result.current) if refuses else None
@@ -194,7 +194,7 @@ class KeyModel:
 
 
 def _appended(stored: Hashable, value: Hashable) -> Hashable | None:
-    """What an append leaves where something may be that is not seen; None: they do not go together."""
+    """Returns the result of an append in which either value may be unknown; None if the types are incompatible."""
     if value is UNSEEN:
         return UNSEEN
     if stored is UNSEEN:

@@ -2,16 +2,16 @@
 
 Never:  what a call does (key_model.py), files, pandas.
 
-How it searches. A call may be next if it was invoked before the first return among those that have not taken effect.
-Try one, go on; at a return that cannot be passed, go back and try another. A pair (which calls took effect, state)
-that was reached before is not entered again. Without recursion: histories are longer than Python's stack.
+The search: a call may go next if it was invoked before the first return among the calls that have not taken effect. Try
+such a call and continue; at a return that cannot be passed, backtrack. A pair (calls that took effect, state) is never
+visited twice. The search is iterative, because histories are longer than Python's stack is deep.
 
-- A call whose outcome is unknown stays open to the end: it may take effect at any time after its invocation, or
-  never. It is tried where nothing else fits, since most that are unknown make the search wide and decide nothing.
-- Writes whose versions were told are tried in the order of their versions: a key's versions rise, so one that was
-  passed over has no place any more.
-- A key that nothing but appends wrote only grows. So an append has no place while a read is still to come that saw less
-  than would be there: of a dozen that are unknown few are tried, and not in every order.
+- A call whose outcome is unknown stays open to the end: it may take effect at any time after its invocation, or never.
+  It is tried only when nothing else fits, since most such calls widen the search and decide nothing.
+- Writes with known versions are tried in version order: a key's versions rise, so a skipped write cannot be placed
+  later.
+- A key written only by appends only grows. So an append cannot go next while a remaining read saw less than the append
+  would leave. This prunes most orders of appends with unknown outcomes.
 - A call that fits, changes nothing and never would, given what it was told (a read, a refusal, a delete that found
   nothing), is taken at once, and nothing else is tried in its place: in any order that works without it here, it can
   be moved here.
@@ -50,12 +50,12 @@ from raft_actors.analysis.key_model import BEGINNING, RESUMED, KeyModel, State
 ROWS_SHOWN: Final = 20
 """Calls of a failing prefix that a text shows."""
 CLOCK_EVERY: Final = 1024
-"""Steps of a search between two looks at the clock."""
+"""Search steps between two checks of the clock."""
 STATES_MAX: Final = 1_000_000
-"""What the search of one key may keep beside what a walk through its history takes: pairs that were reached, and
-values. The system may end a process that asks for too much before Python can raise MemoryError."""
+"""Maximum visited pairs and values that one key's search may keep, beyond those of a single pass over its history. The
+operating system may kill a process that asks for too much before Python can raise MemoryError."""
 STATE_BYTES: Final = 400
-"""Memory that one of them takes, about."""
+"""Approximate memory of one such pair or value."""
 MEMORY_BUDGET_MB: Final = STATES_MAX * STATE_BYTES // 1_000_000
 
 
@@ -80,7 +80,7 @@ class Spent(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """On one key."""
+    """The verdict on one key."""
 
     key: str
     judgement: Judgement
@@ -88,12 +88,12 @@ class Verdict:
     steps: int
     """Effects that the search tried."""
     failing: tuple[Call, ...] = ()
-    """In an illegal history the calls up to the first return at which there is no order any more. Calls that
-    return later are open in it: their results are not part of what fails."""
+    """The failing prefix of an illegal history: the calls up to the first return at which no order exists. Calls that
+    return later are open in the prefix, so their results play no part in the failure."""
     is_smallest: bool = True
     """False: the budget was spent before the smallest prefix was found; `failing` fails all the same."""
     spent: Spent | None = None
-    """Why nothing was found, where the judgement is UNKNOWN."""
+    """The budget that ran out, if the judgement is UNKNOWN."""
 
     def rows(self) -> list[dict[str, Any]]:
         return [call.row() for call in self.failing]
@@ -113,8 +113,8 @@ def judge(
     time_budget_s: float | None = None,
     steps_max: int | None = None,
 ) -> list[Verdict]:
-    """The verdict on each key, by key. The budgets are per key; steps, unlike seconds, are the same on any machine, and
-    the smallest prefix that fails has as many again.
+    """Returns a verdict per key, sorted by key. The budgets are per key. Steps, unlike seconds, are the same on any
+    machine; the search for the smallest failing prefix gets another `steps_max` steps.
 
     `begins_empty`: every key is missing at first; else nothing is known of what was there before.
     """
@@ -130,11 +130,11 @@ def judge_key(
     steps_max: int | None = None,
     states_max: int = STATES_MAX,
 ) -> Verdict:
-    """The verdict on calls that all concern one key. `states_max`: how much it may keep, `STATE_BYTES` bytes each."""
+    """Checks calls that all concern one key. The search may keep `states_max` states of `STATE_BYTES` bytes each."""
     assert calls, "a history of nothing: the caller should have skipped it"
     assert len({call.key for call in calls}) == 1, "calls of several keys: use judge"
     end_s = None if time_budget_s is None else time.monotonic() + time_budget_s
-    states_max += 2 * len(calls)  # each call reaches a state and may make a value: that is as much as the history takes
+    states_max += 2 * len(calls)  # a single pass needs one state and at most one value per call
     budget = _Budget(end_s, steps_max, states_max)
     relevant = _relevant(calls)
     beginning = BEGINNING if begins_empty else RESUMED
@@ -160,7 +160,7 @@ def judge_key(
 
 
 def _relevant(calls: Iterable[Call]) -> list[Call]:
-    """The calls by invocation, without those that say nothing: what did not happen, and reads without an answer."""
+    """Returns the calls sorted by invocation, without calls that did not happen and reads without an answer."""
     return sorted(
         (
             call
@@ -176,8 +176,8 @@ def _is_open(call: Call) -> bool:
 
 
 def _smallest_failing(calls: Sequence[Call], beginning: State, budget: _Budget) -> tuple[tuple[Call, ...], bool]:
-    """The prefix that ends with the first return from which on there is no order; by halving, since a prefix of a
-    history that has an order has one too."""
+    """Returns the smallest failing prefix found, and whether the budget sufficed. Bisects, since every prefix of a
+    linearizable history is linearizable."""
     returns = sorted(_return_of(call) for call in calls if not _is_open(call))
     low, high = 0, len(returns) - 1  # the prefix up to returns[high] fails
     decided = True
@@ -195,7 +195,7 @@ def _smallest_failing(calls: Sequence[Call], beginning: State, budget: _Budget) 
 
 
 def _prefix(calls: Iterable[Call], end: int) -> list[Call]:
-    """What was known at `end`: calls that return later are open, those invoked later are not there."""
+    """Returns the history as known at `end`: calls that return later are open, calls invoked later are omitted."""
     return [
         call
         if _is_open(call) or _return_of(call) <= end
@@ -217,7 +217,7 @@ class _Budget:
     """How much may be searched, and what ran out."""
 
     def __init__(self, end_s: float | None, steps_max: int | None, states_max: int) -> None:
-        """`end_s`: of `time.monotonic`."""
+        """`end_s` is a deadline by `time.monotonic`."""
         self.steps = 0
         self.spent: Spent | None = None
         self._steps_max = steps_max
@@ -247,7 +247,7 @@ class _Events:
         )  # an invocation at the moment of a return comes first: they overlap
         self.end = len(moments) + 1
         self.call = [-1] * (self.end + 1)
-        """By position: the call that is invoked there; -1 for a return."""
+        """The call invoked at each position; -1 for a return."""
         self.time = [0] * (self.end + 1)
         self.following = list(range(1, self.end + 2))
         self._before = list(range(-1, self.end + 1))
@@ -262,14 +262,14 @@ class _Events:
                 self._invocation[number] = position
 
     def take(self, number: int) -> None:
-        """The call took effect."""
+        """Unlinks the events of a call that took effect."""
         following, before = self.following, self._before
         for position in (self._invocation[number], self._return[number]):
             following[before[position]] = following[position]
             before[following[position]] = before[position]
 
     def put_back(self, number: int) -> int:
-        """It did not; in the reverse order of `take`. Returns what follows its invocation."""
+        """Undoes the most recent `take`. Returns the position after the call's invocation."""
         following, before = self.following, self._before
         for position in (self._return[number], self._invocation[number]):
             following[before[position]] = position
@@ -278,11 +278,11 @@ class _Events:
 
 
 def _answer(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | None:
-    """`_search`, where a machine without memory is a budget that was spent: a fault found elsewhere stays one."""
+    """Runs `_search`, treating MemoryError as a spent budget, so that violations found elsewhere still count."""
     try:
         return _search(calls, beginning, budget)
     except MemoryError:
-        pass  # until here the error holds all that the search kept, and there is no room for anything
+        pass  # leave the handler first: the traceback keeps the search's memory alive
     budget.spent = Spent.MEMORY
     return None
 
@@ -358,14 +358,14 @@ def _search(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | 
 
 
 def _is_harmless(call: Call) -> bool:
-    """Whether it changed nothing, as it was told. (Of a delete that was not told what it found that is not known.)"""
+    """Whether the call's result shows that it changed nothing. A delete with an unknown `found` does not qualify."""
     return call.outcome is Outcome.OK and (
         isinstance(call.result, Found | Mismatch | WrongType) or call.result == Deleted(found=False)
     )
 
 
 def _ranks(calls: Sequence[Call]) -> list[int]:
-    """For each call the number of writes with a known version below its own; -1 if it has none."""
+    """Returns each call's rank among the writes with a known version; -1 for other calls."""
     versions = {
         number: call.result.version
         for number, call in enumerate(calls)
@@ -378,7 +378,7 @@ def _ranks(calls: Sequence[Call]) -> list[int]:
 
 
 def _sizes_seen(calls: Sequence[Call]) -> dict[int, int]:
-    """By read: the size of the value that it saw, where a key only grows; else empty."""
+    """Maps each read to the size of the value that it saw, if the key only grows. Otherwise returns an empty dict."""
     kinds: set[Hashable] = set()
     seen: dict[int, Hashable] = {}
     for number, call in enumerate(calls):

@@ -1,4 +1,4 @@
-"""A run's directory becomes five checked frames.
+"""Loads a run's directory into five validated frames.
 
 Never:  what the numbers say (metrics.py); how a run is written (raft_actors/recording).
 
@@ -63,8 +63,8 @@ HAS_PARQUET: Final = read_schema is not None
 class Run:
     """One run: its frames, with the columns and dtypes of the schema, empty ones included, and what is known of it.
 
-    Each frame is sorted by its own clock (ops by `t_invoke`), whatever process wrote which row when, with the index 0
-    to n - 1: `rolling`, `diff`, `shift` and plots of lines take the rows as they come."""
+    Each frame is sorted by its own time column (ops by `t_invoke`), regardless of the order of writing, and indexed 0
+    to n - 1, so `rolling`, `diff`, `shift` and line plots work directly."""
 
     path: Path
     ops: pd.DataFrame
@@ -76,7 +76,7 @@ class Run:
     """meta.json, and `complete` (closed, and every row written is here), `lines_unreadable` (by frame)."""
 
     def __repr__(self) -> str:
-        """What is in it, a line for each frame."""
+        """Summarises the run, with a line for each frame."""
         lines = [f"  .{name:8}{count:>10,} rows   {most}" for name, count, most in self._contents()]
         end = "  run.plot() draws it, analysis.summary(run.ops) counts and times it>"
         return "\n".join([f"<Run {self._headline()}", *lines, end])
@@ -106,13 +106,13 @@ class Run:
             yield name, int(counts.sum()), most
 
     def plot(self) -> Figure:
-        """The figure that people want first, as `analysis.overview`. Only now matplotlib is loaded."""
+        """Returns the figure of `analysis.overview`. Imports matplotlib only when called."""
         figure: Figure = import_module("raft_actors.analysis.figures").overview(self)
         return figure
 
     @property
     def gaps(self) -> list[str]:
-        """Why it shows less than a whole run would, a sentence for each reason; empty where it is whole."""
+        """The reasons why the run is incomplete or void, a sentence each; empty if there are none."""
         return [*gaps_of(self, FRAMES), *void(self)]
 
     @property
@@ -144,12 +144,11 @@ def void(run: Run) -> Iterator[str]:
 
 
 def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
-    """Read the run in this directory. `ops`: only these columns of that frame, and `OPS_ALWAYS`: a run may have more
-    operations than the memory takes as a whole. What needs others raises KeyError.
+    """Loads the run in this directory. `ops` limits that frame to these columns and `OPS_ALWAYS`, for runs that do not
+    fit in memory. A function that needs another column then raises KeyError.
 
-    Raises `NotARun` when there is none, `NewerRunFormat`, `RunDamaged` (file, line or column) when a file is not what
-    the schema says, and ValueError for a column that there is none of. A torn line is no damage: it is left out and
-    counted.
+    Raises `NotARun` if the directory holds no run, `NewerRunFormat`, `RunDamaged` (with file, line or column) if a file
+    violates the schema, and ValueError for an unknown column. A torn line is not damage: it is skipped and counted.
     """
     directory = Path(path)
     meta = _read_meta(directory)
@@ -186,10 +185,10 @@ def _share_names(frames: Mapping[str, pd.DataFrame]) -> None:
 
 
 def concat(runs: Mapping[str, Run], frame: str = "ops") -> pd.DataFrame:
-    """This frame of several runs in one, with a column `run` that holds the name given to each.
+    """Concatenates this frame of several runs, and adds a column `run` with each run's name.
 
-    Their times have nothing to do with each other: those of one run are since its own start. Raises KeyError for a
-    frame that there is none of, and ValueError without a run.
+    Times of different runs are unrelated: each run counts from its own start. Raises KeyError for an unknown frame, and
+    ValueError if `runs` is empty.
     """
     if not runs:
         raise ValueError("concat needs at least one run")
@@ -231,10 +230,10 @@ def close_run(path: str | Path) -> bool:
 
 
 def frame_from_rows(name: str, rows: Iterable[Row], *, utc_start_ns: int = 0) -> pd.DataFrame:
-    """Rows as `record` takes them, as the frame that `load_run` makes of them.
+    """Converts rows, as `record` takes them, to the frame that `load_run` would return for them.
 
     `utc_start_ns`: the start of the run in UTC, ns since 1970, for the column `time`. Raises `RunDamaged` for a row
-    that does not fit the schema, KeyError for a frame that is none of it.
+    that does not fit the schema, KeyError for an unknown frame.
     """
     frame, rows = FRAMES[name], list(rows)
     try:
@@ -293,8 +292,8 @@ def _load_frame(directory: Path, frame: FrameSchema, meta: dict[str, Any]) -> tu
 
 
 def _read_lines(path: Path, frame: FrameSchema) -> tuple[Columns, int, int]:
-    """Columns of a spool, the number of their rows, and how many lines are no JSON: the torn last one of a run that was
-    cut off, or damage."""
+    """Returns a spool's columns, its row count, and the number of lines that are not JSON: damaged lines, or the torn
+    last line of a run that was cut off."""
     columns: Columns = {}
     wanted = {column.key for column in frame.columns}
     row_count = unreadable_count = 0
@@ -338,7 +337,7 @@ def _load_parquet(path: Path, frame: FrameSchema, meta: dict[str, Any]) -> pd.Da
 
 
 def _frame_of(frame: FrameSchema, columns: Columns, row_count: int, utc_start_ns: int) -> pd.DataFrame:
-    """Empties `columns`: a run may be half as large as the memory."""
+    """Builds the frame, emptying `columns` as it goes: a run may fill half the memory."""
     made = {}
     for column in frame.columns:
         values = columns.pop(column.key, None) or [None] * row_count
@@ -370,9 +369,9 @@ def _typed(column: Column, values: pd.Series[Any]) -> pd.Series[Any]:
 
 
 def _completed(frame: FrameSchema, loaded: pd.DataFrame, utc_start_ns: int) -> pd.DataFrame:
-    """The frame by time, with what is computed when it is loaded: `time`, and the latency of operations that lack it.
+    """Sorts the frame by time and adds the computed values: `time`, and the latency of operations that lack it.
 
-    Rows of one moment stay as they were written."""
+    Rows with equal times keep the order in which they were written."""
     loaded = loaded.sort_values(frame.clock, kind="stable", ignore_index=True)
     if frame.name == "ops":
         if (loaded["t_return"] < loaded["t_invoke"]).any():

@@ -33,17 +33,17 @@ DTYPES: Final = {
     "n_unknown": "int64",
     "n_not_done": "int64",
 }
-"""Columns of the answer. `t_leader`, `last_ok_before`, `first_ok_after`: ns since run start."""
+"""Columns of `leader_gaps`. `t_leader`, `last_ok_before`, `first_ok_after`: ns since run start."""
 
 
 def summary(ops: pd.DataFrame, by: str | Sequence[str] = "op", *, include_failed: bool = False) -> pd.DataFrame:
     """One row per value of `by` (columns of `ops`): how many operations, how they ended, how fast, how often.
 
-    `count`, `ok`, `not_done`, `unknown`: operations. `rate`: ok per second between the group's first invocation and
-    its last return; NaN where that is no time. `mean_ms`, and `p50_ms` ... `max_ms`: quantiles, each one a latency that
-    was observed (the smallest that at least this share did not exceed); NaN where too few are behind it: p99 needs a
-    hundred. They are of the ok ones only, and what was not ok stands beside them as counts: a quantile that hides its
-    timeouts says nothing. `include_failed`: they are of all that ended, timeouts too.
+    `count`, `ok`, `not_done`, `unknown`: operations. `rate`: ok per second between the group's first invocation and its
+    last return; NaN if no time passed. `mean_ms`, and the quantiles `p50_ms` ... `max_ms`: each quantile is an observed
+    latency (nearest rank), or NaN with too few operations: p99 needs a hundred. Latencies cover only ok operations,
+    with the others counted beside them, because a quantile that hides its timeouts means nothing. With `include_failed`
+    they cover all operations that ended, timeouts too.
 
     Raises ValueError for a column that `ops` does not have.
     """
@@ -87,8 +87,8 @@ def columns_of(frame: pd.DataFrame, by: str | Sequence[str], name: str) -> list[
 def quantiles_by(
     values: pd.Series[float], groups: pd.Series[int], group_count: int, quantiles: Mapping[str, float] = QUANTILES
 ) -> dict[str, Any]:
-    """By name: `nearest_rank` of the values of each group, NaN where too few are behind it. All groups are sorted at
-    once: one after the other takes minutes for 25,000 of them."""
+    """Maps each quantile's name to the `nearest_rank` of every group, NaN for a group with too few values. Sorts all
+    groups at once, because sorting 25,000 groups one by one takes minutes."""
     is_there = values.notna()
     of_group, known = groups[is_there].to_numpy(), values[is_there].to_numpy(dtype="float64")
     ordered = known[np.lexsort((known, of_group))]
@@ -104,13 +104,13 @@ def quantiles_by(
 
 
 def is_enough(count: Any, share: float) -> Any:
-    """Whether so many values (a number, or an array of them) are enough for this quantile: p99 needs a hundred, p99.9 a
-    thousand. The largest one is known of any."""
+    """Whether `count` values (a number or an array) are enough for this quantile: p99 needs a hundred, p99.9 a
+    thousand, the maximum only one."""
     return (count > 0) & ((share == 1) | (count * (1 - share) >= 1 - 1e-9))
 
 
 def nearest_rank(values: pd.Series[float], share: float) -> float:
-    """The smallest of the values that at least `share` of them do not exceed; NaN of nothing."""
+    """Returns the smallest value that at least `share` of the values do not exceed; NaN if there are none."""
     ordered = values.dropna().sort_values()
     if ordered.empty:
         return math.nan
@@ -119,7 +119,7 @@ def nearest_rank(values: pd.Series[float], share: float) -> float:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaderChange:
-    """The first news of a term's leader."""
+    """The first recorded event of a term's leader."""
 
     term: int
     leader: str
@@ -135,15 +135,15 @@ def leader_gaps(
     writes: Collection[str] = WRITE_OPS,
     clock_bound_ns: int = 0,
 ) -> pd.DataFrame:
-    """The silence around each leader change, one row per term that had a leader, in their order.
+    """Returns the gap in acknowledgements around each leader change: a row per term that had a leader, in order.
 
-    `t_end`: end of the run, ns since its start; the last time that ops and events know, where that is later or nothing
-    is given. `writes`: the operations that write; all others read. `clock_bound_ns`: how far clients' clocks may be
-    off, `run.meta["clock_bounds_ns"]["ops"]`; a gap that is shorter than two of them may differ is not known.
+    `t_end`: end of the run, ns since its start; the last time in ops and events is used if that is later or `t_end` is
+    None. `writes`: the operations that write; all others read. `clock_bound_ns`: how far clients' clocks may be off,
+    `run.meta["clock_bounds_ns"]["ops"]`; a gap shorter than twice this bound is unknown.
 
-    Writes and reads each have a gap of their own, told by the rules below, for one may be answered while the other
-    waits. Stale reads are in neither: any member answers them, without a leader. An operation is *acknowledged* when
-    the store has committed and computed it; a refusal for what the key holds is too, and its row names a term as well.
+    The rules below give writes and reads separate gaps, because one kind may be answered while the other waits. Stale
+    reads are in neither: any member answers them, without a leader. An operation is *acknowledged* when the store has
+    committed and computed it. That includes a refusal based on the key's contents, whose row also names a term.
 
     1. The *moment* of the change is when the new leader of the term said so (event `leader`), or the first
        acknowledgement that names this term (`ops.term`), if that came earlier: an event of another host may be late.
@@ -156,13 +156,13 @@ def leader_gaps(
     5. Without such an acknowledgement the gap is open and is closed by the end of the run.
     6. If nothing was wanted between `last_ok_before` and the end of the gap, there is none (NaN).
 
-    A gap cannot be told finer than operations were tried: with one client that writes every 10 ms, to 10 ms. Two
-    changes without an acknowledgement between them share one gap, and both rows show it.
+    A gap's resolution is the interval between attempts: 10 ms with one client that writes every 10 ms. Two changes
+    without an acknowledgement between them share one gap, and both rows show it.
 
-    Columns: term, t_leader, leader_before (null for the first one seen), leader_after; write_gap_ms, read_gap_ms (NaN:
-    none waited, or not known); gap_ms, the longer of the two; of that one last_ok_before and first_ok_after (ns since
-    run start, null where its kind has none) and recovered (something was acknowledged afterwards); n_unknown and
-    n_not_done (operations under way in their gap that ended so, unacknowledged).
+    Columns: term, t_leader, leader_before (null for the first leader), leader_after; write_gap_ms, read_gap_ms (NaN: no
+    client waited, or unknown); gap_ms, the longer of the two, with its last_ok_before and first_ok_after (ns since run
+    start, null if there is none) and recovered (something was acknowledged afterwards); n_unknown and n_not_done
+    (unacknowledged operations in flight during their gap, by outcome).
 
     Raises `RunDamaged` for a `leader` event without member or term, ValueError for frames of several runs (`concat`).
     """
@@ -176,7 +176,7 @@ def leader_gaps(
 
 
 def refuse_several_runs(*frames: pd.DataFrame) -> None:
-    """Raise ValueError where times of several runs would be held against each other."""
+    """Raises ValueError if a frame mixes several runs, whose times cannot be compared."""
     if any("run" in frame and frame["run"].nunique() > 1 for frame in frames):
         raise ValueError("these rows come from several runs, and each run has its own clock: pass the rows of one run")
 
@@ -188,7 +188,7 @@ def writes_and_reads(ops: pd.DataFrame, writes: Collection[str]) -> tuple[pd.Dat
 
 
 def is_acknowledged(ops: pd.DataFrame) -> pd.Series[bool]:
-    """Whether the store has committed and computed each: a refusal for what a key holds names a term, too."""
+    """Whether the store committed and computed each operation. A computed refusal counts: it names a term too."""
     return (ops["status"] == "ok") | ops["term"].notna()
 
 
@@ -203,13 +203,13 @@ def longer_gap(of_writes: dict[str, Any], of_reads: dict[str, Any]) -> dict[str,
 
 
 def known_gaps(rows: pd.DataFrame, clock_bound_ns: int) -> pd.DataFrame:
-    """The rows without gaps that are shorter than two clients' clocks may differ."""
+    """Sets gaps to NaN that are shorter than the possible skew between two clients' clocks."""
     gaps = rows[["gap_ms", "write_gap_ms", "read_gap_ms"]]
     return rows.assign(**gaps.where(gaps >= 2 * clock_bound_ns / 1e6))
 
 
 def run_end(ops: pd.DataFrame, events: pd.DataFrame, t_end: int | None) -> int:
-    """ns since the start of the run: `t_end`, or the last time that ops and events know, where that is later."""
+    """Returns the run's end in ns since its start: `t_end`, or the last time in ops and events if that is later."""
     known = [_latest(ops["t_return"].dropna()), _latest(ops["t_invoke"]), _latest(events["t_event"]), t_end]
     return max((t for t in known if t is not None), default=0)
 
@@ -271,7 +271,7 @@ def _first_waiting(ops: pd.DataFrame, last_ok: int | None) -> int | None:
 
 
 def _ended(ops: pd.DataFrame) -> pd.Series[int]:
-    """When the client stopped waiting. One that never did (it died) is taken to have waited for no time at all."""
+    """Returns when each operation ended. An operation that never returned (its client died) ends at its invocation."""
     return ops["t_return"].fillna(ops["t_invoke"]).astype("int64")
 
 

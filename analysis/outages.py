@@ -1,4 +1,4 @@
-"""What each fault cost: for how long nothing was acknowledged, and how soon somebody else led.
+"""The cost of each fault: how long nothing was acknowledged, and how soon a new leader took over.
 
 Never:  changes of leader without a fault (metrics.leader_gaps).
 """
@@ -37,19 +37,19 @@ CANDIDATES: Final = ("pre_candidate", "candidate")
 
 
 def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataFrame:
-    """One row for each fault, in their order. Its time is from its start to that of the next later fault, or the end of
-    the run.
+    """Returns one row per fault, in order. A fault's period lasts from its start until the next later fault starts or
+    the run ends.
 
-    write_gap_ms: the longest silence of writes that reaches into that time, from when a client first waited in it, as
-    far as it lies before the next fault; NaN: none waited. read_gap_ms: the same of reads, but for stale ones, which
-    need no leader. `writes`: the operations that write; all others read. gap_ms: the longer of the two.
-    last_ok_before, first_ok_after: the two acknowledgements of its kind around that one, ns since run start; null where
-    there is none. A silence cannot be told finer than operations were tried. detect_ms, elect_ms: from the fault until
-    a member campaigned, and until one led; NaN: none did. first_commit_ms: until a client had the answer to a write
-    that this leader, or a later one, had committed; NaN: none had. longest_ms: of the operations that were under way,
-    NaN without any. n_unknown, n_not_done: those of them that ended so.
+    write_gap_ms: the longest time without an acknowledged write that overlaps the period, counted from when a client
+    first waited and cut off at the next fault; NaN if no client waited. read_gap_ms: likewise for reads, except stale
+    reads, which need no leader. `writes`: the operations that write; all others read. gap_ms: the longer of the two.
+    last_ok_before, first_ok_after: the acknowledgements around that gap, ns since run start, or null. A gap's
+    resolution is the interval between attempts. detect_ms, elect_ms: from the fault until a member campaigned, and
+    until a member led. first_commit_ms: until a client had the answer to a write that this or a later leader committed.
+    These three are NaN if that did not happen. longest_ms: the longest latency of the operations in flight in the
+    period, NaN without any. n_unknown, n_not_done: how many of them had that outcome.
 
-    Where several machines stamped the rows, what is closer than their clocks agree is not known, and missing.
+    If several machines stamped the rows, values that their clock skew makes uncertain are missing.
     """
     ops, end = run.ops, run_end(run.ops, run.events, run.meta.get("t_end"))
     starts = run.faults["t_start"]
@@ -100,7 +100,7 @@ def _costs(under_way: pd.DataFrame) -> dict[str, Any]:
 
 
 def _first_ms(times: pd.Series[int], start: int, until: int, bound_ns: int) -> float:
-    """From the start to the first of the times; NaN where it may lie before the start or behind the end."""
+    """Returns ms from `start` to the first of the times; NaN if that may lie before `start` or after `until`."""
     later = times[times >= start - bound_ns]
     first = until + 1 if later.empty else int(later.min())
     return (first - start) / 1e6 if start + bound_ns <= first <= until - bound_ns else math.nan
@@ -117,7 +117,7 @@ class _Times:
         self._answered: Any = np.sort(answered.to_numpy(dtype="int64"))
 
     def silence(self, start: int, until: int) -> dict[str, Any]:
-        """The longest time in which a client waited and nothing was acknowledged, if it reaches into this one."""
+        """Returns the longest gap that overlaps this period: a client waited and nothing was acknowledged."""
         first, behind = np.searchsorted(self._answered, [start, until], side="right")
         within = self._answered[first:behind]
         last_before = int(self._answered[first - 1]) if first else None

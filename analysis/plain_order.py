@@ -1,14 +1,14 @@
-"""The judge of versions (write_order.py) for runs of puts, gets and deletes alone, by whole columns: a million in
-seconds.
+"""A vectorised form of the version checker (write_order.py) for runs of only puts, gets and deletes. It checks a
+million calls in seconds.
 
-Here:   `plain_calls`. It says "in order" or nothing: then the other judges look, and find the fault, if there is one.
+Here:   `plain_calls`. It either confirms an order or leaves the run to the other checkers, which find any violation.
 Never:  any other operation; faults and their reasons.
 
-Write v stands at position v. What saw a version stands behind that write, and before the key's next one; what found the
-key missing stands where it is missing. Nothing may stand below its floor, the largest position of all that had returned
-when it began. What had returned before one of those had returned before this one, too, so the floor is the newest
-version that any of them wrote or saw, or the delete behind which one of them has to stand. Only this last one depends
-on a floor; so floors are computed again until they rise no more, which is mostly once.
+Write v has position v. A call that saw a version comes after that write and before the key's next; a call that found
+the key missing goes where the key is missing. No call may be below its floor, the largest position of the calls that
+had returned when it began. "Returned before" is transitive, so the floor is the newest version that any of those calls
+wrote or saw, or the delete that one of them must follow. Only that delete depends on a floor, so floors are recomputed
+until they stop rising, usually once.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from raft_actors.recording.schema import INT64_MAX
 
 _NEVER: Final = INT64_MAX
 _ROUNDS_MAX: Final = 20
-"""Most rounds in which floors rise: a run that needs more is judged by the others."""
+"""Maximum rounds of recomputing the floors. A run that needs more goes to the other checkers."""
 
 
 def plain_calls(ops: pd.DataFrame) -> pd.Series[int] | None:
-    """How many calls each key had, if all of them are puts, gets and deletes that have an order; None: somebody else
-    decides."""
+    """Returns the number of calls per key, if all calls are puts, gets and deletes that have an order. Returns None if
+    the other checkers must decide."""
     asked = ops[ops["op"].isin(KEYED) & (ops["consistency"] != "stale").fillna(True).to_numpy(dtype=bool)]
     others = asked["leased"].notna() | asked["error"].isin(COMPUTED)
     if not asked["op"].isin(("put", "get", "delete")).all() or others.any() or asked["key"].isna().any():
@@ -46,7 +46,7 @@ class _Calls:
     def __init__(self, known: pd.DataFrame) -> None:
         self._keys = known["key"].cat.codes.to_numpy().astype("int64")
         self._versions = known["version"].fillna(0).to_numpy(dtype="int64")
-        """Written or seen; 0: the key was missing."""
+        """The version that each call wrote or saw; 0 if the key was missing."""
         self._values = pd.factorize(known["value"])[0]
         self._expected = known["if_version"].fillna(-1).to_numpy(dtype="int64")
         self._invoked = known["t_invoke"].to_numpy()
@@ -57,11 +57,11 @@ class _Calls:
         self._by_key = writes[np.lexsort((self._versions[writes], self._keys[writes]))]
         self._removes = is_delete[self._by_key]
         self._numbers = np.sort(self._versions[writes])
-        # One sorted list of pairs (key, number), as single numbers: both have an order of their own.
+        # The sorted pairs (key, number), each encoded as one integer that sorts the same way.
         self._marks = self._marks_of(self._keys[self._by_key], self._versions[self._by_key], "left")
 
     def are_in_order(self) -> bool:
-        """False: perhaps they are, and it takes more to see that."""
+        """Returns True if the calls have an order. False is inconclusive."""
         if len(self._numbers) and (self._numbers[0] < 1 or (np.diff(self._numbers) == 0).any()):
             return False
         return self._fit_the_writes() and self._fit_the_clock()
@@ -70,11 +70,11 @@ class _Calls:
         return keys * (len(self._numbers) + 1) + np.searchsorted(self._numbers, numbers, side=side)
 
     def _next_write(self, keys: np.ndarray, numbers: np.ndarray) -> np.ndarray:
-        """For each pair the place in `_by_key` of the key's first write above this number, or where it would be."""
+        """Returns for each pair the index in `_by_key` of the next write of that key, or where that would be."""
         return np.searchsorted(self._marks, self._marks_of(keys, numbers, "right"))
 
     def _held(self, keys: np.ndarray, places: np.ndarray) -> np.ndarray:
-        """What each key held before the write at this place: its version, 0 if it was missing."""
+        """Returns each key's version before the write at this index; 0 if the key was missing."""
         if not len(self._by_key):
             return np.zeros(len(keys), dtype="int64")
         before = np.maximum(places - 1, 0)
@@ -118,8 +118,8 @@ class _Calls:
         return False
 
     def _behind_a_removal(self, keys: np.ndarray, floors: np.ndarray) -> np.ndarray:
-        """The delete behind which each call has to stand that found its key missing; 0: it may stand at its floor,
-        `_NEVER`: the key was there from then on."""
+        """Returns, for each call that found its key missing, the number of the delete that it must follow: 0 if the
+        call may stay at its floor, `_NEVER` if the key existed from then on."""
         places = self._next_write(keys, floors)
         removals = np.flatnonzero(self._removes)
         after = np.searchsorted(removals, places)

@@ -1,8 +1,8 @@
-"""A history for Porcupine, the checker of others (github.com/anishathalye/porcupine), to judge it a second time.
+"""Exports a history for a second opinion from Porcupine, an independent checker (github.com/anishathalye/porcupine).
 
-Never:  a model in Go, a verdict; what was not done, which no checker needs.
+Never:  a model in Go, a verdict; calls that were not done, which no checker needs.
 
-A line, which `json.Unmarshal` reads into an `Operation` (`Client` is ours and is passed over):
+`json.Unmarshal` reads each line into an `Operation`, and ignores our extra field `Client`:
 
     {"ClientId": 0, "Client": "c1", "Input": {"op": "put", "key": "k", "value": "a", "if_version": 3},
      "Call": 17, "Output": {"status": "ok", "version": 4}, "Return": 29}
@@ -45,7 +45,7 @@ from raft_actors.recording.schema import DIGITS, Fingerprint
 
 
 def write_porcupine(calls: Iterable[Call], file: TextIO) -> int:
-    """Write the calls, by invocation, and return how many lines that were. The times are to be nanoseconds."""
+    """Writes the calls, sorted by invocation, and returns the number of lines. Times must be in nanoseconds."""
     written = sorted((call for call in calls if call.outcome is not Outcome.NOT_DONE), key=lambda call: call.invoked)
     moments = [moment for call in written for moment in (call.invoked, call.returned) if moment is not None]
     after_all = max(moments, default=0) + 1
@@ -105,7 +105,7 @@ def _value(value: Hashable) -> Any:
             return {"type": "bytes", "text": value.hex()}
         case tuple():
             return {"type": "tuple", "items": [_value(item) for item in value]}
-        case frozenset():  # which has no order, and equal ones must look equal
+        case frozenset():  # sorted, so that equal sets look equal
             return {"type": "frozenset", "items": sorted((_value(item) for item in value), key=json.dumps)}
         case _:
             return {"type": type(value).__name__, "text": repr(value)}

@@ -20,20 +20,20 @@ TOGETHER_NS: Final = 100_000_000
 
 
 def elections(events: pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.DataFrame:
-    """One row for each term that somebody wanted to lead, in their order (Raft section 5.2).
+    """Returns one row for each term that had a candidate, in order (Raft section 5.2).
 
-    Columns: `term`; `t_start`, ns since the start of the run, when the winner began to stand for it, or the first
-    member where none won; `candidates`, how many stood; `leader`, the member that won, or null; `elect_ms`, from
-    `t_start` until it led, or NaN. A member that only asked whether it would win (dissertation section 9.6) stands for
-    the term that it asked for: one that is cut off does so for long, and delays no election. Of several runs (`concat`)
-    each has rows of its own, and the column `run`.
+    Columns: `term`; `t_start`, ns since the start of the run, when the winner began to campaign, or the first candidate
+    if none won; `candidates`, their number; `leader`, the winner, or null; `elect_ms`, from `t_start` until the winner
+    led, or NaN. A pre-candidate (dissertation section 9.6) counts for the term that it asked for; an isolated member
+    asks for a long time, but does not lengthen the election. With several runs (`concat`), each run has its own rows,
+    named in the column `run`.
 
     `clock_bound_ns`: how far members' clocks may be off, `run.meta["clock_bounds_ns"]["events"]`; `elect_ms` is NaN
-    where it is less than two of them may differ.
+    if it is less than twice this bound.
     """
     roles = events[events["kind"] == "role"]
     roles = roles.assign(role=detail(roles, "role"), term=detail(roles, "term").astype("Int64"))
-    roles["term"] += (roles["role"] == "pre_candidate").astype("Int64")  # it asks for the next one, and keeps its own
+    roles["term"] += (roles["role"] == "pre_candidate").astype("Int64")  # a pre-vote asks for the next term
     by, each = [*_run_of(events), "term"], [*_run_of(events), "member"]
     roles = roles.sort_values("t_event", kind="stable")
     stands = roles["role"].isin(CANDIDATES)
@@ -51,11 +51,11 @@ def elections(events: pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.DataFrame:
 
 
 def replication_lag(samples: pd.DataFrame) -> pd.DataFrame:
-    """How far each member was behind: its `samples` that know it, by time, with the column `behind_entries`.
+    """Returns each member's lag: the `samples` that have a commit index, by time, with the column `behind_entries`.
 
     That is the number of entries that some member knew to be committed by then, and this one did not. Members answer
     milliseconds apart, and so the lag of a busy store is never quite 0. One clock, the recorder's, stamps the samples
-    of all machines. Of several runs (`concat`) each stands for itself, in the column `run`.
+    of all machines. Several runs (`concat`) are treated separately, and named in the column `run`.
     """
     by = _run_of(samples)
     known = samples[samples["commit_index"].notna()].sort_values([*by, "t_sample", "member"], ignore_index=True)
@@ -68,7 +68,7 @@ def replication_lag(samples: pd.DataFrame) -> pd.DataFrame:
 
 
 def _newest(times: Any, indexes: Any) -> Any:
-    """The largest index that any sample knew by the time of each, those that belong together included."""
+    """Returns for each sample the largest index known by then, including the samples of the same round."""
     return np.maximum.accumulate(indexes)[np.searchsorted(times, times + TOGETHER_NS, side="right") - 1]
 
 
@@ -80,9 +80,9 @@ def _run_of(frame: pd.DataFrame) -> list[str]:
 def rpc_latency(rpcs: pd.DataFrame, by: str | Sequence[str] = ("method", "src", "dst")) -> pd.DataFrame:
     """One row for each value of `by` (columns of `rpcs`): how many calls, how they ended, how long they took.
 
-    Columns: `count`, `ok`, `dropped`, `unavailable`: calls; `bytes`, all of their requests; `p50_ms` ... `max_ms`:
-    quantiles of those that were answered, NaN where too few are behind one. Raises ValueError for a column that `rpcs`
-    does not have.
+    Columns: `count`, `ok`, `dropped`, `unavailable`: calls; `bytes`: the total size of their requests; `p50_ms` ...
+    `max_ms`: latency quantiles of the answered calls, NaN with too few calls. Raises ValueError for a column that
+    `rpcs` does not have.
     """
     by = columns_of(rpcs, by, "rpcs")
     outcomes = {outcome: rpcs["outcome"] == outcome for outcome in ("ok", "dropped", "unavailable")}
@@ -94,8 +94,8 @@ def rpc_latency(rpcs: pd.DataFrame, by: str | Sequence[str] = ("method", "src", 
 
 
 def batch_sizes(rpcs: pd.DataFrame) -> pd.DataFrame:
-    """How many operations clients sent in one call: `operations`, `count` of such calls, and `share`, of all operations
-    those that went in a call of at most this size."""
+    """Returns the distribution of the clients' batch sizes: `operations` per call, the `count` of such calls, and the
+    `share` of all operations that went in calls of at most this size."""
     counts = rpcs.loc[rpcs["operations"] > 0, "operations"].astype("int64").value_counts().sort_index()
     found = counts.rename_axis("operations").reset_index(name="count")
     carried = (found["operations"] * found["count"]).cumsum()

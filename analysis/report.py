@@ -1,7 +1,7 @@
-"""One page that says what happened in a run: a file that needs no network, and that anybody can open.
+"""Writes a run's report as one self-contained HTML page, which needs no network.
 
 Here:   `write_report`: the verdict first, then pictures, tables that sort, and what the run was made on.
-        `write_comparison`: the same of two runs.
+        `write_comparison`: a similar page for two runs.
 Never:  computing anything (metrics.py, outages.py, check.py), drawing (figures.py).
 """
 
@@ -35,11 +35,11 @@ from raft_actors.recording.schema import WRITE_OPS
 
 DPI: Final = 110
 TIMELINES_MAX: Final = 3
-"""Most timelines of keys without an order."""
+"""Maximum number of timelines of illegal keys."""
 ROWS_MAX: Final = 500
-"""Rows of a table."""
+"""Maximum rows of a table."""
 NS_COLUMNS: Final = ("t_start", "t_leader", "last_ok_before", "first_ok_after")
-"""Shown in seconds."""
+"""Columns in nanoseconds that are shown in seconds."""
 AT_ONCE_S: Final = 0.1
 OPERATIONS_NOTE: Final = (
     "Latencies are of acknowledged operations. A quantile that too few are behind is left out: a p99 needs a hundred."
@@ -49,7 +49,7 @@ FAULTS_NOTE: Final = (
     "first_commit: from the fault until a member campaigned, until one led, and until it had answered a write."
 )
 INTERNAL: Final = ("boot_id", "format", "monotonic_start_ns", "t_end", "utc_start_ns")
-"""Fields of meta.json that are told in other words, or say nothing to a reader."""
+"""Fields of meta.json that the page shows in another form, or that mean nothing to a reader."""
 TONES: Final = {"faster": "good", "slower": "bad"}
 SENTENCES: Final = {
     Judgement.OK: ("good", "All that clients were told has an order."),
@@ -133,7 +133,7 @@ def write_report(run: Run, verdict: RunVerdict, path: Path) -> None:
 
 
 def _from_invocation(ops: pd.DataFrame) -> pd.DataFrame:
-    """With the time that the store took. Users waited longer where a client fell behind."""
+    """Recomputes latency from the invocation: the store's part. Users waited longer if a client fell behind."""
     return ops.assign(latency_ms=(ops["t_return"] - ops["t_invoke"]).astype("float64") / 1e6)
 
 
@@ -179,7 +179,7 @@ def _write_page(
 
 
 def _findings(run: Run, verdict: RunVerdict, faults: pd.DataFrame) -> Iterator[tuple[str, str]]:
-    """The answers to what one asks first: tone and sentence."""
+    """Yields the headline findings, each as (tone, sentence)."""
     yield SENTENCES[verdict.judgement]
     if not (run.ops["op"].isin(KEYED - WRITE_OPS) & (run.ops["status"] == "ok")).any():
         yield "open", "Nobody read a key, so whether what was written is still there is not known."
@@ -219,13 +219,13 @@ def _longest_silence(run: Run, faults: pd.DataFrame) -> tuple[str, str]:
     target = "" if pd.isna(fault["target"]) else str(fault["target"])
     cause = f"{fault['kind']} of {'member ' if target.isdecimal() else ''}{target}" if target else fault["kind"]
     began_s = longest["last_ok_before"] / 1e9 if pd.notna(longest["last_ok_before"]) else 0.0
-    late_s = began_s - fault["t_start"] / 1e9  # what a fault breaks at once, and what its repair costs, are two things
+    late_s = began_s - fault["t_start"] / 1e9  # tells a fault's immediate effect from the cost of its repair
     when = "after" if late_s < AT_ONCE_S else f"{late_s:.1f} s after"
     return tone, f"{text}, {when} the {cause} at {fault['t_start'] / 1e9:.1f} s."
 
 
 def _lacks_operations(run: Run) -> bool:
-    """Without some of them a silence looks longer than it was."""
+    """Whether rows of `ops` are missing, which makes a gap look longer than it was."""
     meta = run.meta
     if meta["closed"] and not meta["complete"] and len(run.ops) != meta.get("rows", {}).get("ops", 0):
         return True
@@ -260,7 +260,7 @@ def _cell(column: str, value: Any) -> str:
         return '<td data-value="-1">-</td>'
     if isinstance(value, float):
         text = f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"
-        if column.endswith("_s"):  # a moment: late in a run it is to be told from its neighbours, too
+        if column.endswith("_s"):  # a timestamp keeps its milliseconds, even late in a run
             text = f"{value:,.3f}"
         return f'<td data-value="{float(value)!r}">{text}</td>'
     if is_integer(value):

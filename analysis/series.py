@@ -2,8 +2,8 @@
 
 Never:  pictures (figures.py), numbers of a whole run (metrics.py).
 
-A quantile needs enough operations behind it: p99 a hundred, p99.9 a thousand; with fewer it is NaN. Quantiles of
-several windows have no mean: take them anew from the operations.
+A quantile needs enough operations: p99 a hundred, p99.9 a thousand; with fewer it is NaN. Do not average the quantiles
+of several windows: recompute them from the operations.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ PHASES: Final = ("steady", "during", "after")
 
 
 def rate(ops: pd.DataFrame, window: str = "1s", *, by: str = "status") -> pd.DataFrame:
-    """Operations per second that ended, by window of time (UTC) and value of `by`: a column for each.
+    """Returns the operations that ended per second: a row per time window (UTC), a column per value of `by`.
 
-    One that never returned counts where it was invoked. Windows without any are there, with 0. The run fills the first
-    and the last window in part only, so they show less.
+    An operation that never returned counts at its invocation. Empty windows show 0. The run covers the first and the
+    last window only in part, so their rates are lower.
     """
     step = pd.Timedelta(window)
     ended = ops["time"] + pd.to_timedelta((ops["t_return"].fillna(ops["t_invoke"]) - ops["t_invoke"]).astype("int64"))
@@ -35,8 +35,8 @@ def rate(ops: pd.DataFrame, window: str = "1s", *, by: str = "status") -> pd.Dat
 
 
 def percentiles(ops: pd.DataFrame, window: str = "1s", quantiles: Sequence[float] = QUANTILES) -> pd.DataFrame:
-    """Quantiles of the latency in ms, by window of time (UTC) in which operations were invoked: a column for each, as
-    `p99_ms`. Of acknowledged operations alone; NaN where too few are behind one."""
+    """Returns latency quantiles of acknowledged operations in ms: a row per window of invocation time (UTC), and a
+    column per quantile, such as `p99_ms`. A quantile is NaN if its window has too few operations."""
     step, ok = pd.Timedelta(window), ops[ops["status"] == "ok"]
     windows = ok.groupby(ok["time"].dt.floor(step))
     begins = windows.size().index
@@ -63,12 +63,12 @@ def ecdf(ops: pd.DataFrame, by: str | Sequence[str] = "op") -> pd.DataFrame:
 
 
 def phases(ops: pd.DataFrame, faults: pd.DataFrame, *, after: str = "10s", clock_bound_ns: int = 0) -> pd.Series[Any]:
-    """For each operation "during" if it was under way while a fault lasted, "after" if it was invoked within so long
-    after one, else "steady": `summary(ops.assign(phase=phases(ops, faults)), "phase")` compares them.
+    """Labels each operation "during" if it was in flight during a fault, "after" if it was invoked within `after` of a
+    fault's end, else "steady". `summary(ops.assign(phase=phases(ops, faults)), "phase")` compares the phases.
 
-    A fault without an end, as a kill, lasts for a moment. `clock_bound_ns`: how far the clocks of clients and of faults
-    may be apart, `run.meta["clock_bounds_ns"]` of "ops" and of "faults" together; an operation so close to a limit is
-    in none (null). Raises ValueError for frames of several runs (`concat`).
+    A fault without an end, such as a kill, lasts an instant. `clock_bound_ns`: the possible skew between the clocks of
+    clients and of faults, the sum of `run.meta["clock_bounds_ns"]` for "ops" and "faults"; an operation that close to a
+    boundary has no phase (null). Raises ValueError for frames of several runs (`concat`).
     """
     refuse_several_runs(ops, faults)
     begun, ended = ops["t_invoke"].to_numpy(), ops["t_return"].fillna(INT64_MAX).to_numpy()
@@ -76,7 +76,7 @@ def phases(ops: pd.DataFrame, faults: pd.DataFrame, *, after: str = "10s", clock
     after_ns = pd.Timedelta(after).value
 
     def found(margin_ns: int) -> tuple[Any, Any]:
-        """Which operations are "during" and "after" by at least this margin; a negative one: by how much they miss."""
+        """Returns which operations are "during" and "after" by this margin. A negative margin admits near misses."""
         is_after, is_during = np.zeros(len(ops), dtype=bool), np.zeros(len(ops), dtype=bool)
         for start, end in spans:
             is_after |= (begun >= end + margin_ns) & (begun <= end + after_ns - margin_ns)

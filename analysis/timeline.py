@@ -26,7 +26,7 @@ from raft_actors.analysis.linearizability import Judgement, Verdict
 from raft_actors.analysis.write_order import OrderVerdict
 
 COLORS: Final = {Op.GET: "#8CCBF0", Op.PUT: "#F2B84B", Op.APPEND: "#4DBB97", Op.DELETE: "#DDA0C3"}
-"""Okabe and Ito's, made lighter: they differ for all eyes, and black text can be read on them."""
+"""Okabe and Ito's colour-blind-safe palette, lightened so that black text is readable on it."""
 FRAME: Final = "#B00020"
 FONT_SIZE: Final = 8.0
 
@@ -37,7 +37,7 @@ TIP: Final = 0.14
 LANE: Final = 0.44
 BAR: Final = 0.34
 MOMENT_GAP: Final = 0.10
-"""Between two moments, at least."""
+"""Minimum distance between two moments."""
 WAIT_MAX: Final = 1.2
 """Width of a wait in which nothing begins or ends, at most."""
 SCALED_WIDTH: Final = 7.0
@@ -56,7 +56,7 @@ class Bar:
 
     client: str
     lane: int
-    """From the top, over all clients."""
+    """The lane's index, counted from the top across all clients."""
     op: Op
     begin: int
     end: int | None
@@ -64,9 +64,9 @@ class Bar:
     asked: str
     told: str
     is_last: bool
-    """Returned last of all: it has no place any more."""
+    """Whether this call returned last, and so is the call that fits no order."""
     contradicts: bool
-    """With the answer of this one, that one's cannot be."""
+    """Whether this call's answer contradicts the last call's."""
 
     @property
     def width(self) -> float:
@@ -76,24 +76,24 @@ class Bar:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layout:
-    """All that is drawn, but for colours."""
+    """Everything that is drawn, except the colours."""
 
     bars: tuple[Bar, ...]
     """Sorted by lane, then by time."""
     clients: Mapping[str, range]
-    """The lanes of each, from the top."""
+    """Each client's lanes, counted from the top."""
     x: Mapping[int, float]
     """Inches from the left edge, by moment."""
     width: float
     reason: str
     is_smallest: bool
-    """False: an earlier end may fail too, so it is not known that the call with the last return has no place."""
+    """False if a shorter prefix may fail too; the call that returned last is then not necessarily at fault."""
     hidden_count: int
     """Calls that are left out."""
 
 
 def layout(calls: Sequence[Call], *, calls_max: int = 30, is_smallest: bool = True) -> Layout:
-    """Where everything goes. The last calls by invocation are shown, and those that say why there is no order."""
+    """Lays out the last calls by invocation, plus the calls that explain why there is no order."""
     assert calls, "a picture of nothing: the caller should have skipped it"
     assert calls_max >= 2, "a call, and what contradicts it"
     by_time = sorted(calls, key=lambda call: call.invoked)
@@ -139,7 +139,7 @@ def layout(calls: Sequence[Call], *, calls_max: int = 30, is_smallest: bool = Tr
 
 
 def places(bars: Sequence[Bar]) -> tuple[dict[int, float], float]:
-    """Inches by moment, and the whole width: in the order of time, each bar as wide as its text, some time to scale."""
+    """Returns each moment's x in inches, and the total width. Keeps the order, fits each text, and scales roughly."""
     moments = sorted({bar.begin for bar in bars} | {bar.end for bar in bars if bar.end is not None})
     scale = SCALED_WIDTH / max(moments[-1] - moments[0], 1)
     x: dict[int, float] = {}
@@ -159,7 +159,7 @@ def places(bars: Sequence[Bar]) -> tuple[dict[int, float], float]:
 
 
 def unit_of(span_ns: int) -> tuple[str, int]:
-    """In which unit to tell times up to this: its name, and how many nanoseconds it has."""
+    """Returns the name and the size in nanoseconds of a suitable unit for times up to `span_ns`."""
     for name, size, least in (("s", 10**9, 10**10), ("ms", 10**6, 10**6), ("µs", 10**3, 10**3)):
         if span_ns >= least:
             return name, size
@@ -170,7 +170,7 @@ def unit_of(span_ns: int) -> tuple[str, int]:
 
 
 def timeline(calls: Sequence[Call], *, title: str = "", calls_max: int = 30, is_smallest: bool = True) -> Figure:
-    """The last calls of a failing prefix (`Verdict.failing`), at most `calls_max`. The times are to be nanoseconds."""
+    """Draws the last `calls_max` calls of a failing prefix (`Verdict.failing`). Times must be in nanoseconds."""
     made = layout(calls, calls_max=calls_max, is_smallest=is_smallest)
     lane_count = max(lanes_of.stop for lanes_of in made.clients.values())
     left = max(len(shortened(plain(client), NAME_SHOWN)) for client in made.clients) * CHARACTER + 0.35
@@ -196,8 +196,8 @@ def timeline(calls: Sequence[Call], *, title: str = "", calls_max: int = 30, is_
 
 
 def save_timeline(verdict: Verdict | OrderVerdict, path: Path) -> None:
-    """Write the picture of an illegal history; PNG or SVG, by the suffix. Raises ValueError for another, and for one
-    that is not illegal."""
+    """Writes the picture of an illegal history as PNG or SVG, by the suffix. Raises ValueError for another suffix, and
+    for a history that is not illegal."""
     if path.suffix not in (".png", ".svg"):
         raise ValueError(f"{path}: a timeline is written as .png or .svg")
     metadata: dict[str, Any] | None = {"Date": None} if path.suffix == ".svg" else None

@@ -1,38 +1,38 @@
-"""A second judge, for millions of calls: do the numbers in all answers of a run make one order?
+"""A second checker, for millions of calls: do the write numbers in a run's answers form one order?
 
 Never:  a search (linearizability.py), what a call does to a key in full (key_model.py), files, pandas.
 
 The store numbers its writes with one counter over all keys, and a version is that number. So the order of the writes is
-told and need not be searched; what is left to ask is whether reads, values and the clock agree with it. Numbers may be
-missing: writes that are not in the history have them.
+known without a search; it remains to check that reads, values and the clock agree with it. Numbers may be missing: they
+belong to writes that are not in the history.
 
-Positions. A call at position p takes effect after the write numbered p and before the next one; a write with number v
-stands at v itself. What saw version v of a key has a position in [v, next known number of this key), what found the key
-missing has one below its first number, or where a removal can explain it (answers_index.py). Parts of one
-operation, which are calls with one `op_id`, take effect at one moment: a read's interval is what its parts have in
-common, and nothing takes effect strictly inside the numbers of one put_many or commit. What a commit depended on has to
-be so right before its first number. Known numbers are those of acknowledged
-writes and those that a call saw or named in a condition that held.
+Positions. A call at position p takes effect after the write numbered p and before the next write; the write numbered v
+is at v itself. A call that saw version v of a key has a position in [v, next known number of this key). A call that
+found the key missing is below the key's first number, or where a removal explains it (answers_index.py). The parts of
+an operation (calls with one `op_id`) take effect atomically: a read's interval is the intersection of its parts'
+intervals, and nothing takes effect strictly inside the numbers of one put_many or commit. A commit's conditions must
+hold right before its first number. Known numbers are those of acknowledged writes and those that a call saw or named in
+a condition that held.
 
-The clock. One sweep over invocations. The floor of a call is the largest position of all that returned before it
-began; a write needs a number above its floor, a read takes the smallest position that is in its interval and not below
-its floor. The smallest is exact: how far a call may go up is fixed, how far down depends only on calls that returned
-earlier, and a smaller position of these asks less of all that follow. If each has a position, sorting by position
-(the write first, then its reads as they were invoked) is an order; a fault is one in any order.
+The clock. One sweep over invocations. A call's floor is the largest position of the calls that returned before it
+began. A write needs a number above its floor; a read takes the smallest position in its interval that is not below its
+floor. This greedy choice is exact: a call's upper bound is fixed, its lower bound depends only on calls that returned
+earlier, and smaller positions constrain later calls less. If every call has a position, sorting by position (the write
+first, then its reads by invocation) gives an order; otherwise no order exists.
 
 Unknown outcomes. A put of unknown outcome that no read saw is left out: it need not have happened, and no answer needs
-it. A number that was seen and never acknowledged belongs to such a put, with the value that was seen and a floor below
-the number. Floors do not depend on who wrote what, so of several puts of one value the first numbers take
-those with the lowest floors: if that fails, all else does. A put under a condition has one number it can be, and takes
-it first. Unknown appends and deletes are left out too; that shows an order if there is one without them.
+it. A number that was seen but never acknowledged belongs to such a put, with the value seen and a floor below the
+number. Floors do not depend on this matching, so among puts of one value the lowest numbers take the puts with the
+lowest floors: if that fails, every matching does. A conditional put can have only one number, and takes it first.
+Unknown appends and deletes are left out too: an order without them is a valid order.
 
-What is not decided. Where something that is left out, or not written down, could explain what otherwise has no place,
-the key is undecided: removals of which no number is known, refusals for a type, values that were not recorded where
-they matter, put_many of unknown outcome that several numbers could be of. Its numbers and what saw
-them still bind all other keys, for they hold in any order. So ILLEGAL is said only of histories without an order, OK
-only of those with one.
+Undecided keys. A key is undecided if something left out or not recorded could explain a call that otherwise fits no
+order: a removal with an unknown number, a type refusal, an unrecorded value that matters, or a put_many of unknown
+outcome that several numbers could belong to. The key's numbers and the calls that saw them still constrain all other
+keys, because they hold in any order. So ILLEGAL always means that no order exists, and OK always means that an order
+exists.
 
-That a scan has left out no key is judged if there is a call for each key that it might have found (history.py).
+A scan is checked for omitted keys if there is a call for each key that it might have found (history.py).
 """
 
 from __future__ import annotations
@@ -66,14 +66,14 @@ class OrderVerdict:
     """The verdict on a whole history."""
 
     judgement: Judgement
-    """UNKNOWN: nothing is wrong as far as this judge sees, and it does not see all of `undecided_keys`."""
+    """UNKNOWN means that this checker found no violation, but could not decide `undecided_keys`."""
     fault: str
     """The sentence that says why a history is illegal; else empty."""
     calls: tuple[Call, ...]
-    """The few that show it."""
+    """The few calls that show the violation."""
     call_count: int
     undecided_keys: tuple[str, ...]
-    """Sorted; of an illegal history those found so far."""
+    """The undecided keys, sorted. For an illegal history, only those found before the violation."""
 
     def __str__(self) -> str:
         lines = [f"{self.judgement.value}, {self.call_count} calls, {len(self.undecided_keys)} keys undecided"]
@@ -135,7 +135,7 @@ class _Order:
     # -- values and conditions ----------------------------------------------------------------------------------------
 
     def _check_values(self, key: KeyAnswers) -> None:
-        """Write by write, what is there and what reads told."""
+        """Replays the key's writes, and compares each value with the value that reads returned."""
         value: Hashable = _MISSING
         for number in key.numbers:
             writer, read = self._index.writers.get(number), key.value_told(number)
@@ -167,7 +167,7 @@ class _Order:
             self._unless_hidden(True, key, fault, self._index.call_of(_number_before(key, number)), delete)
 
     def _joined(self, key: KeyAnswers, before: Hashable, append: Call) -> Hashable:
-        """The value behind an append; UNSEEN if that is not known."""
+        """Returns the value after an append; UNSEEN if it is unknown."""
         given = append.value
         if given is not UNSEEN and appends_as(given) is None:
             raise NoOrder(f"{key.name}: {given!r:.80} cannot be appended", append)
@@ -240,7 +240,7 @@ class _Order:
                 self._place(operation, floor, holder)
 
     def _check_reads(self, operation: OperationAnswers, lowest: int) -> None:
-        """What a commit depended on was so right before its first number."""
+        """Checks that a commit's conditions held right before its first number."""
         for call in operation.calls:
             start, end = self._span(call, lowest - 1)
             if not start <= lowest - 1 < end:
@@ -279,7 +279,7 @@ class _Order:
         return max(position, self._ranges[place][1]) if place >= 0 else position
 
     def _span(self, call: Call, position: int) -> Span:
-        """Where the key had the version that was seen: the first span that ends above this position, or the last."""
+        """Returns a span in which the key had the version seen: the first that ends above `position`, else the last."""
         seen, key = version_seen(call.result), self._index.keys[call.key]
         if seen is None:
             return 0, NEVER
@@ -299,6 +299,6 @@ class _Order:
 
 
 def _number_before(key: KeyAnswers, number: int) -> int:
-    """The key's newest one below this; 0: it has none."""
+    """Returns the key's highest write number below `number`; 0 if there is none."""
     place = bisect_left(key.numbers, number)
     return key.numbers[place - 1] if place else 0

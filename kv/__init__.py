@@ -1,7 +1,7 @@
 """A replicated key-value store on Ray: `kv.start`, `kv.connect`, and a client that survives the leader's death.
 
-Here:   the public names, found when they are first asked for, so that `raft_actors.kv.machine` loads without Ray.
-Never:  anything that is done.
+Here:   the public names, imported on first use, so that `raft_actors.kv.machine` loads without Ray.
+Never:  any implementation.
 """
 
 from __future__ import annotations

@@ -47,13 +47,13 @@ from raft_actors.kv.values import opened
 T = TypeVar("T")
 
 WATCHERS_MAX: Final = CALLS_MAX // 2
-"""The other calls are for those who want something at once."""
+"""Watchers may use half of the call slots; the rest stay free for calls that need a prompt answer."""
 TIMEOUT_MS: Final = 2000
 """How long one attempt at one server may take."""
 
 
 class KVServer(ApplicationActor):
-    """One member of a store. Values that only their writer's code can open come back as `kv.Encoded`."""
+    """One member of a store. Pickled values are not opened here: they come back as `kv.Encoded`."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class KVServer(ApplicationActor):
 
         super().__init__(group, member_id, made, limits)
         self._store = KVMachine(Limits())
-        """The machine that is in use, or the next one."""
+        """The machine created most recently: in use, or about to be."""
         self._session = Session(ClientId(os.urandom(16)), opens=0)
         self._watchers = Watchers(self._watched, self._confirm, WATCHERS_MAX)
 
@@ -80,7 +80,7 @@ class KVServer(ApplicationActor):
         return commands.encode_skip(_now_us(), from_a_state=True)
 
     def preface(self) -> bytes | None:
-        """A new store begins with numbers above those of a store that was deleted before; None: it has begun."""
+        """Returns the command that starts a new store's versions above a deleted store's; None once it has begun."""
         return None if self._store.write_count else commands.encode_skip(_now_us(), from_a_state=False)
 
     def client_methods(self) -> Mapping[IpcKind, Method]:
@@ -90,13 +90,13 @@ class KVServer(ApplicationActor):
         return {**self._store.gauges(), "watchers": len(self._watchers)}
 
     def peer_applies(self, request: Apply) -> ApplyAnswer:
-        """Apply entries, like any application; watchers hear of it."""
+        """Applies entries, like any application, then notifies the watchers."""
         answer = super().peer_applies(request)
         self._watchers.applied()
         return answer
 
     async def watch(self, *data: bytes) -> bytes:
-        """What has happened since (change_log.py); waits for it, some seconds at most."""
+        """Returns the changes since the caller's position (change_log.py). Waits a few seconds at most for one."""
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[bytes] = loop.create_future()
         self._watchers.watch(b"".join(data), _now_ms(), partial(settle, answer))
@@ -108,7 +108,7 @@ class KVServer(ApplicationActor):
         return self._store.watched()
 
     def _confirm(self, done: Callable[[bool], None]) -> None:
-        """Have this state be as new as the newest acknowledged write."""
+        """Catches up with the newest acknowledged write, then calls `done` with whether that succeeded."""
 
         async def ask() -> None:
             is_new = False
@@ -116,7 +116,7 @@ class KVServer(ApplicationActor):
                 with contextlib.suppress(OperationError):
                     await self._one_query(commands.encode_get("-", limits=self._store.limits), linearizable=True)
                     is_new = True
-            finally:  # also behind a mistake of ours: the call holds a slot until then
+            finally:  # even after a bug: the watch call holds a slot until `done` runs
                 done(is_new)
 
         self._spawn(ask())
@@ -134,15 +134,15 @@ class KVServer(ApplicationActor):
         return None if found is None else Versioned(value=opened(found.value), version=found.version)
 
     async def put(self, key: str, value: Any, if_version: int | None = None) -> int:
-        """Write, if this member leads; the new version."""
+        """Sets the key, if this member leads. Returns the new version."""
         return await self._one_change(self._requests.put(key, value, if_version))
 
     async def append(self, key: str, value: Any) -> int:
-        """Append, if this member leads; the new version."""
+        """Appends to the key, if this member leads. Returns the new version."""
         return await self._one_change(self._requests.append(key, value))
 
     async def delete(self, key: str, if_version: int | None = None) -> bool:
-        """Delete, if this member leads; whether the key was there."""
+        """Deletes the key, if this member leads. Returns whether the key existed."""
         return await self._one_change(self._requests.delete(key, if_version))
 
     @property
@@ -159,7 +159,7 @@ class KVServer(ApplicationActor):
 
     async def _one_change(self, request: Request[T]) -> T:
         answer = await self._one_attempt(request.data)
-        if isinstance(answer, SessionExpired):  # nothing happened, and now it is known from where on one can be opened
+        if isinstance(answer, SessionExpired):  # nothing happened, and the answer gave the index for a new session
             answer = await self._one_attempt(request.data)
         if isinstance(answer, Done):
             (result,) = split_pieces(answer.results)
@@ -167,7 +167,7 @@ class KVServer(ApplicationActor):
         raise self._no_result(answer)
 
     async def _one_attempt(self, command: bytes) -> Answer:
-        """At a batch of its own, in the session that all have who call this server directly."""
+        """Submits the command once, as its own batch, in the session that all direct callers of this server share."""
         session = self._session
         batch = session.cut([command])
         try:

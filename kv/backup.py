@@ -1,5 +1,5 @@
-"""A store into a file, a new store from a file, and a store that lost its quorum for good: `save_snapshot`,
-`restore_snapshot`, `plan_recovery`, `recover`.
+"""Saving a store to a file, starting a new store from a file, and recovering from a permanent loss of quorum:
+`save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`.
 
 Never:  a file's form and checksums (raft_actors/storage/backups.py), how a state gets into a file and out of it
         (raft_actors/cluster/backup.py), how a new cluster is founded (raft_actors/cluster/recovery.py).
@@ -54,8 +54,8 @@ def save_snapshot(
 ) -> Backup:
     """Write the running store `name` to the file `path`: every write acknowledged before this call is in it.
 
-    The file gets its name when all of it is on the disk. `begun` is told which member's state it is, `progress` how
-    many more bytes of it are written. Raises `AlreadyThere` for a file that is there (force=True replaces it),
+    The file gets its name only once it is complete on disk. `begun` receives the member whose state is saved,
+    `progress` the number of newly written bytes. Raises `AlreadyThere` if the file exists (force=True replaces it),
     `UnknownGroup`, `NoQuorum`, `BackupFailed`, `RayNotInitialised`.
     """
     return save_group(name, path, replace=force, timeout_s=timeout_s, begun=begun, told_bytes=progress)
@@ -78,15 +78,15 @@ def restore_snapshot(
 ) -> Client:
     """Start a new store `name` with the keys, values, versions and sessions of a file that `save_snapshot` wrote.
 
-    All of the file is looked at first (`verified` is told its size then). It is another cluster than the one that was
-    saved, with an id of its own, and gives no version to a write that an earlier store can have given. It serves as
-    soon as its first member does; the others come by themselves, and `kv.membership(name).wait_for_all()` waits for
-    them. members: as many as were saved, unless given; limits of sizes and sessions are those
-    of the file, `config` gives the rest. The other options are those of `kv.start`.
+    Verifies the whole file first, then calls `verified` with its size. The result is a new cluster with its own id,
+    which never reuses a version that an earlier store may have assigned. It serves as soon as its first member does;
+    the others join automatically, and `kv.membership(name).wait_for_all()` waits for them. members: defaults to the
+    saved store's count. Size and session limits come from the file, the remaining settings from `config`. The other
+    options are those of `kv.start`.
 
-    Raises `BackupRefused` (`BackupDamaged`: cut off or changed; `BackupForeign`, `BackupNewer`), `AlreadyThere` when a
-    store of that name runs or has data on a live node, `ConfigError`, `CannotRecover`; then nothing changed. And what
-    `kv.start` raises, when it was restored and does not start.
+    Raises `BackupRefused` (`BackupDamaged`: truncated or altered; `BackupForeign`, `BackupNewer`), `AlreadyThere` if a
+    store of that name runs or has data on a live node, `ConfigError`, `CannotRecover`; then nothing changed. Raises the
+    errors of `kv.start` if the store is restored but does not start.
     """
     check_group(name)
     with closing(BackupReader(path)) as reader:
@@ -106,9 +106,9 @@ def restore_snapshot(
 
 
 def _started(options: GroupOptions, allow_pickle: bool, timeout_s: float, seeded: str) -> Client:
-    """Starts the store on the directory that was just founded. If it runs on another one, another start was faster.
+    """Starts the store on the newly seeded directory. If it runs on another directory, a concurrent start won.
 
-    Its node may be gone by now: then there is nothing, and no empty store is begun in its place.
+    If the directory's node has gone meanwhile, the start fails instead of creating an empty store.
     """
     there = replace(options, must_exist=True)
     start_and_write(there, {"data_dir": options.data_dir}, timeout_s, seeded=seeded)
@@ -116,10 +116,10 @@ def _started(options: GroupOptions, allow_pickle: bool, timeout_s: float, seeded
 
 
 def _as_in_the_file(config: Config | None, reader: BackupReader) -> Config:
-    """With the limits that the store in the file was created with.
+    """Returns `config` with the limits that the saved store was created with.
 
-    Raises `BackupForeign`, `BackupNewer` for what is none of ours; `ConfigError` for other limits in `config`, or
-    knobs that do not fit those of the file.
+    Raises `BackupForeign` or `BackupNewer` for a file that this code cannot use, and `ConfigError` if `config` sets
+    other limits, or options that conflict with the file's.
     """
     limits, sessions = settings_of(reader)
     wanted, default = config or Config(), Config()
@@ -132,10 +132,10 @@ def _as_in_the_file(config: Config | None, reader: BackupReader) -> Config:
 
 
 def plan_recovery(name: str, member: int, *, data_dir: str | None = None) -> RecoveryPlan:
-    """Says what `recover` would go on from, what the other members hold that can be asked, and what may be lost.
+    """Reports the state that `recover` would start from, what the other reachable members hold, and what may be lost.
 
-    Changes nothing. data_dir: of a store that nothing of runs any more; otherwise it is known. Raises `HasQuorum`,
-    `CannotRecover`, `RayNotInitialised`.
+    Changes nothing. data_dir: used only if no part of the store is running. Raises `HasQuorum`, `CannotRecover`,
+    `RayNotInitialised`.
     """
     running = _running(name)
     return plan_of(name, MemberId(member), running["data_dir"] if running else data_root(data_dir))
@@ -150,11 +150,11 @@ def recover(
     allow_pickle: bool = True,
     start_timeout_s: float = START_TIMEOUT_S,
 ) -> Client:
-    """End what is left of a store that lost its quorum for good, and go on as a new cluster from one member's data.
+    """Stops what is left of a store that lost its quorum for good, and starts a new cluster from one member's data.
 
-    What may be lost is `plan.risks()`; force_new_cluster=True says that it was read. Keys, versions and sessions go
-    on. Members of the old cluster are refused for ever, and the old data directory lies beside the new one, its name
-    ending in `.aside`. The options are those that the store ran with; where nothing of it runs any more, those given.
+    `plan.risks()` lists what may be lost; force_new_cluster=True accepts that. Keys, versions and sessions carry over.
+    Members of the old cluster are refused for ever. The old data directory stays beside the new one, with the suffix
+    `.aside`. The store keeps its options; `data_dir` and `config` apply only if no part of it is running.
 
     Raises `ConfigError` without force_new_cluster, `HasQuorum`, `CannotRecover`, `AlreadyThere` while another process
     starts the store, what reading the directory raises (`LogDamaged`, ...), and what `kv.start` raises.
@@ -177,7 +177,7 @@ def recover(
 
 
 def _running(name: str) -> RunningOptions:
-    """The options of what runs of the store; empty where nothing does.
+    """Returns the running store's options; empty if no part of it is running.
 
     Raises `CannotRecover` when members run and their keeper does not say where their data lies.
     """
@@ -197,7 +197,7 @@ def _running(name: str) -> RunningOptions:
 def _options_of_running(name: str, running: RunningOptions) -> GroupOptions:
     placement = running["placement"]
     if placement is not None and len(placement) != running["members"]:
-        placement = None  # members came or went since the start: their places are not said any more
+        placement = None  # the membership changed since the start, so the placement no longer fits
     return GroupOptions(
         **A_STORE,
         group=name,
@@ -206,7 +206,7 @@ def _options_of_running(name: str, running: RunningOptions) -> GroupOptions:
         data_dir=running["data_dir"],
         placement=None if placement is None else tuple(placement),
         allow_unsafe_data_dir=running["allow_unsafe_data_dir"],
-        settings=bytes.fromhex(running["settings"] or ""),  # those of the data are used
+        settings=bytes.fromhex(running["settings"] or ""),  # the settings in the data take precedence
         record_dir=running["record_dir"],
         replace_after_s=running["replace_after_s"],
         faults=running["faults"],
@@ -239,7 +239,7 @@ def settings_of(reader: BackupReader) -> tuple[Limits, SessionLimits]:
 
 
 class _Unread(KVMachine):
-    """Takes its part of a state without reading it, so that the keys can be read one by one."""
+    """A machine that keeps its part of a snapshot unread, so that the keys can be streamed."""
 
     chunks: Iterator[memoryview] = iter(())
 
@@ -248,18 +248,18 @@ class _Unread(KVMachine):
 
 
 class QueueName(str):
-    """Name of the queue in which a value is an item, where other values have a key."""
+    """The name of a queue. `SavedStore.items` yields it in place of a key for each item of that queue."""
 
 
 class SavedStore:
     """The content of a backup: a store at one point of its history."""
 
     def __init__(self, reader: BackupReader) -> None:
-        """Read its settings and its head. Raises `BackupRefused`."""
+        """Reads the backup's settings and header. Raises `BackupRefused`."""
         self.limits, sessions = settings_of(reader)
         self.name: Final = reader.said.genesis.group
         self.index: Final = reader.said.meta.last.index
-        """Index of the last log entry that is in it."""
+        """Index of the last log entry that the backup includes."""
         self._reader = reader
         machine = _Unread(self.limits)
         with self._whole():
@@ -270,10 +270,10 @@ class SavedStore:
         self._items = content.items
 
     def items(self) -> Iterator[tuple[str, Versioned[Encoded]]]:
-        """Keys and values, ascending by UTF-8, then the items of each queue; only once. Raises `BackupRefused`, also at
-        the end: then none counts.
+        """Yields keys and values in UTF-8 order, then the items of each queue. Works only once. May raise
+        `BackupRefused` even at the end, which invalidates everything yielded.
 
-        Without keys that belong to a lease: elsewhere nothing would remove them when their process ends.
+        Skips leased keys: in another store, nothing would remove them when their process ends.
         """
         with self._whole():
             for key, stored in self._items:

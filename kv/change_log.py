@@ -1,11 +1,11 @@
-"""The newest changes of a store, kept by each server for those who watch it: beside the replicated state, not in it.
+"""A store's recent changes, which each server keeps for watchers, outside the replicated state.
 
-Never:  what a change is to a user, and what becomes of a gap (watch.py).
+Never:  how users see a change, and how a gap is handled (watch.py).
 
-Who may judge what a watcher has heard (schedule 29): a server that has applied as much. One that is behind catches up
-first, up to a read index. What is above its counter even then comes from another life of the store, and what is older
-than its history is gone: in both cases the watcher begins again. So that a server which is cut off is not taken for a
-store in which nothing happens, it says "nothing" only after a read index, every `HOLD_MS`.
+Only a server that has applied up to a watcher's position may judge that position (schedule 29). A lagging server first
+catches up to a read index. A position that is still above its counter comes from another life of the store, and one
+older than its history is gone: in both cases the watcher starts over. A server answers "no changes" only after a read
+index, every `HOLD_MS`, so that a partitioned server is not mistaken for an idle store.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from raft_actors.kv.encoded import Rope, pack_many, unpack_many
 
 CHANGES_MAX: Final = 100_000
 BYTES_MAX: Final = 16 * 1024 * 1024
-"""Keys and new values of the changes that a server keeps."""
+"""Limit on the bytes of keys and new values in the changes that a server keeps."""
 ANSWER_BYTES_MAX: Final = 1024 * 1024
-"""Bytes of an answer, but for its last change; the rest comes with the next one."""
+"""Size limit of an answer, not counting its last change. The remaining changes come with the next answer."""
 HOLD_MS: Final = 2_000
-"""So long a server waits for a change before it says that there was none."""
+"""Milliseconds that a server waits for a change before it answers that there was none."""
 
 
 LINE: Final = b"\xff"
-"""Before the name of a line in which something has changed. No key begins so: it would be no UTF-8."""
+"""Prefix that marks a change as one to a line. It is invalid UTF-8, so no client's key starts with it."""
 
 
 def concerns(key: bytes, prefixes: tuple[bytes, ...]) -> bool:
-    """Whether a key begins so, or a line has one of these names."""
+    """Whether the key starts with one of the prefixes. The name of a line must match exactly."""
     return key in prefixes if key[:1] == LINE else key.startswith(prefixes)
 
 
@@ -43,7 +43,7 @@ class Kind(IntEnum):
     PUT = 0
     DELETED = 1
     EXPIRED = 2
-    """Its lease ran out. Keys of one that is given back are deleted."""
+    """The key's lease expired. The keys of a released lease count as `DELETED`."""
 
 
 class Changed(NamedTuple):
@@ -66,22 +66,22 @@ class ChangeLog:
     def __init__(self, complete_from: int) -> None:
         self.complete_from = complete_from
         self._skipped = range(0)
-        """Numbers of other lives of the store: who heard of one may know what never was in this one."""
+        """Numbers from other lives of the store. A watcher at one may have seen writes that this life lacks."""
         self._changes: deque[Changed] = deque()
         self._size_bytes = 0
 
     def skip(self, before: int, after: int) -> None:
-        """The next change has a number above `after`, the one before it had `before` at most (docs/adr/0016)."""
+        """Records that write numbers jump from `before` to above `after` (docs/adr/0016)."""
         if self._skipped:
             self.complete_from = max(self.complete_from, self._skipped.stop)
         self._skipped = range(before + 1, after)
 
     def knows(self, number: int) -> bool:
-        """Whether who has heard of everything up to here can go on with `after`."""
+        """Whether a watcher that has seen everything up to `number` can resume with `after(number)`."""
         return self.complete_from <= number and number not in self._skipped
 
     def add(self, change: Changed) -> None:
-        """The newest one; beyond the limits the oldest are forgotten."""
+        """Appends a change, and drops the oldest changes beyond the limits."""
         self._changes.append(change)
         self._size_bytes += change.size_bytes
         while len(self._changes) > CHANGES_MAX or self._size_bytes > BYTES_MAX:
@@ -90,7 +90,7 @@ class ChangeLog:
             self.complete_from = oldest.number
 
     def after(self, number: int) -> Iterator[Changed]:
-        """Those above this number, oldest first."""
+        """Returns the changes above this number, oldest first."""
         newer = []
         for change in reversed(self._changes):
             if change.number <= number:
@@ -99,23 +99,23 @@ class ChangeLog:
         return reversed(newer)
 
 
-# -- what is asked and heard -------------------------------------------------------------------------------------------
+# -- calls and answers -------------------------------------------------------------------------------------------------
 
 
 class WatchCall(NamedTuple):
-    """A process asks what has happened below some prefixes. It has one call at a time at each store."""
+    """A request for the changes under some prefixes. A process has one such call in flight per store."""
 
     process: bytes
     """16 bytes; a second call of the same process ends the first."""
     since: int | None
-    """Up to which number it has heard of everything; None: it begins, and wants to know where."""
+    """The process has seen every change up to this number. None: it is starting, and asks for the current number."""
     is_fresh: bool
     """The answer has to hold everything that was acknowledged before the call."""
     prefixes: tuple[bytes, ...]
 
 
 class News(NamedTuple):
-    """What has happened, and up to which number nothing else did."""
+    """All matching changes up to the number `until`."""
 
     until: int
     changes: list[tuple[int, bytes, int, Kind, bytes | None]]
@@ -125,10 +125,10 @@ class News(NamedTuple):
 
 
 class Refusal(IntEnum):
-    """First byte of an answer that is no news, which begins with 0."""
+    """First byte of an answer that refuses the call. `News` starts with 0."""
 
     GONE = 1
-    """What came after `since` is not known here any more: begin again."""
+    """This server no longer has the changes after `since`: start over."""
     BUSY = 2
     """Ask another member."""
 
@@ -142,7 +142,7 @@ def encode_call(call: WatchCall) -> bytes:
 
 
 def decode_call(data: bytes) -> WatchCall:
-    """The reverse. Raises ValueError."""
+    """The reverse of `encode_call`. Raises ValueError."""
     match unpack_many(data):
         case [bytes(process), None | int() as since, bool(is_fresh), *prefixes] if len(process) == 16:
             if prefixes and all(type(prefix) is bytes for prefix in prefixes):
@@ -151,7 +151,7 @@ def decode_call(data: bytes) -> WatchCall:
 
 
 def encode_news(until: int, changes: list[Changed], *, has_more: bool = False) -> bytes:
-    """Values are joined here: most changes are never sent."""
+    """Encodes `News`. Values are joined only here, because most changes are never sent."""
     fields: list[int | bytes | None] = [until, has_more]
     for number, key, before, kind, stored, _ in changes:
         fields += (number, key, before, kind, None if stored is None else stored.join().parts[0])
@@ -159,7 +159,7 @@ def encode_news(until: int, changes: list[Changed], *, has_more: bool = False) -
 
 
 def decode_answer(data: bytes) -> WatchAnswer:
-    """What a server's `watch` said. Raises ValueError."""
+    """Decodes the answer of a server's `watch`. Raises ValueError."""
     if data[:1] != b"\0":
         return Refusal(data[0] if data else 0)
     match unpack_many(data[1:]):
@@ -172,11 +172,11 @@ def decode_answer(data: bytes) -> WatchAnswer:
     return News(until, changes, has_more)
 
 
-# -- who waits ---------------------------------------------------------------------------------------------------------
+# -- waiting calls -----------------------------------------------------------------------------------------------------
 
 
 class Watched(NamedTuple):
-    """The state that a server has."""
+    """The part of a server's state from which it answers watchers."""
 
     write_count: int
     changes: ChangeLog
@@ -190,27 +190,27 @@ class _Waiting:
 
 
 class Watchers:
-    """Those who watch at one server. Used by one thread at a time."""
+    """The watch calls pending at one server. Used by one thread at a time."""
 
     def __init__(
         self, state: Callable[[], Watched], confirm: Callable[[Callable[[bool], None]], None], calls_max: int
     ) -> None:
-        """`confirm` applies a read index, and then calls with True; with False if that failed."""
+        """`confirm` catches up to a read index, then calls its argument with True, or with False on failure."""
         self._state = state
         self._confirm = confirm
         self._calls_max = calls_max
         self._waiting: dict[bytes, _Waiting] = {}
-        """By process."""
+        """The waiting call of each process."""
         self._confirming_count = 0
         """Calls that wait for a majority."""
         self._told = 0
-        """Changes up to this number were compared with those who wait."""
+        """Changes up to this number have been matched against the waiting calls."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def watch(self, data: bytes, now_ms: int, reply: Callable[[bytes], None]) -> None:
-        """A call. It is answered once there are changes, or at an `expire` after `HOLD_MS`."""
+        """Accepts a call. Replies once there are changes, or at the first `expire` after `HOLD_MS`."""
         try:
             call = decode_call(data)
         except ValueError:
@@ -243,7 +243,7 @@ class Watchers:
                     self._answer(waiting, state, even_nothing=True)
 
     def expire(self, now_ms: int) -> None:
-        """Tell those who have waited for long that there was nothing, once that is certain."""
+        """Answers the calls that have waited for `HOLD_MS`, once a read index confirms that this server is current."""
         for process, waiting in list(self._waiting.items()):
             if waiting.until_ms <= now_ms:
                 del self._waiting[process]
@@ -261,7 +261,7 @@ class Watchers:
             waiting.reply(bytes((Refusal.BUSY,)))
 
     def _answer(self, waiting: _Waiting, state: Watched, *, even_nothing: bool) -> bool:
-        """Answer if there is something to say."""
+        """Replies if there are changes or a gap, and always with `even_nothing`. Returns whether it replied."""
         since = state.write_count if waiting.call.since is None else waiting.call.since
         if since > state.write_count or not state.changes.knows(since):
             waiting.reply(bytes((Refusal.GONE,)))

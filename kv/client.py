@@ -1,11 +1,11 @@
-"""What a user of the store holds: Python values in, Python values out, whichever member leads.
+"""The store's client: Python values in, Python values out, whichever member leads.
 
 Never:  waiting (waiting.py), retries, sessions, threads, records (raft_actors/client), what a call asks of the store
         and how its answer is read (requests.py), what a command does (machine.py), starting and finding groups.
 
-A call is written once, as a function that says what it asks, and becomes three methods: `put` waits, `submit_put`
-returns a future, `aio.put` is awaited. Values are decoded in the thread that takes them, in a coroutine that of its
-event loop, because opening a pickled one runs its writer's code.
+Each call is written once, as a function that returns its request, and becomes three methods: `put` blocks, `submit_put`
+returns a future, `aio.put` is awaited. Values are decoded in the thread that receives them (for a coroutine, its event
+loop's thread), because unpickling runs the writer's code.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ T = TypeVar("T")
 
 
 class Client(Coordination):
-    """The store of one group. Thread-safe; pickles and copies as its name and options.
+    """A client of one store. Thread-safe; a pickle or copy carries only the store's name and the client's options.
 
     Every call takes `timeout_s` (seconds; the client's own by default), and either returns, or raises a `KVError` whose
     `outcome` says whether the operation can still happen. Arguments that the store would refuse are refused before
     anything is sent. Clients of one process share one sender thread and session per group. In a process that was forked
     from one connected to Ray, every call raises `ForkedProcess` at once: Ray cannot be used there.
 
-    `submit_put` and its like take the arguments of `put`, do not wait, and return a future. Callbacks of these futures
-    are called one after the other, in a thread that they have for themselves, and may call the store.
+    The `submit_*` methods take the arguments of their blocking twins and return a future at once. Callbacks of these
+    futures run one at a time, in a dedicated thread, and may call the store.
     """
 
     def __init__(
@@ -64,15 +64,15 @@ class Client(Coordination):
     ) -> None:
         """Connects when it is first used. Raises `InvalidName`, and `ArgumentInvalid` for the label.
 
-        `limits`: those the group was started with, where not the default ones. `label`: this client's name in records
-        and to a fault injector. `faults`: whether the group was started with them. `record`: takes a row per operation;
-        a pickle of this client finds the group's recorder again. `make_client`: how operations travel, if not by Ray.
+        `limits`: the group's limits, if not the defaults. `label`: this client's name in records and to a fault
+        injector. `faults`: whether the group was started with fault injection. `record`: receives a row per operation;
+        an unpickled client looks up the group's recorder again. `make_client`: supplies a transport other than Ray.
         """
         self.group = check_group(group)
         if label is not None:
             encode_name(label)
         self.began: Began | None = None
-        """What `kv.start` found: "created" (nothing), "resumed" (data) or "running"; None: it came another way."""
+        """What `kv.start` found: "created" (nothing), "resumed" (data) or "running"; None for other clients."""
         self._connect_timeout_s = connect_timeout_s
         self._requests = Requests(group=self.group, allow_pickle=allow_pickle, limits=limits or Limits())
         self._label = label
@@ -99,7 +99,7 @@ class Client(Coordination):
         consistency: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> Asked[Any]:
-        """The key's value, or `default`. "stale": from any member, as old as its state may be."""
+        """Returns the key's value, or `default`. A "stale" read may come from any member, however far behind."""
         return self._requests.get(key, default, consistency), timeout_s
 
     @blocking
@@ -120,8 +120,8 @@ class Client(Coordination):
     ) -> Asked[int]:
         """Set the key; returns its new version. `if_version=0`: only if it is missing; `n`: only at version n.
 
-        lease: the key goes when this one ends, unless it was written again. fence: only if the holder of this lock is
-        still in; else `NotHeld`. Both as for all writes.
+        lease: the key is deleted when this lease ends, unless it was overwritten. fence: write only while this lock is
+        still held; otherwise raise `NotHeld`. Both mean the same for every write that takes them.
         """
         return self._requests.fenced(self._requests.put(key, value, if_version, lease), fence), timeout_s
 
@@ -166,7 +166,7 @@ class Client(Coordination):
     def get_many(
         self, keys: Iterable[str], *, consistency: Consistency = "linearizable", timeout_s: float | None = None
     ) -> Asked[dict[str, Any]]:
-        """The values at one point in the history; keys that are missing in the store are missing in the dict."""
+        """Returns the values of these keys at one point in the history. Missing keys are left out."""
         return self._requests.get_many(keys, consistency), timeout_s
 
     @blocking
@@ -181,7 +181,7 @@ class Client(Coordination):
     ) -> Asked[dict[str, Any]]:
         """Keys with this prefix, ascending, at one point in the history.
 
-        At most `limit`, and fewer where their values are too large for one answer; `scan_iter` goes on.
+        Returns at most `limit` keys, and fewer if their values do not fit in one answer. `scan_iter` reads all pages.
         """
         return self._requests.scan(prefix, start_after, limit, consistency), timeout_s
 
@@ -198,7 +198,7 @@ class Client(Coordination):
             if not page.more:
                 return
 
-    # -- several keys at once, depending on what is there ---------------------------------------------------------
+    # -- transactions and conditional commits ---------------------------------------------------------------------
 
     def transact(
         self,
@@ -207,18 +207,18 @@ class Client(Coordination):
         fence: LeaseToken | None = None,
         timeout_s: float | None = None,
     ) -> T:
-        """Call `function(transaction)` and make its writes, all or none, if all that it read is still so; returns what
-        it returned.
+        """Calls `function(transaction)` and commits its writes atomically, provided that nothing it read has changed.
+        Returns the function's result.
 
-        If something has changed, the function runs again, for `timeout_s` in all; then `Conflict` is raised, and
-        nothing was done. So it may run several times, and should change nothing but through the transaction. After an
-        unknown outcome it does not run again. What it raises ends the transaction, and nothing was done.
+        Retries the function after a conflict, for `timeout_s` in total; then raises `Conflict`, and nothing is written.
+        The function may therefore run several times, and should have no effects outside the transaction. An unknown
+        outcome is not retried. An exception from the function aborts the transaction, and nothing is written.
         """
         return transact(self._calls, function, self._calls.until_s(timeout_s), fence)
 
     def transaction(self, *, fence: LeaseToken | None = None, timeout_s: float | None = None) -> Transaction:
-        """`with store.transaction() as t:`: the same once. Its end raises `Conflict` if something has changed, and
-        `Timeout` if the block took longer than `timeout_s`; then nothing was done."""
+        """`with store.transaction() as t:`: like `transact`, without retries. Leaving the block raises `Conflict` if
+        anything read has changed, and `Timeout` if the block took longer than `timeout_s`; then nothing is written."""
         return Transaction(self._calls, self._calls.until_s(timeout_s), fence)
 
     @blocking
@@ -235,7 +235,7 @@ class Client(Coordination):
         """Make the changes of `then` if all conditions hold, else those of `otherwise`; all or none.
 
         compare: conditions such as `kv.version_of("a") == 3` and `kv.value_of("b") != "x"` (conditions.py says what
-        holds for a missing key). A change is a key and its new value, or `kv.MISSING` for a key that shall go.
+        holds for a missing key). A change maps a key to its new value, or to `kv.MISSING` to delete the key.
         """
         return self._requests.fenced(self._requests.commit(compare, then, otherwise, lease), fence), timeout_s
 
@@ -265,8 +265,8 @@ class Client(Coordination):
         return handles
 
     def close(self) -> None:
-        """Use it no more. Its leases end. What is under way ends as `ClientClosed` when no other client of this process
-        remains."""
+        """Closes this client and ends its leases. Operations in flight fail with `ClientClosed` if no other client of
+        the store remains in this process."""
         self._leases.end_all()
         self._calls.close()
 
@@ -293,17 +293,17 @@ class Client(Coordination):
 
 
 def _rebuild(group: str, options: dict[str, Any], records: bool) -> Client:
-    """Where the client recorded, this one does: a run without its rows would be judged wrongly."""
+    """Unpickles a client. The copy records if the original did: a run that lacks its rows would be misjudged."""
     return Client(group, **options, record=find_recorder(group) if records else None)
 
 
 class AsyncClient(AsyncCoordination):
     """`Client.aio`: what a `Client` does, for the coroutines of any number of event loops. Thread-safe.
 
-    Each call takes the arguments of its blocking twin, returns the same and raises the same. A cancelled call, also by
-    `asyncio.timeout`, is withdrawn if it was not sent yet, and nothing happened; one that was sent goes on. One that
-    waits for a lock, a semaphore, a barrier or an item gives back what it gets. A note of the `CancelledError` says
-    which.
+    Each call has the arguments, result and errors of its blocking twin. A cancelled call (also by `asyncio.timeout`) is
+    withdrawn if it has not been sent, and has no effect; once sent, it continues in the store. A cancelled wait for a
+    lock, a semaphore, a barrier or an item releases whatever it acquires. A note on the `CancelledError` says which
+    case applies.
     """
 
     def __init__(self, client: Client) -> None:

@@ -1,4 +1,4 @@
-"""Starting, finding, looking at and stopping a store: `kv.start`, `connect`, `status`, `membership`, `shutdown`.
+"""Starting, finding, inspecting and stopping a store: `kv.start`, `connect`, `status`, `membership`, `shutdown`.
 
 Never:  what keeps a group alive (raft_actors/cluster), single operations (kv/client.py).
 """
@@ -78,20 +78,20 @@ def start(
 ) -> Client:
     """Start the store `name` on the connected Ray cluster, or attach to it; returns after one committed write.
 
-    members: 3 unless given. data_dir: root of the data directories, expanded on each member's node; by default
-    `$RAFT_ACTORS_HOME` or `~/.raft_actors`, with `<name>/<member>` below. Data that is there is found and resumed.
-    placement: one label selector for each member; by default the members are spread over the machines and pinned to
-    their addresses. record_dir: record this store's run there. replace_after_s: how long a member may be silent before
-    an empty directory takes its place unasked, on its node or on another that has no member yet; never for more than a
-    minority of them; by default for ever. faults: let `raft_actors.faults.connect` cut its links and kill its
-    processes; no group has a door for that otherwise. runtime_env: Ray's runtime environment for the members, which do
-    not inherit this job's. An option that is given and differs from the running store's raises `OptionsDiffer`.
-    must_exist: raise `NothingToResume`, which names the places that were looked in, where neither a store nor its data
-    is found, and leave nothing behind. on_progress: told in a sentence how far the start is, when that changes.
+    members: 3 by default. data_dir: root of the data directories, expanded on each member's node; by default
+    `$RAFT_ACTORS_HOME` or `~/.raft_actors`, with `<name>/<member>` below. Existing data is found and resumed.
+    placement: one label selector per member; by default the members are spread over the machines and pinned to their
+    addresses. record_dir: record this store's run there. replace_after_s: seconds of silence after which an empty
+    directory automatically replaces a member, on its node or on one without a member; at most a minority is replaced,
+    and by default none. faults: let `raft_actors.faults.connect` cut the store's links and kill its processes, which it
+    cannot do otherwise. runtime_env: Ray's runtime environment for the members, which do not inherit this job's. An
+    explicit option that differs from the running store's raises `OptionsDiffer`. must_exist: if neither the store nor
+    its data is found, leave nothing behind and raise `NothingToResume`, which lists the places searched. on_progress:
+    called with a sentence whenever the state of the start changes.
 
-    The client's `began` is "created", "resumed" (there was data) or "running"; what a store that was created would not
-    survive is logged as warnings. Raises also `RayNotInitialised`, `InvalidName`, `ConfigError`, `StartTimeout` (says
-    which member waits for what), at once `StartFailed` where too many members failed, `VersionDiffers`.
+    The client's `began` is "created", "resumed" (data existed) or "running". Failures that a new store would not
+    survive are logged as warnings. Also raises `RayNotInitialised`, `InvalidName`, `ConfigError`, `VersionDiffers`,
+    `StartTimeout` (says which member waits for what), and `StartFailed` as soon as too many members have failed.
     """
     check_group(name)
     options = store_options(
@@ -134,9 +134,9 @@ def connect(
 ) -> Client:
     """A client of the running store `name`, from any driver, task or actor.
 
-    timeout_s: what an operation may take unless it says otherwise. label: what this client is called in a recorded run
-    and by a fault injector. Raises `UnknownGroup`, `RayNotInitialised`, and `RecorderSilent` where the run that is
-    recorded would lack what this client does.
+    timeout_s: the default timeout of an operation. label: this client's name in a recorded run and to a fault injector.
+    Raises `UnknownGroup`, `RayNotInitialised`, and `RecorderSilent` if a recorded run would miss this client's
+    operations.
     """
     check_group(name)
     running = group_options(name, connect_timeout_s)
@@ -168,7 +168,7 @@ class Status:
 
     @property
     def has_quorum(self) -> bool:
-        """Whether a leader leads and a majority of the voters that it counts runs in its term."""
+        """Whether there is a leader, and a majority of its voters are running in its term."""
         leads = next((member for member in self.members if member.id == self.leader), None)
         if leads is None or not leads.voters:
             return False
@@ -181,7 +181,7 @@ class Status:
 
 
 def status(name: str = "default") -> Status:
-    """Ask all members. Raises `UnknownGroup`, `RayNotInitialised`."""
+    """Asks every member for its status. Raises `UnknownGroup`, `RayNotInitialised`."""
     return Status(name=name, members=group_status(name))
 
 
@@ -194,8 +194,8 @@ def membership(name: str = "default") -> Members:
 
 
 def shutdown(name: str = "default", *, delete_data: bool = False) -> None:
-    """Clean end of every member and of the keeper; the data stays, unless `delete_data`.
+    """Stops every member and the keeper cleanly. The data stays, unless `delete_data` is set.
 
-    Raises `UnknownGroup`, and `PeerFailed` with what the members had recorded; they are ended all the same.
+    Raises `UnknownGroup`, and `PeerFailed` with the failures that members had recorded; they are stopped regardless.
     """
     stop_group(name, delete_data=delete_data)

@@ -4,7 +4,7 @@ Here:   for each command and query an encoder, which refuses early what the stor
         trusts nothing. The first byte is the `Op`.
 Never:  what a command does (machine.py), results (results.py), sessions and batches of commands (the application host).
 
-The store decodes each command on every member, so what has one key has a fixed head, and a decoder gives a plain tuple.
+Every member decodes every command, so single-key commands have a fixed header, and decoders return plain tuples.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ SCAN_LIMIT_MAX: Final = 10_000
 """Keys in one page of a scan, so that one query never holds the machine for long."""
 
 NAME_BYTES_MAX: Final = 1024
-"""UTF-8 of the name of a lock, semaphore, barrier, queue or rate limiter."""
+"""Limit on the UTF-8 bytes in the name of a lock, semaphore, barrier, queue or rate limiter."""
 HOLDER_BYTES_MAX: Final = 1024
 """Bytes of the description of a lease's holder; more is cut off."""
 BURST_MAX: Final = 1_000_000
 FULL_NS_MAX: Final = 366 * 86_400 * 10**9
-"""A rate limiter's bucket is full after so long."""
+"""The longest time that a rate limiter's bucket may take to fill."""
 WAIT_MS_MAX: Final = 86_400_000
 
 CLOCK_US_MAX: Final = 2**52
-"""In the year 2112. A clock that says more is wrong, and must not bring the numbers near to their end."""
+"""A time in the year 2112. A later clock reading is wrong, and must not push write numbers close to their limit."""
 LEAP: Final = 2**40
-"""More than the writes of any life: 12.7 days of microseconds."""
+"""More than the number of writes in any one life of a store: 12.7 days in microseconds."""
 
 
 class Op(IntEnum):
@@ -62,7 +62,7 @@ class Op(IntEnum):
     SCAN = 17
     GET_MANY = 18
     STANDING = 19
-    """A query, and a command, too: a process that asks at a barrier is there."""
+    """A query or a command. The command also confirms that a process waiting at a barrier is present."""
     PLACES = 20
     ACKNOWLEDGE = 21
     TIDY = 22
@@ -82,9 +82,9 @@ class ConditionKind(IntEnum):
     VERSION_ABOVE = 4
     VERSION_AT_LEAST = 5
     VALUE_IS = 6
-    """Never so for a missing key."""
+    """Never holds for a missing key."""
     VALUE_IS_NOT = 7
-    """Always so for a missing key."""
+    """Always holds for a missing key."""
     RANGE_IS = 8
     """The keys with a prefix are those that a scan has found, in the same versions (`Scanned`)."""
 
@@ -92,15 +92,15 @@ class ConditionKind(IntEnum):
 class Scanned(NamedTuple):
     """What one page of a scan has found: enough to tell later whether anything in its range has changed.
 
-    Versions rise over all keys, so what is new in a range has a version above `newest`. Without such a key the range
-    can only have lost some, and then it has fewer. A store that goes on from a backup may have others, as many and
-    older; but none with the version `newest`, if that was given after the backup (docs/adr/0016).
+    Versions rise across all keys, so any new write in the range has a version above `newest`. Without such a write the
+    range can only have lost keys, which lowers the count. A store restored from a backup may hold as many other, older
+    keys, but none with the version `newest`, if that version was assigned after the backup (docs/adr/0016).
     """
 
     after: bytes | None
-    """The range begins behind this key; None: with the prefix."""
+    """The range starts after this key; None: at the first key with the prefix."""
     until: bytes | None
-    """The last key of the range; None: it has all with the prefix."""
+    """The last key of the range; None: the range extends to the end of the prefix."""
     key_count: int
     newest: int
     """The highest version among its keys; 0: it has none."""
@@ -109,10 +109,10 @@ class Scanned(NamedTuple):
 EncodedCondition: TypeAlias = tuple[ConditionKind, bytes, Any]
 """Kind, key or prefix, and what it is compared with: a version, an encoded value, or `Scanned`."""
 Change: TypeAlias = tuple[bytes, bytes | None, int]
-"""A key, its encoded value (None: the key goes), and the lease that it goes with (0: none)."""
+"""A key, its encoded value (None: delete the key), and its lease (0: none)."""
 
 _PUT: Final = Struct("<BqQI")
-"""Op, version that the key must have (negative: whatever is there), lease, length of the key; then key and value."""
+"""Op, required version of the key (negative: any), lease, length of the key; then key and value."""
 _APPEND: Final = Struct("<BQI")
 """Op, lease, length of the key; then the key and the value."""
 _DELETE: Final = Struct("<Bq")
@@ -122,7 +122,7 @@ _SKIP: Final = Struct("<BQQ")
 _ADD: Final = Struct("<Bq")
 """Op, what is added; then the key."""
 _TAKE: Final = Struct("<BIQII")
-"""Op, tokens, ns between two of them, tokens of a full bucket, how long to wait at most in ms; then the name."""
+"""Op, token count, ns between two tokens, bucket size, longest wait in ms; then the name."""
 _PUT_MANY: Final = bytes((Op.PUT_MANY,))
 _COMMIT: Final = bytes((Op.COMMIT,))
 _VALUE_KINDS: Final = (ConditionKind.VALUE_IS, ConditionKind.VALUE_IS_NOT)
@@ -146,7 +146,7 @@ def encode_put(key: str, value: Encoded, *, if_version: int | None = None, lease
 
 
 def encode_append(key: str, value: Encoded, *, lease_id: int = 0, limits: Limits) -> bytes:
-    """Raises `KeyInvalid`, `KeyTooLarge`, `ValueTooLarge`; whether kinds fit together only the store knows."""
+    """Raises `KeyInvalid`, `KeyTooLarge`, `ValueTooLarge`. Only the store can check that the kinds match."""
     limits.check_value(value.size_bytes)
     encoded = _key(key, limits)
     return _APPEND.pack(Op.APPEND, lease_id, len(encoded)) + encoded + value.data
@@ -181,11 +181,11 @@ def encode_commit(
     leases: Mapping[str, int] = MappingProxyType({}),
     limits: Limits,
 ) -> bytes:
-    """One atomic command: the changes of `then` if all conditions hold, those of `otherwise` if not. None: a key goes.
-    `leases`: by key that is put the lease that it goes with.
+    """One atomic command: applies `then` if all conditions hold, else `otherwise`. A value of None deletes the key.
+    `leases` maps a written key to its lease.
 
-    Raises as `encode_put_many`, and `ArgumentInvalid` for a version that is none. Its ranges may have `SCAN_LIMIT_MAX`
-    keys together.
+    Raises the errors of `encode_put_many`, and `ArgumentInvalid` for an invalid version. The scanned ranges may hold
+    `SCAN_LIMIT_MAX` keys in total.
     """
     asked: list[bytes | int] = []
     for kind, key, operand in conditions:
@@ -206,7 +206,7 @@ def encode_commit(
 
 
 def encode_name(name: str) -> bytes:
-    """UTF-8 of a name that is no key. Raises `ArgumentInvalid`."""
+    """Returns the UTF-8 of a name, such as a lock's or a queue's. Raises `ArgumentInvalid`."""
     try:
         encoded = name.encode("utf-8") if type(name) is str else b""
     except UnicodeEncodeError:
@@ -224,7 +224,7 @@ def encode_add(key: str, amount: int, *, limits: Limits) -> bytes:
 
 
 def encode_take(name: str, count: int, interval_ns: int, burst: int, wait_ms_max: int) -> bytes:
-    """Tokens of a rate limiter, as of `RateTable.take`. Raises `ArgumentInvalid`."""
+    """Command that takes tokens from a rate limiter; see `RateTable.take`. Raises `ArgumentInvalid`."""
     if type(burst) is not int or not 1 <= burst <= BURST_MAX or not 1 <= burst * interval_ns <= FULL_NS_MAX:
         raise ArgumentInvalid(
             f"burst={burst!r} must be a whole number from 1 to {BURST_MAX}, of tokens that come within a year"
@@ -235,10 +235,10 @@ def encode_take(name: str, count: int, interval_ns: int, burst: int, wait_ms_max
 
 
 def encode_skip(now_us: int, *, from_a_state: bool) -> bytes:
-    """The first command of a store's life: numbers go on from the clock, in microseconds since 1970.
+    """The first command of a store's life: write numbers continue from the clock, in microseconds since 1970.
 
-    `from_a_state`: an earlier life's, whose numbers may lie above the clock, if that is or was wrong. Then they leap
-    ahead, from one state by another distance at another time.
+    `from_a_state`: the store starts from an earlier life's state, whose numbers may exceed the clock if a clock is or
+    was wrong. They then leap by a distance that depends on the time, so that two restores of one state differ.
     """
     return _SKIP.pack(Op.SKIP, min(now_us, CLOCK_US_MAX), LEAP + now_us % LEAP if from_a_state else 0)
 
@@ -317,7 +317,7 @@ def decode_put(command: bytes) -> tuple[bytes, bytes, int | None, int]:
 
 
 def decode_append(command: bytes) -> tuple[bytes, bytes, int]:
-    """Key, the encoded value that comes behind what the key holds, and lease."""
+    """Returns the key, the encoded value to append, and the lease."""
     _, lease_id, key_bytes = head_of(_APPEND, command)
     value_at = _APPEND.size + key_bytes
     value = command[value_at:]
@@ -347,7 +347,7 @@ def decode_put_many(command: bytes) -> tuple[list[tuple[bytes, bytes]], int]:
 
 
 def decode_commit(command: bytes) -> tuple[list[EncodedCondition], list[Change], list[Change]]:
-    """The conditions, the changes if all hold, and those if not. Within one of the two no key stands twice."""
+    """Returns the conditions, the changes if all hold, and the changes otherwise. Neither branch repeats a key."""
     condition_count, then_count, *fields = fields_of(command, least=2)
     if not (is_count(condition_count) and is_count(then_count)):
         raise CommandMalformed.of()
@@ -406,7 +406,7 @@ def decode_add(command: bytes) -> tuple[bytes, int]:
 
 
 def decode_take(command: bytes) -> tuple[bytes, int, int, int, int]:
-    """Name, tokens, ns between two of them, tokens of a full bucket, and how long to wait at most in ms."""
+    """Returns the name, token count, ns between two tokens, bucket size, and longest wait in ms."""
     _, count, interval_ns, burst, wait_ms_max = head_of(_TAKE, command)
     name = command[_TAKE.size :]
     is_rate = 1 <= burst <= BURST_MAX and 1 <= burst * interval_ns <= FULL_NS_MAX and 1 <= count <= burst
@@ -416,10 +416,10 @@ def decode_take(command: bytes) -> tuple[bytes, int, int, int, int]:
 
 
 def decode_skip(command: bytes) -> tuple[int, int]:
-    """Numbers of writes to leave out, so that a new life of the store gives none of an earlier one's again (ADR 16).
+    """Returns which write numbers to skip, so that a new life of the store reuses none of an earlier life (ADR 16).
 
-    `beyond`: the next write has a number above this. `leap`: how many are left out by a store whose numbers are there
-    already.
+    `beyond`: the next write gets a higher number. `leap`: how many numbers to skip if the store has already reached
+    `beyond`.
     """
     if len(command) != _SKIP.size:
         raise CommandMalformed.of()

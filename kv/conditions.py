@@ -1,4 +1,4 @@
-"""What `Client.commit` takes beside keys and values: conditions, and the mark of a key that shall go.
+"""What `Client.commit` takes besides keys and values: conditions, and the marker that deletes a key.
 
 Never:  whether a condition holds (machine.py).
 
@@ -24,14 +24,14 @@ class _Mark(Enum):
 
 
 MISSING: Final = _Mark.MISSING
-"""In a commit, in place of a value: the key shall be missing afterwards, or is compared with a missing one."""
+"""Stands in for a value in a commit: a change to `MISSING` deletes the key, and a comparison tests for its absence."""
 
 Missing: TypeAlias = Literal[_Mark.MISSING]
 
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """One thing that has to be so at the moment of a commit."""
+    """A comparison that the store evaluates at the moment of a commit."""
 
     kind: ConditionKind
     key: str
@@ -39,7 +39,7 @@ class Condition:
     """A version or a value."""
 
     def __bool__(self) -> NoReturn:
-        """Else `a and b` would be `b`, and `0 < version_of(key) < 5` its second half."""
+        """Raises TypeError: otherwise `a and b` would mean `b`, and `0 < version_of(key) < 5` its second half."""
         raise TypeError(
             "the store decides a condition, not Python: instead of and, or, not give a list, of which all hold"
         )
@@ -77,8 +77,8 @@ class version_of(_Compared):
 class value_of(_Compared):
     """The value of a key, to be compared with another one; each comparison gives a `Condition`.
 
-    Values are the same if they are stored alike: 1, 1.0 and True are three, and so are dicts whose keys came in
-    another order. A value that needs a pickle cannot be compared.
+    Values are equal if their encodings are: 1, 1.0 and True all differ, as do dicts with keys in a different order. A
+    value that needs a pickle cannot be compared.
     """
 
     __hash__ = None  # type: ignore[assignment]

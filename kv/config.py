@@ -28,13 +28,13 @@ MACHINE_VERSION: Final = 5
 5: leases, queues, counters and rate limiters."""
 
 BATCH_BYTES_LARGEST: Final = 64 * MIB
-"""Above this a batch could never be proposed: it is what a leader holds uncommitted at most."""
+"""The most that a leader holds uncommitted. A larger batch could never be proposed."""
 
 LEASE_TTL_MS_MAX: Final = 86_400_000
-"""A day. What has to last longer is no lease."""
+"""One day. Anything that must last longer should not be a lease."""
 
 FRAMING_BYTES: Final = 64
-"""Bytes of a command of one key beside key and value, rounded up."""
+"""Overhead of a single-key command beyond its key and value, rounded up."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,8 +48,8 @@ class Limits:
     batch_bytes_max: int = 8 * MIB
     """One put_many as a command; also the request and the answer of one get_many, and one page of a scan."""
     lease_ttl_ms_min: int = 5_000
-    """A holder renews each third of the time, and so keeps its lease over a change of leader that takes two thirds of
-    it. With the default timeouts one after a frozen machine takes up to 3 s."""
+    """A holder renews after each third of the TTL, so its lease survives a leader change that takes two thirds. With
+    the default timeouts, replacing a frozen leader takes up to 3 s."""
     machine_version: int = MACHINE_VERSION
 
     def __post_init__(self) -> None:
@@ -111,7 +111,7 @@ def decode_settings(settings: bytes) -> Limits:
     if type(knobs) is not dict:
         raise ConfigError("the settings of the group are no settings of a key-value store")
     version = knobs.get("machine_version")
-    if type(version) is not int:  # whatever it is, it may be too deep to be shown
+    if type(version) is not int:  # left out of the message: it may be nested too deeply to print
         raise ConfigError("the settings of the group name no machine version")
     check_machine_version(version)
     known = {field.name for field in fields(Limits)}
@@ -123,7 +123,7 @@ def decode_settings(settings: bytes) -> Limits:
 
 
 def check_machine_version(version: object) -> None:
-    """Raise `VersionDiffers` unless this code is the machine of that version."""
+    """Raises `VersionDiffers` unless this code implements that machine version."""
     if version != MACHINE_VERSION:
         raise VersionDiffers(
             f"the group runs machine version {version!r} of the key-value store and this process knows "
@@ -137,7 +137,7 @@ def check_machine_version(version: object) -> None:
 
 
 BATCH_FRAMING_BYTES = 4096
-"""Bytes that a command takes in the log beside its own, rounded up."""
+"""Overhead of a command in the log, in bytes, rounded up."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,8 +1,8 @@
-"""What processes use a store for to work together: locks, queues, elections and their like, by one call each.
+"""Coordination between processes: locks, queues, elections and the like, each created by one call.
 
 Counters and rate limiters are one command each, so that any number of callers share them without a conflict.
 
-Never:  what the others do (locks.py, queues.py, leases.py, watch.py), arithmetic and buckets (machine.py,
+Never:  how the other primitives work (locks.py, queues.py, leases.py, watch.py), arithmetic and buckets (machine.py,
         lease_machine.py).
 """
 
@@ -31,7 +31,7 @@ Arguments: TypeAlias = tuple[Any, ...]
 
 
 class Counter(Handle):
-    """`store.counter("requests").add(1)`. It is the int under this key: reads, watches and transactions see it."""
+    """`store.counter("requests").add(1)`: an ordinary int under a key, visible to reads, watches and transactions."""
 
     def __init__(self, calls: Calls, key: str) -> None:
         self._calls = calls
@@ -39,15 +39,15 @@ class Counter(Handle):
 
     @blocking
     def add(self, amount: int = 1, *, fence: LeaseToken | None = None, timeout_s: float | None = None) -> Asked[int]:
-        """Add this, which may be negative. Returns the new value. A missing key counts as 0.
+        """Adds `amount`, which may be negative. Returns the new value. A missing key counts as 0.
 
-        fence: as for all writes.
+        fence: see `Client.put`.
         """
         return self._calls.requests.fenced(self._calls.requests.add(self._key, amount), fence), timeout_s
 
     @blocking
     def get(self, *, timeout_s: float | None = None) -> Asked[int]:
-        """The present value. Raises `NotANumber`, as `add`."""
+        """Returns the current value. Like `add`, raises `NotANumber` if the key holds anything but an int."""
         return self._calls.requests.count(self._key), timeout_s
 
 
@@ -71,8 +71,8 @@ class RateLimiter(Handle):
 
     @blocking
     def take(self, count: int = 1, *, timeout_s: float | None = None) -> Steps[None]:
-        """Take so many tokens, and wait until they are there. Raises `RateExceeded` at once if that lasted longer than
-        `timeout_s`; then none is taken. A caller who stops waiting has used them all the same."""
+        """Takes `count` tokens and waits until they are available. Raises `RateExceeded` at once, and takes none, if
+        the wait would exceed `timeout_s`. A caller that stops waiting has still spent its tokens."""
         wait_s = 0.0 if timeout_s == 0 else min(self._calls.seconds(timeout_s), TIMEOUT_S_MAX)
         name, per_s, burst = self._rate
         request = self._calls.requests.take(name, count, per_s, burst, wait_s)
@@ -94,21 +94,21 @@ class AsyncRateLimiter(Handle):
 
 
 class Coordination:
-    """For threads."""
+    """The coordination calls of the blocking client."""
 
     _requests: Requests
     _leases: Leases
     _calls: Calls
     _watch: type[Watch] = Watch
 
-    # -- news ---------------------------------------------------------------------------------------------------------
+    # -- watching -----------------------------------------------------------------------------------------------------
 
     def watch(self, prefix: str = "", *, since: int | None = None, silence_s: float = SILENCE_S) -> Watch:
-        """`for change in store.watch("engines/")`: first what is there, then every change, in order, without an end.
+        """`for change in store.watch("engines/")`: yields the current keys, then every change, in order, for ever.
 
-        since: the version of a change; go on behind it instead. If the store has forgotten what came then, what is
-        there now follows with `after_gap`; which keys went meanwhile is not known. Raises `NoQuorum` if the store was
-        silent for `silence_s` seconds, and `ValueUnreadable` for one value; the next call goes on behind that.
+        since: resume after the change with this version instead. If the store no longer has those changes, the current
+        keys follow with `after_gap`, and deletions in the gap are not reported. Raises `NoQuorum` if the store is
+        silent for `silence_s` seconds, and `ValueUnreadable` for a bad value; iteration can continue after that value.
         """
         return Watch(self._calls, prefix, since, silence_s)
 
@@ -122,13 +122,13 @@ class Coordination:
         with closing(self._watch(self._calls, key, None, SILENCE_S, is_one_key=True)) as watch:
             return (yield partial(watch.run, watch.until(predicate), until_s))
 
-    # -- who may ------------------------------------------------------------------------------------------------------
+    # -- leases, locks and elections ----------------------------------------------------------------------------------
 
     def lease(self, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None) -> Lease:
-        """A lease, for keys that shall go when this process does: `store.put(key, value, lease=lease)`.
+        """Acquires a lease, for keys that should disappear with this process: `store.put(key, value, lease=lease)`.
 
-        This process renews it, until it ends itself, or the lease by `end()` or the end of a `with` block. If it dies,
-        freezes or is cut off, the lease ends within 2 s after `ttl_s`; from 5 s to a day.
+        This process renews the lease until `end()`, the end of a `with` block, or process exit. If the process crashes,
+        freezes or is cut off, the lease expires within 2 s after `ttl_s`, which may be from 5 s to a day.
         """
         return self._leases.take(ttl_s, timeout_s)
 
@@ -136,8 +136,8 @@ class Coordination:
     def lock(self, name: str, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None) -> Arguments:
         """`with store.lock("weights") as held:`: one holder at a time, served in order.
 
-        If its process dies, freezes or is cut off, the next one gets in after `ttl_s`. Raises `Timeout` if it is not
-        free in time.
+        If the holder crashes, freezes or is cut off, the next waiter acquires the lock after `ttl_s`. Acquiring raises
+        `Timeout` if the lock is not free in time.
         """
         return self._leases, name, 1, ttl_s, timeout_s
 
@@ -151,9 +151,9 @@ class Coordination:
         ttl_s: float = LEASE_TTL_S,
         timeout_s: float | None = None,
     ) -> Arguments:
-        """`with store.semaphore("gpu", permits=4):`: as many holders at a time.
+        """`with store.semaphore("gpu", permits=4):`: at most `permits` holders at a time.
 
-        Raises `PermitsDiffer` if it is in use with another number, unless `resize` says to change that.
+        Acquiring raises `PermitsDiffer` if the semaphore is in use with another count; `resize` changes it instead.
         """
         return self._leases, name, permits, ttl_s, timeout_s, resize
 
@@ -161,7 +161,7 @@ class Coordination:
     def election(self, name: str, *, ttl_s: float = LEASE_TTL_S) -> Arguments:
         """`with store.election("scheduler").lead() as term:`: one leader at a time, others take over.
 
-        If its process dies, freezes or is cut off, the next one leads after `ttl_s`. It is the lock of this name.
+        If the leader crashes, freezes or is cut off, the next candidate leads after `ttl_s`. Uses the lock `name`.
         """
         return (self.lock(name, ttl_s=ttl_s, timeout_s=math.inf),)
 
@@ -169,7 +169,7 @@ class Coordination:
     def barrier(
         self, name: str, *, parties: int, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
     ) -> Arguments:
-        """`store.barrier("trainers", parties=4).wait()`: all go on when so many have come.
+        """`store.barrier("trainers", parties=4).wait()`: all callers continue once `parties` of them have arrived.
 
         A process that dies while it waits does not count. Raises `PermitsDiffer` if others wait for another number of
         parties.
@@ -178,44 +178,44 @@ class Coordination:
 
     @blocking
     def places(self, prefix: str = "", *, timeout_s: float | None = None) -> Asked[list[Place]]:
-        """Holders and waiters of locks and semaphores whose names begin so, each line in its order; at most 1,000.
+        """Lists up to 1,000 holders and waiters of the locks and semaphores with this name prefix, each line in order.
 
-        Without a prefix leases for keys follow.
+        With an empty prefix, the leases that are in no line follow.
         """
         return self._requests.places(prefix), timeout_s
 
     @blocking
     def end_lease(self, lease_id: int, *, timeout_s: float | None = None) -> Asked[bool]:
-        """Take a lease or a lock from its holder, who may not know at once. Returns whether it had not ended before."""
+        """Revokes a lease or a lock; its holder may not notice at once. Returns whether the lease was still active."""
         return self._requests.end_lease(lease_id), timeout_s
 
-    # -- work, and how much of it -------------------------------------------------------------------------------------
+    # -- queues, counters and rate limiters ---------------------------------------------------------------------------
 
     @handle(Queue)
     def queue(self, name: str, maxsize: int = 0, *, tries: int = TRIES) -> Arguments:
         """`store.queue("jobs")`: the calls of `ray.util.queue.Queue`; and `claim`, for items that must not be lost with
         their consumer.
 
-        maxsize: items that it may have; 0: any number. tries: how often an item is claimed before it is a dead letter.
+        maxsize: the capacity in items; 0: unbounded. tries: the number of claims before an item becomes a dead letter.
         """
         return self._leases, name, maxsize, tries
 
     @handle(Counter)
     def counter(self, key: str) -> Arguments:
-        """`store.counter("requests").add(1)`, by any number of callers at a time."""
+        """`store.counter("requests").add(1)`: a counter that any number of callers can update concurrently."""
         return self._calls, key
 
     @handle(RateLimiter)
     def rate_limiter(self, name: str, *, per_s: float, burst: int | None = None) -> Arguments:
         """`store.rate_limiter("llm", per_s=10).take()`: returns when the next call may be made.
 
-        burst: calls that may be made at once after a pause; by default those of one second.
+        burst: how many calls may be made at once after a pause; by default one second's worth.
         """
         return self._calls, name, per_s, burst
 
 
 class AsyncCoordination(Handle):
-    """For coroutines: the same calls, with the same arguments."""
+    """The calls of `Coordination` for coroutines, with the same arguments."""
 
     _requests: Requests
     _leases: Leases

@@ -1,4 +1,4 @@
-"""The bytes in which the store keeps a value, and those of the fields beside it in commands, results and snapshots.
+"""The byte formats of stored values, and of the other fields in commands, results and snapshots.
 
 Here:   `ValueKind`, `Encoded`, `Versioned`; `Rope`, a value that grows by appends; `pack` and `unpack` for a row of few
         fields, `pack_many` and `unpack_many` for as many as fit.
@@ -49,13 +49,13 @@ _KINDS: Final = tuple(ValueKind)
 """The kinds by number: much quicker than `ValueKind(number)`."""
 KIND_BYTES: Final = frozenset(map(int, _KINDS))
 ITEM: Final = b"\xff"
-"""First byte of the keys that hold items of queues (queue_table.py). No client can name them: this is no UTF-8."""
+"""First byte of the keys that hold queue items (queue_table.py). It is invalid UTF-8, so no client can name them."""
 
 
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
 _INT_BYTES_MAX: Final = 10
-"""Most bytes of an encoded int."""
+"""Maximum size of an encoded int."""
 
 
 def is_encoded(value: object) -> bool:
@@ -68,7 +68,7 @@ def int_value(number: int) -> bytes:
 
 
 def int_in(data: bytes) -> int | None:
-    """The int of 64 bits that an encoded value is; None: it is something else."""
+    """Decodes a 64-bit int; returns None for any other value."""
     if data[0] != ValueKind.OTHER or len(data) > _INT_BYTES_MAX:
         return None
     try:
@@ -99,7 +99,7 @@ class Encoded:
         return len(self.data) - 1
 
     def __repr__(self) -> str:
-        # Never the data: reprs end in logs.
+        # Omits the data, because reprs end up in logs.
         return f"Encoded({self.kind.name}, {self.size_bytes} bytes)"
 
 
@@ -116,19 +116,19 @@ class Versioned(Generic[T]):
 
 @dataclass(slots=True)
 class Rope:
-    """One key's value. Never changed, so that a snapshot shares it with the machine while that goes on.
+    """One key's value. Never mutated, so that a snapshot can share it with the running machine.
 
-    A frozen dataclass would say so, and take three times as long to make, which each put does on each member.
+    A frozen dataclass would enforce that, but takes three times as long to create: a cost per put on every member.
     """
 
     version: int
     size_bytes: int
     """Bytes of the body, all parts together without the kind."""
     parts: tuple[bytes, ...]
-    """Joined they are the encoded value; the first starts with its kind. Each but the last is at least twice as long
-    as the next, so a value of n bytes has at most about log2(n) of them."""
+    """The pieces of the encoded value; the first starts with the kind. Each but the last is at least twice as long as
+    the next, so a value of n bytes has at most about log2(n) pieces."""
     lease_id: int = 0
-    """The lease that the key goes with; 0: none."""
+    """The key's lease; 0: none."""
 
     @staticmethod
     def of(encoded: bytes, version: int, lease_id: int = 0) -> Rope:
@@ -139,7 +139,7 @@ class Rope:
         return self.parts[0][0]
 
     def append(self, body: bytes, version: int, lease_id: int = 0) -> Rope:
-        """The value with `body` behind it.
+        """Returns a new value with `body` appended.
 
         Only parts that are shorter than twice the new end are joined with it. A byte is therefore copied again only
         when the part it lies in has grown by half: the cost per appended byte is logarithmic in what was *appended*
@@ -202,7 +202,7 @@ def unpack_many(row: bytes) -> list[Any]:
     unpacker.feed(row)
     fields = []
     try:
-        # Not list(unpacker), which takes a last field that was cut off for the end.
+        # Not list(unpacker), which silently drops a truncated last field.
         while unpacker.tell() < len(row):
             fields.append(unpacker.unpack())
     except (ValueError, msgpack.UnpackException) as broken:

@@ -18,15 +18,15 @@ from raft_actors.errors import OperationError, Outcome, StorageError
 KVError = OperationError
 
 HALF_CHARACTER: Final = "half a character (a lone surrogate), which UTF-8 cannot hold: repair it, or use its bytes"
-"""Why a text is refused, be it a key, a value or a prefix. A file name has such where it is not UTF-8."""
+"""Why a key, a value or a prefix is refused. File names that are not UTF-8 contain such surrogates."""
 
 
 class StoreRefusal(KVError):
     """The store looked at the operation and refused it; nothing changed. Always definite.
 
-    A refusal is a result that every member computes and hashes, so only its code and details travel; the sentence is
-    made where it is read. A subclass has that, and annotates its details, which travel in this order. The sentence may
-    name a detail `ttl_ms` as `ttl_s`, in seconds, as callers give it.
+    A refusal is a result that every member computes and hashes, so only its code and details travel; the reader builds
+    the message. A subclass defines `sentence` and annotates its details, which travel in that order. The sentence may
+    refer to a detail `ttl_ms` as `ttl_s`, in seconds, the unit that callers use.
     """
 
     sentence: ClassVar[str]
@@ -54,7 +54,7 @@ class KeyTooLarge(StoreRefusal, ValueError):
 
 
 class ValueTooLarge(StoreRefusal, ValueError):
-    """The value, encoded, has more bytes than the store allows; for an append, after it."""
+    """The encoded value, or the result of an append, has more bytes than the store allows."""
 
     sentence = "the encoded value has {size_bytes} bytes, the store allows {size_bytes_max}: split it over several keys"
     size_bytes: int
@@ -90,7 +90,7 @@ class TypeMismatch(StoreRefusal, TypeError):
 
 
 class LeaseEnded(StoreRefusal):
-    """The lease is over: its keys are gone or are going, and nothing can be written with it any more."""
+    """The lease has ended: its keys are deleted, or soon will be, and writes with it are refused."""
 
     sentence = "the lease, lock or permit has ended, and nothing was written: take it anew"
     in_block = (
@@ -100,7 +100,7 @@ class LeaseEnded(StoreRefusal):
 
 
 class LeaseTtlInvalid(StoreRefusal, ValueError):
-    """The store cannot keep a lease of this length: a change of leader might last longer."""
+    """The TTL is outside the store's limits. A lease that is too short might not survive a leader change."""
 
     sentence = "ttl_s={ttl_s} is not from {ttl_s_min} to {ttl_s_max} seconds: ask for a lease within these limits"
     ttl_ms: int
@@ -114,7 +114,7 @@ class LeaseFull(StoreRefusal):
 
 
 class NotHeld(StoreRefusal):
-    """A write with `fence=`, and that holder is not in: its lease has ended, or it waits in the line."""
+    """The `fence=` of a write holds no permit: its lease has ended, or is still waiting in line."""
 
     sentence = "the fence is not in force, and nothing was written: take the lock again before you write"
 
@@ -133,14 +133,14 @@ class TooManyLeases(StoreRefusal):
 
 
 class ClaimLost(LeaseEnded):
-    """An acknowledgement that came too late: the claim has ended, and somebody else has the item or will get it."""
+    """The claim ended before it was acknowledged: another consumer has the item, or will get it."""
 
     sentence = "the claim is over, and unless it was acknowledged its item goes to another consumer: claim the next one"
     in_block = sentence
 
 
 class Full(StoreRefusal, queue.Full):
-    """The queue has as many items as it may have; claimed ones and dead letters count, too."""
+    """The queue is at its capacity. Claimed items and dead letters count, too."""
 
     sentence = "the queue has {count} items, and may have {count_max}: put it again later, or raise maxsize"
     count: int
@@ -148,7 +148,7 @@ class Full(StoreRefusal, queue.Full):
 
 
 class RateExceeded(StoreRefusal, TimeoutError):
-    """The tokens of a rate limiter would be there after `timeout_s` only. None was taken."""
+    """The rate limiter cannot supply the tokens within `timeout_s`. None were taken."""
 
     sentence = "the limiter has so many tokens after {wait_s} s: try again then, or wait longer with timeout_s"
     wait_ms: int
@@ -182,7 +182,7 @@ class ValueInvalid(KVError, ValueError):
 
 
 class ValueNotNative(KVError, TypeError):
-    """The value needs cloudpickle, which this client may not use or which cannot take it; nothing was sent."""
+    """The value needs a pickle, but this client forbids pickles or cloudpickle fails on it; nothing was sent."""
 
 
 class ValueOpaque(KVError, TypeError):
@@ -204,7 +204,7 @@ class Empty(KVError, queue.Empty):
 
 
 class Cancelled(KVError):
-    """`cancel` has ended this attempt to get in or to lead."""
+    """`cancel` stopped this attempt to acquire a permit or to lead."""
 
     default_outcome: ClassVar[Outcome] = "not_done"
 
@@ -222,4 +222,4 @@ class AnswerMalformed(KVError, ValueError):
 
 
 class SnapshotMalformed(StorageError):
-    """The bytes are no snapshot of the store, or damaged; the machine is as it was. Restore another snapshot."""
+    """The bytes are damaged or not a snapshot of the store. The machine is unchanged: restore another snapshot."""

@@ -1,6 +1,6 @@
-"""A request of a client, and what a record says of it: columns of a run's `ops` (raft_actors/recording/schema.py).
+"""A client's request, and how it is recorded: the columns of a run's `ops` (raft_actors/recording/schema.py).
 
-Functions make the columns, and later: making a request is part of every call, and a record is made of few.
+Columns are computed lazily, by functions: every call makes a request, but few calls are recorded.
 
 Never:  what is asked (requests.py), when a record is made (raft_actors/client), what is judged from it (analysis).
 """
@@ -20,9 +20,9 @@ from raft_actors.recording.schema import Fingerprint, Row
 T = TypeVar("T")
 
 PARTS_MAX: Final = 1_000
-"""Keys of one operation that its row names; of more it names none."""
+"""The most keys that a row lists. The row of an operation with more keys lists none."""
 PARTS_KEY_CHARS_MAX: Final = 100_000
-"""Characters of all their keys together; beyond it the row names none, either."""
+"""Limit on the total characters of those keys. A row beyond it also lists none."""
 _KIND_NAMES: Final = {int(kind): kind.name.lower() for kind in ValueKind}
 
 
@@ -35,12 +35,12 @@ class Ask(Request[T]):
     decode: Callable[[bytes], T]
     read: Consistency | None = None
     row: Callable[..., Row] = dict
-    """Makes of `known` the columns that are known when it is sent."""
+    """Builds, from `known`, the columns that are known when the request is sent."""
     known: tuple[Any, ...] = ()
     measure: Callable[[bytes], Row] = lambda _: {}
     is_urgent: bool = False
     found: Callable[[bytes], dict[str, Encoded]] | None = None
-    """Decoder for a read of several values, which may be decoded one by one: gives those by key."""
+    """Extracts the encoded values of a multi-key read, by key, so that they can be decoded one at a time."""
 
     def asked(self) -> Row:
         return self.row(*self.known)
@@ -79,7 +79,7 @@ def removal_told(result: bytes) -> Row:
 
 
 def sum_told(result: bytes) -> Row:
-    """For a judge an add is a put of the new value, on the condition that the key had the version before."""
+    """Columns of an add, which a checker treats as a put of the sum, conditional on the key's previous version."""
     added = results.decode_added(result)
     return {"version": added.version, "if_version": added.before, **_recorded(Encoded(int_value(added.value)))}
 
@@ -97,14 +97,14 @@ def found_told(decode: Callable[[bytes], Mapping[str, Versioned[Encoded] | None]
 
 
 def page_told(prefix: str, start_after: str | None, result: bytes) -> Row:
-    """With the range that a scan looked at, because any other key there was missing."""
+    """Columns of a scan's result. They include the scanned range, which shows that other keys in it were missing."""
     page = results.decode_page(result)
     scanned = {"prefix": prefix, "start_after": start_after, "more": page.more}
     return {"parts": _parts(page.items), "scanned": scanned}
 
 
 def _parts(found: Mapping[str, Versioned[Encoded] | None]) -> Row | None:
-    """By key the version and value that were there, 0 and None for a missing key. None: too much for a row."""
+    """Maps each key to its version and fingerprint (0 and None if missing). Returns None if too large for a row."""
     if not _is_recorded(found):
         return None
     return {key: [0, None] if each is None else [each.version, _fingerprint(each.value)] for key, each in found.items()}
@@ -118,7 +118,7 @@ class BatchRecord:
     has_lease: bool
     decode: Callable[[bytes], dict[str, int]]
     _prints: dict[str, str] | None = None
-    """None: too much for a row."""
+    """Fingerprints by key; None: too large for a row."""
 
     def asked(self) -> Row:
         if _is_recorded(self.values):
@@ -135,11 +135,11 @@ class BatchRecord:
 
 @dataclass(slots=True)
 class CommitRecord:
-    """Columns of a commit. A part without a fingerprint is a key that goes; which parts there are is known beforehand
-    only where nothing is done `otherwise`."""
+    """Columns of a commit. A part without a fingerprint is a deletion. The parts are known before the result only if
+    `otherwise` is empty."""
 
     versions: Mapping[str, int]
-    """Those that the conditions ask for."""
+    """The versions that the conditions require."""
     then: Mapping[str, Encoded | None]
     otherwise: Mapping[str, Encoded | None]
     has_lease: bool
@@ -150,7 +150,7 @@ class CommitRecord:
         return {"conditions": self._conditions(), "parts": parts, **_leased(self.has_lease)}
 
     def told(self, result: bytes) -> Row:
-        """If a condition failed, the versions that were asked for say nothing."""
+        """Columns of the result. Omits the required versions if a condition failed: they prove nothing then."""
         committed = self.decode(result)
         changes = self.then if committed.held else self.otherwise
         conditions = self._conditions() if committed.held else {}

@@ -15,36 +15,36 @@ from raft_actors.kv.encoded import ITEM, Rope
 from raft_actors.kv.lease_table import LeaseTable
 
 NUMBER_MAX: Final = 2**53 - 1
-"""No number is skipped beyond this: larger ones are not exact where numbers are floats, as in JavaScript and pandas."""
+"""Skips stop at this number: larger numbers are not exact as floats, which JavaScript and pandas use."""
 
 
 class Keyspace:
     """Values by key. Used by one thread at a time."""
 
     def __init__(self, leases: LeaseTable, write_count: int = 0, values: dict[bytes, Rope] | None = None) -> None:
-        """`values` are ascending; their leases are in the table, which hears here which keys they hold."""
+        """`values` must be in key order, and their leases in `leases`. Registers each leased key with its lease."""
         self.values: Final = values or {}
         self.order: Final = SortedKeys(list(self.values))
         self.write_count = write_count
         """Number of the newest write, or the last one that was skipped; 0 before the first."""
         self.size_bytes = sum(map(len, self.values)) + sum(stored.size_bytes for stored in self.values.values())
-        """Bytes of all keys and values, without what Python needs besides."""
+        """Bytes of all keys and values, without Python's overhead."""
         self._leases = leases
         for key, stored in self.values.items():
             if stored.lease_id:
                 leases.move(key, 0, stored.lease_id)
         self._changes: ChangeLog | None = None
-        """What watchers of this replica hear of; None: there are none."""
+        """Recent changes, for this replica's watchers; None until the first watcher asks."""
         self._frozen: list[ReferenceType[Frozen[Rope]]] = []
-        """Snapshots that are being read, and some that were."""
+        """Weak references to the snapshots being read; some may be dead."""
 
     def next_number(self) -> int:
-        """Number of a write that changes no key."""
+        """Assigns a number to a write that changes no key."""
         self.write_count += 1
         return self.write_count
 
     def skip(self, beyond: int, leap: int) -> int:
-        """Leave out numbers, as `decode_skip` has it. The newest one then."""
+        """Skips write numbers, as `decode_skip` describes. Returns the new write count."""
         number = beyond if beyond > self.write_count else self.write_count + leap
         before, self.write_count = self.write_count, max(self.write_count, min(number, NUMBER_MAX))
         if self._changes is not None:
@@ -54,7 +54,7 @@ class Keyspace:
     # -- changing ---------------------------------------------------------------------------------------------------
 
     def write(self, key: bytes, value: bytes, lease_id: int = 0) -> int:
-        """Put the encoded value. The number of this write, which is the key's version."""
+        """Stores the encoded value. Returns the number of this write, which is the key's new version."""
         self._before_change(key)
         version = self.write_count = self.write_count + 1
         body_bytes = len(value) - 1
@@ -73,7 +73,7 @@ class Keyspace:
         return version
 
     def append(self, key: bytes, body: bytes, lease_id: int) -> int:
-        """Put this behind what the key holds. As `write`."""
+        """Appends `body` to an existing key's value. Returns the new version."""
         self._before_change(key)
         stored = self.values[key]
         self.write_count += 1
@@ -82,14 +82,14 @@ class Keyspace:
             self._leases.move(key, stored.lease_id, lease_id)
         self.values[key] = grown = stored.append(body, self.write_count, lease_id)
         if self._changes is not None:
-            # It shares all parts but the last with the value before, unless that was joined for a reader since.
+            # The new value shares all parts but the last with the old value, unless a read has joined that one.
             fresh_bytes = grown.size_bytes if len(stored.parts) == 1 else len(grown.parts[-1])
             change = Changed(self.write_count, key, stored.version, Kind.PUT, grown, len(key) + fresh_bytes)
             self._changes.add(change)
         return self.write_count
 
     def remove(self, key: bytes, kind: Kind = Kind.DELETED) -> int:
-        """The number of this write; 0: the key is missing."""
+        """Removes the key. Returns the number of this write, or 0 if the key is missing."""
         stored = self.values.get(key)
         if stored is None:
             return 0
@@ -112,22 +112,22 @@ class Keyspace:
             for frozen in readers:
                 frozen.before_change(key)
 
-    # -- telling ----------------------------------------------------------------------------------------------------
+    # -- watchers and snapshots -------------------------------------------------------------------------------------
 
     def watched(self) -> Watched:
-        """What a server needs for those who watch. Changes are kept from the first call on."""
+        """Returns the state that a server answers watchers from. The first call starts the change log."""
         if self._changes is None:
             self._changes = ChangeLog(self.write_count)
         return Watched(self.write_count, self._changes)
 
     def tell(self, line: bytes, last_in: int = 0) -> None:
-        """Something has changed for those who wait. In a line others may have a permit now: the change names the last
-        one that has, so that only those need to ask."""
+        """Notifies the waiters of a line or queue. `last_in` is the line's last lease with a permit, so that the
+        waiters after it need not ask for their position."""
         if self._changes is not None:
             self._changes.add(Changed(self.write_count, LINE + line, last_in, Kind.DELETED, None, len(line)))
 
     def freeze(self) -> Frozen[Rope]:
-        """Keys and values as they are now, for as long as somebody refers to it."""
+        """Returns a view of the current keys and values, which stays unchanged for as long as it is referenced."""
         frozen = Frozen(self.order, self.values.get)
         self._frozen.append(ref(frozen))
         return frozen
@@ -135,12 +135,12 @@ class Keyspace:
     # -- reading ----------------------------------------------------------------------------------------------------
 
     def version(self, key: bytes) -> int:
-        """0: the key is missing."""
+        """Returns the key's version, or 0 if it is missing."""
         stored = self.values.get(key)
         return 0 if stored is None else stored.version
 
     def joined(self, key: bytes) -> Rope | None:
-        """The value in one part, and kept so: the next reader need not join it again."""
+        """Returns the value in one part, and stores it that way, so that the next read need not join it again."""
         stored = self.values.get(key)
         if stored is None or len(stored.parts) == 1:
             return stored
@@ -148,7 +148,7 @@ class Keyspace:
         return joined
 
     def walk(self, prefix: bytes, after: bytes | None) -> Iterator[bytes]:
-        """The keys with this prefix that stand behind `after`, ascending. An empty one leaves out items of queues."""
+        """Yields the keys with this prefix that sort after `after`, ascending. An empty prefix skips queue items."""
         for key in self.order.walk_from(prefix if after is None else max(prefix, after)):
             if not key.startswith(prefix) or (not prefix and key.startswith(ITEM)):
                 return

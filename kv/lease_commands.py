@@ -1,6 +1,6 @@
 """Commands and queries of leases, lines and queues, and of writes with a fence, as bytes; and the results of queues.
 
-Never:  what they do (lease_machine.py), who renews a lease (leases.py), who waits for an item (queues.py).
+Never:  what they do (lease_machine.py), renewing a lease (leases.py), waiting for an item (queues.py).
 
 Encoders refuse early what the store would refuse; decoders trust nothing, as those of commands.py and results.py.
 """
@@ -22,19 +22,19 @@ from raft_actors.kv.results import OK, Place, malformed, refusal_in
 
 
 BARRIER: Final = b"\xff"
-"""Before the name of a barrier: a line that no lock or semaphore can have, because this is no UTF-8."""
+"""Prefix of a barrier's line. It is invalid UTF-8, so the name cannot collide with a lock's or a semaphore's."""
 PERMITS_MAX: Final = 1_000_000
 _GRANT: Final = Struct("<BQ")
 """Op, time to live in ms; then the holder's description."""
 _LEASE: Final = Struct("<BQ")
-"""Op, lease; of `FENCED` then another command."""
+"""Op, lease; for `FENCED`, the wrapped command follows."""
 _ENTER: Final = Struct("<BQIBI")
 """Op, time to live in ms, permits, 1 to change their number, length of the line's name; then name and holder."""
 _RENEW: Final = bytes((Op.RENEW,))
 
 
 def encode_grant(ttl_ms: int, holder: bytes, *, limits: Limits) -> bytes:
-    """A lease for a holder that people can read. Its id is the number of this write. Raises `LeaseTtlInvalid`."""
+    """Grants a lease, whose id is the write's number. `holder` is for display. Raises `LeaseTtlInvalid`."""
     limits.check_ttl(ttl_ms)
     return _GRANT.pack(Op.GRANT, ttl_ms) + holder[:HOLDER_BYTES_MAX]
 
@@ -49,8 +49,8 @@ def encode_enter(
     is_barrier: bool = False,
     limits: Limits,
 ) -> bytes:
-    """A lease that is a place in this line. With fewer than `permits` before it, it is in; at a barrier as soon as so
-    many are there. Raises `LeaseTtlInvalid`, `ArgumentInvalid`."""
+    """Grants a lease that is a place in this line. It holds a permit once fewer than `permits` places are ahead of it,
+    and passes a barrier once `permits` parties are present. Raises `LeaseTtlInvalid`, `ArgumentInvalid`."""
     limits.check_ttl(ttl_ms)
     if type(permits) is not int or not 1 <= permits <= PERMITS_MAX:
         raise ArgumentInvalid(f"{permits!r} permits or parties: it must be a whole number from 1 to {PERMITS_MAX}")
@@ -59,23 +59,23 @@ def encode_enter(
 
 
 def encode_fenced(lease_id: int, command: bytes) -> bytes:
-    """The command, if this lease is in where it stands."""
+    """Wraps the command so that it runs only while this lease holds a permit or claims an item."""
     return _LEASE.pack(Op.FENCED, lease_id) + command
 
 
 def encode_for_lease(op: Op, lease_id: int) -> bytes:
-    """All that says no more than a lease: its end, where it stands, and what becomes of the item that it claims."""
+    """Encodes a request whose only argument is a lease: to end it, ask its position, or act on its claimed item."""
     return _LEASE.pack(op, lease_id)
 
 
 def encode_places_query(line: str) -> bytes:
-    """Query for the places in the lines whose names begin so, and with an empty one also for leases without a line.
+    """Query for the places in the lines with this name prefix. An empty prefix includes the leases that are in no line.
     Raises `ArgumentInvalid`."""
     return bytes((Op.PLACES,)) + (b"" if line == "" else encode_name(line))
 
 
 def encode_renew(lease_ids: Iterable[int]) -> bytes:
-    """These leases last for their whole time from now on."""
+    """Command that restarts the TTL of these leases."""
     return _RENEW + pack_many(lease_ids)
 
 
@@ -97,7 +97,7 @@ def decode_enter(command: bytes) -> tuple[bytes, int, int, bool, bytes]:
 
 
 def decode_fenced(command: bytes) -> tuple[int, bytes]:
-    """The lease that has to be in, and the command."""
+    """Returns the fence's lease and the wrapped command."""
     _, lease_id = head_of(_LEASE, command)
     if command[_LEASE.size : _LEASE.size + 1] == bytes((Op.FENCED,)):
         raise CommandMalformed.of()
@@ -124,28 +124,28 @@ CLAIM_VALUE_BYTES_MAX: Final = 4096
 ITEMS_MAX: Final = 2**31 - 1
 TRIES_MAX: Final = 255
 TIDIED_MAX: Final = 10_000
-"""Items of one command."""
+"""The most items that one tidy command handles."""
 ITEMS_SHOWN_MAX: Final = 1_000
-"""In one answer."""
+"""The most items that one answer lists."""
 
 _CLAIM: Final = Struct("<BQBQI")
 """Op, time to live in ms, tries, lease whose item is done or 0, length of the queue's name; then name and holder."""
 _TIDY: Final = Struct("<BB")
-"""Op, `Tidying`; then the name."""
+"""Op, mode (`RETRY_DEAD`, `DROP_DEAD` or `DROP_ALL`); then the name."""
 _QUEUE: Final = Struct("<BH")
 """Op, how many items to show; then the name."""
 _CLAIMED: Final = Struct("<BQQB")
 """OK, lease (0: nothing was there), number and tries of the item; then its value, if that is small."""
 
 RETRY_DEAD, DROP_DEAD, DROP_ALL = range(3)
-"""What `tidy` does with a queue: dead letters wait again, go, or go with all that waits."""
+"""The modes of `tidy`: requeue the dead letters, drop them, or drop them and all waiting items."""
 
 
 class Item(NamedTuple):
     """One item of a queue."""
 
     number: int
-    """The write that put it there: items come in this order."""
+    """Number of the write that enqueued the item. Items are delivered in this order."""
     tries: int
     """How often it was claimed."""
     value: bytes
@@ -159,33 +159,33 @@ class Claimed(NamedTuple):
     number: int
     tries: int
     value: Encoded | None
-    """None: it is large, and has to be read."""
+    """None: the value is large, and must be read separately."""
 
 
 class QueueItem(NamedTuple):
-    """An item, as people look at it."""
+    """A queue item, for inspection."""
 
     number: int
-    """The order in which items came."""
+    """Rises in the order in which items were enqueued."""
     state: str
     """"waiting", "claimed" or "dead"."""
     tries: int
     """How often it was claimed."""
     value: Encoded | None
-    """None: it has more than 4 KiB."""
+    """None: the value is larger than 4 KiB."""
     claim: Place | None
-    """By whom."""
+    """The lease that claims the item, if any."""
 
 
 class QueueState(NamedTuple):
-    """A queue, as people look at it."""
+    """A queue's counts and first items, for inspection."""
 
     waiting: int
     claimed: int
     dead: int
-    """Items that were claimed as often as they may be: `retry_dead` lets them wait again."""
+    """Number of items that have used up their tries. `retry_dead` requeues them."""
     items: list[QueueItem]
-    """The first ones, dead letters before others."""
+    """The first items, starting with the dead letters."""
 
 
 def checked_maxsize(count_max: int) -> int:
@@ -196,8 +196,8 @@ def checked_maxsize(count_max: int) -> int:
 
 
 def encode_enqueue(name: str, values: Iterable[Encoded], count_max: int, *, limits: Limits) -> bytes:
-    """All or none of these behind the items of a queue, if it has at most `count_max` then; 0: no bound. Raises
-    `ValueTooLarge`, `BatchTooLarge`, `ArgumentInvalid`."""
+    """Appends all values to a queue, or none if it would exceed `count_max` items; 0: no bound. Raises `ValueTooLarge`,
+    `BatchTooLarge`, `ArgumentInvalid`."""
     fields: list[Field] = [encode_name(name), checked_maxsize(count_max)]
     for value in values:
         limits.check_value(value.size_bytes)
@@ -209,7 +209,7 @@ def encode_enqueue(name: str, values: Iterable[Encoded], count_max: int, *, limi
 
 
 def encode_claim(name: str, ttl_ms: int, tries_max: int, done: int, holder: bytes, *, limits: Limits) -> bytes:
-    """A lease of the first item that waits. `done`: a claim that is acknowledged first; 0: none. Raises
+    """Claims the first waiting item with a new lease. `done`: a claim to acknowledge first; 0: none. Raises
     `LeaseTtlInvalid`, `ArgumentInvalid`."""
     limits.check_ttl(ttl_ms)
     if type(tries_max) is not int or not 1 <= tries_max <= TRIES_MAX:
@@ -228,7 +228,7 @@ def encode_queue_query(name: str, items_max: int = ITEMS_SHOWN_MAX) -> bytes:
 
 
 def decode_claimed(result: bytes) -> Claimed | None:
-    """What a claim got; None: nothing was there."""
+    """Returns the claimed item, or None if no item was waiting."""
     if len(result) < _CLAIMED.size or result[0] != OK:
         raise refusal_in(result)
     _, lease_id, number, tries = _CLAIMED.unpack_from(result)
@@ -259,7 +259,7 @@ def _queue_item(
 
 
 def decode_enqueue(command: bytes) -> tuple[bytes, int, list[bytes]]:
-    """Name, how many items there may be then (0: any number), and encoded values."""
+    """Returns the queue's name, its capacity (0: unbounded), and the encoded values."""
     name, count_max, *values = fields_of(command, least=2)
     if type(count_max) is not int or not 0 <= count_max <= ITEMS_MAX or not _is_name(name):
         raise CommandMalformed.of()
@@ -301,7 +301,7 @@ def encode_claimed(lease_id: int, item: Item | None) -> bytes:
 
 
 def _is_name(name: object) -> bool:
-    """UTF-8, or the keys of two queues could be the same."""
+    """Whether this is a valid queue name. It must be UTF-8, or the keys of two queues could collide."""
     if type(name) is not bytes or not 1 <= len(name) <= NAME_BYTES_MAX:
         return False
     try:

@@ -1,6 +1,6 @@
 """What the commands of leases, lines, queues and rate limiters do: the part of the state machine that knows the time.
 
-Never:  commands that put and read keys (machine.py), who is in and which item is next (lease_table.py, queue_table.py).
+Never:  commands that put and read keys (machine.py), the order of permits and items (lease_table.py, queue_table.py).
 """
 
 from __future__ import annotations
@@ -28,28 +28,28 @@ NS_PER_MS: Final = 1_000_000
 
 
 class RateTable:
-    """Buckets of tokens that log time fills: when each is full again, which is all that there is to know of it.
+    """Token buckets that refill in log time. A bucket's only state is the time at which it is full again.
 
-    A bucket that is full is as one that was never used, and is forgotten. A caller who has to wait takes his tokens at
-    once and is told for how long: so callers are served in order, and none asks again. Used by one thread at a time.
+    A full bucket equals an unused one, and is dropped. A caller that must wait reserves its tokens at once and learns
+    how long to wait, so callers are served in order and never ask twice. Used by one thread at a time.
     """
 
     def __init__(self, rows: Iterable[tuple[bytes, int]] = ()) -> None:
         self._full_at_ns: dict[bytes, int] = dict(rows)
-        """By name: log time."""
+        """The log time at which each bucket is full, by name."""
         self._next = [(full_at_ns, name) for name, full_at_ns in self._full_at_ns.items()]
-        """A heap with one time for each name, which may have moved on since."""
+        """A heap with one time per bucket. The bucket's actual time may be later by now."""
         heapq.heapify(self._next)
 
     def rows(self, now_ms: int) -> list[tuple[bytes, int]]:
-        """All buckets that are not full, by name: members that have the same ones give the same rows."""
+        """Returns the buckets that are not full, sorted by name, so that equal states give equal rows."""
         return sorted((name, at_ns) for name, at_ns in self._full_at_ns.items() if at_ns > now_ms * NS_PER_MS)
 
     def take(self, name: bytes, count: int, interval_ns: int, burst: int, wait_ms_max: int, now_ms: int) -> int:
-        """Take so many tokens. Returns after how many ms they are there.
+        """Takes `count` tokens. Returns the milliseconds until they are available.
 
-        interval_ns: between two tokens. burst: tokens in a full bucket. Raises `RateExceeded` if it would be more than
-        `wait_ms_max`, `TooManyLimiters`; then nothing is taken.
+        interval_ns: time between two tokens. burst: tokens in a full bucket. Raises `TooManyLimiters`, or
+        `RateExceeded` if the wait would exceed `wait_ms_max`; then nothing is taken.
         """
         now_ns = now_ms * NS_PER_MS
         self._forget_full(now_ns)
@@ -77,7 +77,7 @@ class RateTable:
 
 
 class LeaseMachine:
-    """A base of the store's machine: what a lease or a queue holds are its keys. Methods raise `StoreRefusal`."""
+    """Base class of `KVMachine`; leases and queues share its keyspace. Methods raise `StoreRefusal`."""
 
     def __init__(self, limits: Limits) -> None:
         self.now_ms = 0
@@ -93,11 +93,11 @@ class LeaseMachine:
 
     @property
     def next_due_ms(self) -> int | None:
-        """Log time at which a lease ends, for which an entry is needed (raft_actors/application/machine.py)."""
+        """Log time of the next lease expiry, which needs a log entry (raft_actors/application/machine.py)."""
         return self._leases.next_due_ms
 
     def gauges(self) -> dict[str, int]:
-        """Counts that people want to see over time."""
+        """Returns counts for monitoring."""
         waiting, claimed, dead = self._queues.totals()
         return {
             "keys": len(self._keys.values),
@@ -109,7 +109,7 @@ class LeaseMachine:
         }
 
     def begin_entry(self, index: int, stamp_ms: int) -> None:
-        """The commands that follow are of the entry at `index`. What is over by its stamp ends before them."""
+        """Starts the entry at `index`. Leases that are due by its stamp expire before its commands run."""
         self.now_ms = stamp_ms
         for ended in self._leases.end_due(stamp_ms):
             self._clear(ended, Kind.EXPIRED)
@@ -129,14 +129,14 @@ class LeaseMachine:
         return results.encode_fields(self._leases.renew(lease_commands.decode_renew(command), self.now_ms))
 
     def _end_lease(self, command: bytes) -> bytes:
-        """End a lease. The result is like that of a delete: a number if it was there."""
+        """Ends a lease. The result is like a delete's: the write's number, or 0 if the lease had already ended."""
         ended = self._leases.end(lease_commands.decode_for_lease(command))
         return results.encode_number(0 if ended is None else self._clear(ended, Kind.DELETED))
 
     def _clear(self, ended: Ended, kind: Kind, *, is_done: bool = False) -> int:
-        """A lease has ended: who stands behind it in its line hears of that, and its keys go. The number of its end.
+        """Cleans up after an ended lease: notifies its line and removes its keys. Returns the write number of its end.
 
-        An item that it claims waits again, unless it is done."""
+        A claimed item returns to its queue, unless `is_done`."""
         number = self._keys.next_number()
         if ended.line:
             self._keys.tell(ended.line, self._leases.last_in(ended.line))
@@ -163,7 +163,7 @@ class LeaseMachine:
         return results.encode_standing(lease_id, *self._leases.standing(lease_id))
 
     def _confirm(self, command: bytes) -> bytes:
-        """Like `_standing`, and at a barrier the process that asks counts as there."""
+        """Like `_standing`, but at a barrier also marks the caller as present."""
         lease_id = lease_commands.decode_for_lease(command)
         line = self._leases.line(lease_id)
         if last_in := self._leases.confirm(lease_id):
@@ -186,7 +186,7 @@ class LeaseMachine:
         if not self._queues.has_waiting(name):
             return lease_commands.encode_claimed(0, None)
         lease_id = self._keys.write_count + 1
-        self._leases.grant(lease_id, ttl_ms, holder, self.now_ms)  # if it has ended one, there is room for another
+        self._leases.grant(lease_id, ttl_ms, holder, self.now_ms)  # cannot fail after `_finish`, which made room
         self._keys.next_number()
         return lease_commands.encode_claimed(lease_id, self._queues.claim(name, lease_id, tries_max))
 
@@ -194,7 +194,7 @@ class LeaseMachine:
         return results.encode_number(self._finish(lease_commands.decode_for_lease(command)))
 
     def _finish(self, lease_id: int) -> int:
-        """The item of this claim is done. Counts only for the claim in force (schedule 33)."""
+        """Acknowledges the claim's item. Only the current claim can do so (schedule 33)."""
         if self._leases.item(lease_id) is None or (ended := self._leases.end(lease_id)) is None:
             raise ClaimLost.of()
         return self._clear(ended, Kind.DELETED, is_done=True)
@@ -222,7 +222,7 @@ class LeaseMachine:
         return results.encode_fields(chain.from_iterable(self._leases.places(query[1:], self.now_ms, PLACES_MAX)))
 
     def _queue(self, query: bytes) -> bytes:
-        """Its first items, dead letters before others."""
+        """Returns a queue's counts and its first items, starting with the dead letters."""
         name, items_max = lease_commands.decode_queue_query(query)
         keys = islice((key for prefix in keys_of(name) for key in self._keys.walk(prefix, None)), items_max)
         return results.encode_fields(chain(self._queues.counts(name), *map(self._queue_row, keys)))

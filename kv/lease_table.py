@@ -1,15 +1,15 @@
-"""Leases in the state machine: keys that go when their owner does (schedules 23 to 27).
+"""Leases in the state machine: keys that disappear with their owner (schedules 23 to 27).
 
 Never:  the keys themselves and the numbers of writes (machine.py), clocks: time is the stamp of the entry that is
         applied (raft_actors/core/log_time.py).
 
-A holder has to know that its lease is over before anybody else may act on that. It counts `ttl_ms` from before it sent
-the request that granted or renewed the lease; the store counts 3 % more, from the entry that carries it. So the store
-is never first if the clocks of holder and leader are wrong by 1 % at most.
+A holder must know that its lease has expired before another process may act on that. It counts `ttl_ms` from before it
+sent the request that granted or renewed the lease; the store counts 3 % more, from the entry that carries the request.
+So the store never expires a lease first if the clocks of holder and leader drift by at most 1 %.
 
-A line lets in the first ones, as many as it has permits. A barrier is a line that lets so many go at once, which have
-left it then. Only those count who have said that they are there since the newest one came: else the place of a process
-that died, and was started again, would count beside its new one until its time is over.
+The first `permits` places of a line hold its permits. A barrier is a line that releases that many places at once, which
+then leave it. Only places confirmed since the newest arrival count: otherwise a process that crashed and restarted
+would count twice until its old place expired.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from raft_actors.kv.results import Place
 GRACE_PERCENT: Final = 3
 LEASES_MAX: Final = 100_000
 LEASE_KEYS_MAX: Final = 10_000
-"""Keys of one lease, and those that one log entry removes: the end of leases never stops a member for long."""
+"""The most keys that one lease holds, or that expire in one log entry, so that expiry never stalls a member."""
 
 
 class LeaseRow(NamedTuple):
-    """A lease as a snapshot holds it; its keys name it themselves."""
+    """A lease as a snapshot stores it. Its keys are not listed: each key names its lease."""
 
     lease_id: int
     ttl_ms: int
@@ -44,18 +44,18 @@ class LeaseRow(NamedTuple):
     """Permits of the line, or of the barrier that it has passed; 0: neither."""
     rank: int
     cohort: int
-    """Cohort as in `Passed`; 0: it has passed no barrier. Then the rank is 1 if it has said that it is there."""
+    """See `Passed`. 0: the lease has passed no barrier, and `rank` is 1 if it has confirmed its presence at one."""
 
 
 class Passed(NamedTuple):
     """A lease has passed a barrier, together with others."""
 
     rank: int
-    """Its place among them, from 0, in the order in which they came."""
+    """The lease's position in its cohort, from 0, in order of arrival."""
     parties: int
-    """How many they were."""
+    """The size of the cohort."""
     cohort: int
-    """The newest lease of them: a number that they share, and no other meeting ever has."""
+    """The id of the cohort's newest lease, which identifies this meeting uniquely."""
 
 
 @dataclass(slots=True)
@@ -64,20 +64,20 @@ class _Lease:
     deadline_ms: int
     holder: bytes
     line: bytes = b""
-    """Where it stands; empty: nowhere."""
+    """The name of the lease's line; empty: none."""
     passed: Passed | None = None
     keys: set[bytes] = field(default_factory=set)
 
 
 @dataclass(slots=True)
 class _Line:
-    """A line of those who wait for a lock, a semaphore or a barrier."""
+    """The holders and waiters of a lock, a semaphore or a barrier."""
 
     permits: int
     places: list[int] = field(default_factory=list)
-    """Leases, ascending, which is the order in which they came."""
+    """Lease ids, ascending, which is the order of arrival."""
     confirmed: set[int] = field(default_factory=set)
-    """Leases at a barrier whose holders are known to be there."""
+    """Leases at a barrier whose holders have confirmed their presence."""
 
 
 class Ended(NamedTuple):
@@ -89,7 +89,7 @@ class Ended(NamedTuple):
 
 
 class LeaseTable:
-    """Used by one thread at a time."""
+    """All leases and lines of a store. Used by one thread at a time."""
 
     def __init__(self, rows: Iterable[LeaseRow] = ()) -> None:
         self._lines: dict[bytes, _Line] = {}
@@ -103,7 +103,7 @@ class LeaseTable:
                 line.confirmed.update([row.lease_id] * row.rank)
         self._barriers = {name for name in self._lines if name.startswith(BARRIER)}
         self._deadlines = [(lease.deadline_ms, lease_id) for lease_id, lease in self._leases.items()]
-        """A heap, with a deadline from before each renewal. The first is always one that is in force."""
+        """A heap. Renewals leave stale deadlines in it, but the top entry is always current."""
         heapq.heapify(self._deadlines)
 
     def __len__(self) -> int:
@@ -111,7 +111,7 @@ class LeaseTable:
 
     @property
     def lock_count(self) -> int:
-        """Locks, semaphores and elections that somebody holds or waits for."""
+        """Number of locks, semaphores and elections that have a holder or a waiter."""
         return len(self._lines) - len(self._barriers)
 
     def rows(self) -> list[LeaseRow]:
@@ -140,7 +140,7 @@ class LeaseTable:
         self._count_from(lease_id, lease, now_ms)
 
     def renew(self, lease_ids: Iterable[int], now_ms: int) -> list[int]:
-        """Let these last for their whole time from now on. Returns those that have ended."""
+        """Restarts the TTL of these leases. Returns the ids of those that have already ended."""
         ended = []
         for lease_id in lease_ids:
             lease = self._leases.get(lease_id)
@@ -171,9 +171,9 @@ class LeaseTable:
         return Ended(lease.line, sorted(lease.keys))
 
     def end_due(self, now_ms: int) -> Iterator[Ended]:
-        """Forget the leases whose time is over, the longest overdue first.
+        """Ends the expired leases, the longest overdue first.
 
-        Of more than `LEASE_KEYS_MAX` leases and keys the rest stays for the next entry.
+        Stops at about `LEASE_KEYS_MAX` leases and keys in total; the rest wait for the next entry.
         """
         room = LEASE_KEYS_MAX + 1
         while self._deadlines and self._deadlines[0][0] <= now_ms:
@@ -185,7 +185,7 @@ class LeaseTable:
                 yield ended
 
     def _tidy(self) -> None:
-        """Keep the next deadline a true one, and the heap short."""
+        """Pops stale deadlines off the heap, and rebuilds the heap when it is mostly stale."""
         while self._deadlines and not self._is_in_force(*self._deadlines[0]):
             heapq.heappop(self._deadlines)
         if len(self._deadlines) > 2 * len(self._leases) + 100:
@@ -199,14 +199,14 @@ class LeaseTable:
     # -- lines --------------------------------------------------------------------------------------------------------
 
     def check_permits(self, name: bytes, permits: int) -> None:
-        """Raise `PermitsDiffer` unless the line is empty or has as many."""
+        """Raises `PermitsDiffer` if the line exists with another number of permits."""
         line = self._lines.get(name)
         if line is not None and line.permits != permits:
             raise PermitsDiffer.of(permits=line.permits, given=permits)
 
     def stand(self, lease_id: int, name: bytes, permits: int) -> int:
-        """The newest lease is a place at the end of this line, which has so many permits from now on. Returns the last
-        lease that is in if this has let somebody in; at a barrier the last one that has to confirm; 0: there is none.
+        """Appends the newest lease to the line, and sets the line's permits. Returns the last lease to notify, or 0:
+        the last holder if a permit may have been granted; at a barrier, the last lease that passed or must confirm.
         """
         line = self._lines.setdefault(name, _Line(permits))
         has_more = permits > line.permits
@@ -220,7 +220,7 @@ class LeaseTable:
         return self.confirm(lease_id) or (lease_id if len(line.places) >= permits else 0)
 
     def confirm(self, lease_id: int) -> int:
-        """The holder of this place at a barrier is there. Returns the newest lease that this lets go; 0: none."""
+        """Marks this place at a barrier as present. Returns the newest lease that passes as a result; 0: none."""
         lease = self._leases.get(lease_id)
         if lease is None or not lease.line.startswith(BARRIER):
             return 0
@@ -238,8 +238,8 @@ class LeaseTable:
         return together[-1]
 
     def standing(self, lease_id: int) -> tuple[int, int, int]:
-        """How many stand before it, the permits, and 0. Behind a barrier: as of `Passed`; before it none has a
-        permit. Raises `LeaseEnded`, also for a lease that stands nowhere."""
+        """Returns the number of places ahead, the line's permits (0 at a barrier), and 0; or `Passed` once the lease
+        has passed a barrier. Raises `LeaseEnded`, also for a lease that is in no line."""
         lease = self._leases.get(lease_id)
         if lease is not None and lease.passed is not None:
             return lease.passed
@@ -249,7 +249,7 @@ class LeaseTable:
         return bisect_left(line.places, lease_id), 0 if lease.line.startswith(BARRIER) else line.permits, 0
 
     def line(self, lease_id: int) -> bytes:
-        """Where it stands; empty: nowhere."""
+        """Returns the name of the lease's line; empty: none."""
         lease = self._leases.get(lease_id)
         return b"" if lease is None else lease.line
 
@@ -261,7 +261,7 @@ class LeaseTable:
         return line.places[min(line.permits, len(line.places)) - 1]
 
     def is_in(self, lease_id: int) -> bool:
-        """Whether it has one of the permits of its line, or claims an item of a queue."""
+        """Whether the lease holds a permit, has passed a barrier, or claims a queue item."""
         lease = self._leases.get(lease_id)
         if lease is None or not (lease.line or lease.passed):
             return self.item(lease_id) is not None
@@ -269,7 +269,7 @@ class LeaseTable:
         return before_count < permits
 
     def places(self, prefix: bytes, now_ms: int, count_max: int) -> list[Place]:
-        """Places in the lines whose names begin so, in order; with an empty one also leases without a line, last."""
+        """Lists the places in the lines with this prefix, in order. An empty prefix adds leases in no line, last."""
         found = [(lease.line, lease_id) for lease_id, lease in self._leases.items() if lease.line.startswith(prefix)]
         places = []
         for name, lease_id in heapq.nsmallest(count_max, found, key=lambda each: (not each[0], *each)):
@@ -280,7 +280,7 @@ class LeaseTable:
     # -- keys ---------------------------------------------------------------------------------------------------------
 
     def check(self, lease_id: int, keys: Iterable[bytes]) -> None:
-        """Raise `LeaseEnded`, or `LeaseFull` if it cannot hold these keys as well."""
+        """Raises `LeaseEnded`, or `LeaseFull` if the lease has no room for these keys."""
         lease = self._leases.get(lease_id)
         if lease is None:
             raise LeaseEnded.of()
@@ -288,17 +288,17 @@ class LeaseTable:
             raise LeaseFull.of(keys_max=LEASE_KEYS_MAX)
 
     def item(self, lease_id: int) -> bytes | None:
-        """The key of the item that it claims, if it does."""
+        """Returns the key of the item that the lease claims, if any."""
         lease = self._leases.get(lease_id)
         return None if lease is None else next((key for key in lease.keys if key.startswith(ITEM)), None)
 
     def holder(self, lease_id: int, now_ms: int) -> tuple[int, bytes]:
-        """In how many ms this lease ends, and who has it."""
+        """Returns the lease's remaining milliseconds and its holder's description."""
         lease = self._leases[lease_id]
         return max(0, lease.deadline_ms - now_ms), lease.holder
 
     def move(self, key: bytes, before: int, after: int) -> None:
-        """The key belonged to the lease `before`, which may have ended, and belongs to `after` now; 0: to none."""
+        """Moves the key from the lease `before`, which may have ended, to the lease `after`; 0: no lease."""
         if (lease := self._leases.get(before)) is not None:
             lease.keys.discard(key)
         if after:

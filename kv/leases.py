@@ -1,11 +1,10 @@
-"""Leases as their holders see them: keys that are put with one go when it ends.
+"""Leases as their holders see them. Keys written with a lease are deleted when it ends.
 
 Never:  when a lease ends in the store, and which keys go with it (lease_table.py).
 
 A holder counts from before it sent the request that granted or renewed its lease, and the store counts longer
-(lease_table.py): so a holder knows that its lease is over before the store acts on it. It reads the clock at each
-look, and one that goes on while the machine sleeps (schedule 21). No clock tells of a virtual machine that is frozen
-from outside.
+(lease_table.py), so the holder knows of an expiry before the store acts on it. Every check reads a clock that keeps
+running while the machine sleeps (schedule 21). No clock reveals that a virtual machine was frozen from outside.
 """
 
 from __future__ import annotations
@@ -51,79 +50,79 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 UNREACHABLE: Final = (KVError, ForkedProcess, RayNotInitialised)
-"""Why a lease cannot be given back now. No reason to hide what ends the block: a forked child leaves it, too."""
+"""Errors that prevent a release for now. They must not mask a block's exception; a forked child exits blocks, too."""
 LOOK_S: Final = 0.5
-"""Between two looks of the thread that renews. It notices by them, too, that this process stood still."""
+"""Seconds between two checks by the renewal thread. A late check also reveals that this process stalled."""
 STALL_S: Final = 1.0
-"""A look that comes so much too late is worth a word when a lease is lost."""
+"""A check that is this many seconds late counts as a stall, which the error for a lost lease mentions."""
 EXIT_S: Final = 1.0
-"""So long a process that ends waits for its leases to be given back."""
+"""Seconds that an exiting process waits for its leases to be released."""
 CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # on macOS the latter goes on in sleep, too
 
 
 def clock_s() -> float:
-    """By the clock that leases go by."""
+    """Returns the time in seconds on the clock that leases use."""
     return time.clock_gettime(CLOCK)
 
 
 class Held(LeaseToken):
-    """A lease that this process renews, until it is ended or the process is."""
+    """A lease that this process renews until the lease ends or the process exits."""
 
     loss_class: type[LeaseEnded] = LeaseEnded
     is_kept = True
-    """Whether it is renewed, too, when nothing refers to it any more."""
+    """Whether renewal continues when nothing refers to this object any more."""
 
     def __init__(self, leases: Leases, ttl_s: float) -> None:
         super().__init__(leases.group, 0)
         self.ttl_s: Final[float] = plain(ttl_s)
         self.leases: Final = leases
         self.ends_when_told = False
-        """It is over only when the store says so. For a place that keeps no other out, as one at a barrier."""
+        """Whether to ignore the local clock and let the store decide. Suits a place that excludes no other holder."""
         self.renew_at_s = 0.0
         self._until_s = 0.0
         self._is_over = False
-        """Somebody here was told so, by the clock or by the store."""
+        """Whether this process has seen the lease end, by its clock or from the store."""
         self.is_given_back = False
-        """Its holder wanted no more of it."""
+        """Whether the holder released the lease."""
         self._was_taken = False
-        """It had ended in the store when it was given back, and this process did not know."""
+        """Whether the release found that the store had already ended the lease, unknown to this process."""
 
     @property
     def alive(self) -> bool:
-        """Whether the lease lasts. Looks at the clock; False for ever once it was False."""
+        """Whether the lease is still valid. Checks the clock; once False, it stays False."""
         return self.remaining_s > 0
 
     @property
     def remaining_s(self) -> float:
-        """Seconds for which it lasts if it is not renewed any more; 0: it has ended."""
+        """Seconds until the lease expires unless it is renewed; 0: it has ended."""
         until_s = math.inf if self.ends_when_told else self._until_s
         remaining_s = 0.0 if self._is_over else max(0.0, until_s - clock_s())
         self._is_over = self._is_over or not remaining_s
         return remaining_s
 
     def may_last(self) -> bool:
-        """Whether to renew it."""
+        """Whether the lease may still exist in the store, and so should be renewed."""
         return not self._is_over
 
     def awaits_renewal(self) -> bool:
-        """Whether its time is over by the clock here, and the store has not said so."""
+        """Whether the lease is overdue by the local clock, but not yet known to have ended."""
         return self.may_last() and clock_s() >= self._until_s
 
     def require(self, group: str) -> int:
-        """The id, like that of a token; raises `LeaseEnded`, too."""
+        """Like `LeaseToken.require`, but also raises `LeaseEnded`."""
         lease_id = super().require(group)
         if not self.alive:
             raise self.lost()
         return lease_id
 
     def loss(self) -> LeaseEnded | None:
-        """What the end of its block raises; None: it lasts, or was given back in time."""
+        """Returns the error to raise at the end of the block; None if the lease is valid or was released in time."""
         if self.alive or (self.is_given_back and not self._was_taken):
             return None
         return self._lost(self.loss_class.in_block, "unknown")
 
     def lost(self) -> LeaseEnded:
-        """What its next use raises."""
+        """Returns the error to raise when the ended lease is used."""
         return self._lost(self.loss_class.sentence, "not_done")
 
     def _lost(self, sentence: str, outcome: Outcome) -> LeaseEnded:
@@ -132,53 +131,53 @@ class Held(LeaseToken):
         return self.loss_class(sentence + why, outcome=outcome, stalled_s=stalled_s)
 
     def granted(self, lease_id: int, sent_s: float) -> None:
-        """The store has granted it, for a request that was sent then."""
+        """Records the grant for a request sent at `sent_s`, and starts renewing the lease."""
         self.id = lease_id
         self._until_s = sent_s + self.ttl_s
         self.renew_at_s = sent_s + self.ttl_s / RENEWED_PER_TTL
         _renewer.add(self)
 
     def renewed(self, sent_s: float) -> None:
-        """The store has renewed it. It may have stood still for longer than a lease lasts, and log time with it: then
-        no other process was in. But a holder that was told that it is over is not told otherwise."""
+        """Extends the lease, even past its local deadline: if the store stalled, so did log time, and no other process
+        took over. But a lease that was already reported as ended stays ended."""
         if not self._is_over:
             self._until_s = max(self._until_s, sent_s + self.ttl_s)
 
     def end_here(self) -> None:
-        """It is over in the store, or will be; it is not renewed."""
+        """Marks the lease as ended and stops renewing it. The store has ended it, or will."""
         self._is_over = True
         _renewer.drop(self)
 
     def forsake(self) -> None:
-        """Give it back without waiting for the store."""
+        """Releases the lease without waiting for the store."""
         if self.give_back():
             self.leases.end_soon(self, self.unused(self.id))
 
     def _end_later(self) -> None:
-        """The store has not said that it has ended: others would wait until its time is over."""
+        """Ends the lease in the background. The store has not confirmed its end, so others might wait for expiry."""
         self.leases.end_soon(self, self.leases.requests.end_lease(self.id).data)
 
     def unused(self, lease_id: int) -> bytes:
-        """The command that ends it before it was of any use."""
+        """Returns the command that ends a lease that was never used."""
         return self.leases.requests.end_lease(lease_id).data
 
     def give_back(self) -> bool:
-        """Before the store is asked to end it: the store may do so at once, whether its answer is waited for or not.
-        False: it was over."""
+        """Marks the lease as released; returns False if it had already ended. Call this before asking the store, which
+        may end the lease at once, whether or not the caller waits for the answer."""
         was_alive = self.alive
         self.is_given_back = self.is_given_back or was_alive
         self.end_here()
-        if not self.is_given_back:  # it is over by the clock here, and perhaps not in a store that stood still
+        if not self.is_given_back:  # expired by the local clock, but perhaps not in a store that stalled
             self._end_later()
         return was_alive
 
 
 class Lease(Held):
-    """Keys that are put with it go when it ends. This process renews it until `end()`, the end of its `with` block, or
-    its own end. Thread-safe."""
+    """A lease: keys written with it are deleted when it ends. This process renews it until `end()`, the end of its
+    `with` block, or process exit. Thread-safe."""
 
     def end(self, *, timeout_s: float | None = None) -> None:
-        """Give it back: its keys go now, or without an answer of the store as soon as it can be reached."""
+        """Releases the lease and deletes its keys. Retries in the background if the store does not answer."""
         if self.give_back():
             try:
                 self._was_taken = not self.leases.calls.wait(self.leases.requests.end_lease(self.id), timeout_s)
@@ -188,7 +187,7 @@ class Lease(Held):
                 raise
             except UNREACHABLE:
                 self._end_later()
-            except BaseException:  # Ctrl-C: the request may not have left, or may end unanswered
+            except BaseException:  # Ctrl-C: the request may not have been sent, or may go unanswered
                 self._end_later()
                 raise
 
@@ -202,7 +201,7 @@ class Lease(Held):
 
 
 class AsyncLease(Held):
-    """`async with store.aio.lease() as lease:` or `lease = await store.aio.lease()`: the same for a coroutine. If the
+    """A `Lease` for coroutines: `async with store.aio.lease() as lease:` or `lease = await store.aio.lease()`. If the
     lease is lost, the body of the block is cancelled, and the block raises `LeaseEnded`."""
 
     def __init__(self, leases: Leases, ttl_s: float, timeout_s: float | None = None) -> None:
@@ -217,7 +216,7 @@ class AsyncLease(Held):
         return self._begin().__await__()
 
     async def _begin(self) -> Self:
-        if not self.id:  # else it was awaited before its block
+        if not self.id:  # already granted if it was awaited before `async with`
             sent_s = clock_s()
             self.granted(await self.leases.calls.perform(self.leases.grant(self.ttl_s), self._timeout_s), sent_s)
         return self
@@ -235,19 +234,19 @@ class AsyncLease(Held):
                 raise
 
     def may_last(self) -> bool:
-        """Whether to renew it, like any lease; but the body of its block has to be told when it is over."""
+        """Like `Held.may_last`, but inside a block the clock counts too: the body must be cancelled on expiry."""
         return super().may_last() if self._body is None else self.alive
 
     def end_here(self) -> None:
-        """End it here, like any lease; the body hears of it at once."""
+        """Like `Held.end_here`, and notifies the body of the block at once."""
         super().end_here()
-        if (body := self._body) is not None:  # its thread may leave the block meanwhile
+        if (body := self._body) is not None:  # read once: the body's thread may leave the block meanwhile
             with contextlib.suppress(RuntimeError):  # its loop is closed
                 body.get_loop().call_soon_threadsafe(self._look)
 
     async def __aenter__(self) -> Self:
         await self
-        if self.loss() is not None:  # a cancellation would come at the next `await`, perhaps behind the block
+        if self.loss() is not None:  # a cancellation would arrive at the next `await`, perhaps after the block
             raise self.lost()
         self._body = asyncio.current_task()
         assert self._body is not None, "a coroutine without a task"
@@ -256,7 +255,7 @@ class AsyncLease(Held):
         return self
 
     def _look(self) -> None:
-        """Cancel the body if the lease is over; else look again when it would be."""
+        """Cancels the body if the lease is lost; while it is valid, schedules another check for its expiry."""
         if self._body is None or self._was_cancelled:
             return
         if self._timer is not None:
@@ -279,7 +278,7 @@ class AsyncLease(Held):
 
 
 def _tell_loss(loss: LeaseEnded | None, failure: BaseException | None) -> None:
-    """Raise it, but never hide what the body raised."""
+    """Raises `loss`, unless that would mask an exception from the block's body."""
     if loss is not None and failure is None:
         raise loss
     if loss is not None and failure is not None and not isinstance(failure, LeaseEnded):
@@ -287,14 +286,14 @@ def _tell_loss(loss: LeaseEnded | None, failure: BaseException | None) -> None:
 
 
 class Leases:
-    """Takes the leases of one client."""
+    """Acquires and releases the leases of one client."""
 
     def __init__(self, calls: Calls, label: str | None) -> None:
         self.calls: Final = calls
         self.group: Final = calls.requests.group
         self.requests: Final = calls.requests
         self.is_ending = False
-        """All are given back, because the client is closed or the process ends."""
+        """Whether all leases are being released, because the client is closing or the process is exiting."""
         self._label = label
 
     def take(self, ttl_s: float, timeout_s: float | None) -> Lease:
@@ -306,34 +305,34 @@ class Leases:
         return self.requests.grant(ttl_s, self.holder())
 
     def holder(self) -> bytes:
-        """What people are told of one: host, process, label, and since when (microseconds since 1970)."""
+        """Describes this holder for display: host, process, label, and the time (microseconds since 1970)."""
         return pack(socket.gethostname(), os.getpid(), self._label or client_name(), time.time_ns() // 1000)
 
     def begin(self, request: Request[T], until_s: float, ttl_s: float) -> Future[T]:
-        """Ask for a lease for which somebody waits until then. The answer is of use for longer: one that he gave up is
-        then given back."""
+        """Requests a lease for a caller that waits until `until_s`. The request may take `ttl_s` longer, so that a
+        lease granted after the caller gave up can still be released."""
         if self.is_ending:
             raise ClientClosed("the store's client is being closed, and takes nothing any more", outcome="not_done")
         return self.calls.submit(request, min(left_s(until_s) + ttl_s, TIMEOUT_S_MAX))
 
     def forsake(self, lease: Held, granting: Future[Any]) -> None:
-        """No caller waits for this lease any more: it ends as soon as it is known. Does not wait."""
+        """Abandons a requested lease: releases it as soon as the grant arrives. Does not wait."""
         lease.end_here()
 
         def told(granted: Future[Any]) -> None:
             if granted.exception() is None and granted.result() is not None:
                 self.end_soon(lease, lease.unused(granted.result().lease_id))
 
-        with contextlib.suppress(TooManyCallbacks):  # then it ends with its time
+        with contextlib.suppress(TooManyCallbacks):  # the lease then expires
             granting.add_done_callback(told)
 
     def end_soon(self, lease: Held, command: bytes) -> None:
-        """Have the store end it by this command, without waiting."""
-        with contextlib.suppress(RaftActorsError):  # then it ends with its time
+        """Sends the command that ends the lease, without waiting."""
+        with contextlib.suppress(RaftActorsError):  # the lease then expires
             self.calls.shared.get().begin(OperationKind.URGENT, command, lease.ttl_s, bytes)
 
     def end_all(self) -> None:
-        """Give back what was taken here. Does not wait for long."""
+        """Releases all leases of this client. Waits at most `EXIT_S`."""
         _renewer.end([lease for lease in _renewer.held() if lease.leases is self])
 
 
@@ -341,17 +340,17 @@ class Leases:
 
 
 class _Renewer:
-    """One thread for all leases of a process, while it has any. It renews those of a store together."""
+    """Renews all leases of a process, with one request per store. Its thread runs only while there are leases."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        """For the beginning and the end of the thread. Reentrant, as that of a `GroupClient`."""
+        """Guards the start and exit of the thread. Reentrant, like the lock of a `GroupClient`."""
         self._held: dict[ReferenceType[Held], Held | None] = {}
-        """Each with itself if it is kept."""
+        """The leases to renew. The value is a strong reference if the lease `is_kept`."""
         self._thread: threading.Thread | None = None
         self._looked_s = 0.0
         self._stall_s, self._stalled_until_s = 0.0, 0.0
-        """The newest time for which this process stood still, and its end."""
+        """Duration and end time of this process's latest stall."""
 
     def held(self) -> list[Held]:
         held = []
@@ -368,17 +367,17 @@ class _Renewer:
                 self._looked_s = clock_s()
                 thread = threading.Thread(target=self._run, name="raft-leases", daemon=True)
                 thread.start()
-                self._thread = thread  # now that it runs: if it could not start, the next lease tries again
+                self._thread = thread  # set after the start: if that fails, the next lease tries again
             self._held[ref(lease)] = lease if lease.is_kept else None
 
     def drop(self, lease: Held) -> None:
-        """Renew it no more. Takes no lock: a sender thread calls it, for which a signal handler may wait."""
+        """Stops renewing the lease. Lock-free: a signal handler may be waiting for the calling sender thread."""
         self._held.pop(ref(lease), None)
 
     def stalled_s(self, since_s: float) -> float:
-        """For how long this process stood still after this moment, if it did; 0: not for long."""
+        """Returns the length in seconds of this process's latest stall after `since_s`; 0: none worth reporting."""
         late_s = clock_s() - self._looked_s - LOOK_S
-        if self._thread is not None and late_s > STALL_S:  # it has not looked since
+        if self._thread is not None and late_s > STALL_S:  # the renewal thread has not run since the stall
             return late_s
         return self._stall_s if self._stalled_until_s > since_s else 0.0
 
@@ -404,7 +403,7 @@ class _Renewer:
                 self._renew(client, leases)
 
     def _renew(self, client: GroupClient, leases: list[Held]) -> None:
-        """One renewal for all of them. It is tried for as long as the next one is not due."""
+        """Renews these leases with one request, which times out when the next renewal is due."""
         sent_s = clock_s()
         for lease in leases:
             lease.renew_at_s = sent_s + lease.ttl_s / RENEWED_PER_TTL
@@ -416,14 +415,14 @@ class _Renewer:
 
     @staticmethod
     def _answered(leases: Iterable[Held], sent_s: float, result: Result, report: OperationReport) -> None:
-        """In the sender thread."""
+        """Handles the result of a renewal. Runs in the sender thread."""
         try:
             if isinstance(result, KVError):
                 raise result
             ended = set(decode_ended(result))
         except KVError:
             for lease in leases:
-                lease.renew_at_s = 0.0  # with the next look
+                lease.renew_at_s = 0.0  # retry at the next check
             return
         for lease in leases:
             if lease.id in ended:
@@ -432,12 +431,12 @@ class _Renewer:
                 lease.renewed(sent_s)
 
     def end(self, leases: list[Held]) -> None:
-        """Give these back, and wait `EXIT_S` at most."""
+        """Releases these leases, and waits at most `EXIT_S` for the store."""
         until_s = clock_s() + EXIT_S
         ending = []
         for client, of_client in _by_client(leases).items():
             for lease in of_client:
-                lease.leases.is_ending = True  # first: who waits for a lock would enter its line anew
+                lease.leases.is_ending = True  # set first, or a waiter for a lock would rejoin its line
                 lease.end_here()
                 request = lease.leases.requests.end_lease(lease.id)
                 ending.append(client.begin(OperationKind.URGENT, request.data, EXIT_S, bytes))
@@ -447,7 +446,7 @@ class _Renewer:
 
 
 def _by_client(leases: Iterable[Held]) -> dict[GroupClient, list[Held]]:
-    """Those that may last, by who sends for their store. One whose client is closed ends by itself."""
+    """Groups the renewable leases by the client that sends for them. A closed client's leases are left to expire."""
     by_client: defaultdict[GroupClient, list[Held]] = defaultdict(list)
     for lease in leases:
         try:
@@ -464,7 +463,7 @@ _renewer = _Renewer()
 
 
 def _begin_anew() -> None:
-    """A fork has no thread that renews, and must not end what its parent holds."""
+    """Resets the renewer in a forked child, which has no renewal thread and must not end its parent's leases."""
     global _renewer  # noqa: PLW0603 - a fork is what makes a second one
     _renewer = _Renewer()
 
@@ -474,5 +473,5 @@ def _end_all() -> None:
     _renewer.end(_renewer.held())
 
 
-atexit.register(_end_all)  # after shared_client.py, and so called before that closes all clients
+atexit.register(_end_all)  # registered after shared_client.py's hook, so it runs before the clients close
 os.register_at_fork(after_in_child=_begin_anew)

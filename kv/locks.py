@@ -1,11 +1,11 @@
-"""Locks, semaphores, barriers and elections that let go: a place in a line is a lease, and the first ones in it are in.
+"""Locks, semaphores, barriers and elections that expire: each place in a line is a lease; the first hold the permits.
 
-Never:  who is in (lease_table.py), renewing (leases.py), waiting for a change (watch.py).
+Never:  which places hold a permit (lease_table.py), renewing (leases.py), waiting for a change (watch.py).
 
-Each acquisition is a place of its own, so one object may be used by many threads and tasks. One that was given up is
-given back as soon as its answer is there; one whose outcome stays unknown is not renewed, and ends with its time
-(schedule 24). What a lock protects is safe where writes carry its fence: a holder that stood still may go on writing
-after somebody else has got in (schedule 28).
+Each acquisition has its own place, so many threads and tasks may share one object. An abandoned place is released as
+soon as the store answers; a place whose outcome stays unknown is not renewed, and expires (schedule 24). Data under a
+lock is safe only if writes carry the lock's fence: a stalled holder may keep writing after another process has acquired
+the lock (schedule 28).
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ from raft_actors.kv.waiting import Answer, Handle, Late, Steps, awaited, blockin
 from raft_actors.kv.watch import AsyncWatch, Line, Watch
 
 OUTAGES: Final = (LogFull, NoQuorum, Overloaded, SessionLost, Timeout)
-"""Errors that a caller without a time limit waits out, too."""
+"""Errors after which a caller without a timeout retries."""
 PAUSE_S: Final = 1.0
-"""Before the next attempt then."""
+"""Seconds to wait before a retry after such an error."""
 
 
 class Permit(Lease):
-    """What a holder has. `store.put(key, value, fence=permit)` is refused once it is over; tasks may write so, too.
+    """A hold on a lock or semaphore. `store.put(key, value, fence=permit)`, also from a task, fails once it has ended.
 
-    This process renews it until `release()`, the end of its block, or its own end.
+    This process renews the permit until `release()`, the end of its block, or process exit.
     """
 
     def release(self) -> None:
-        """Let the next one in."""
+        """Releases the permit to the next waiter."""
         self.end()
 
 
@@ -53,7 +53,7 @@ class AsyncPermit(AsyncLease):
     """A `Permit` for a coroutine. If it is lost, the body of the block is cancelled, which raises `LeaseEnded`."""
 
     async def release(self) -> None:
-        """Let the next one in."""
+        """Releases the permit to the next waiter."""
         await self.end()
 
 
@@ -63,7 +63,7 @@ _Permit: TypeAlias = Permit | AsyncPermit
 
 
 class _Given:
-    """The permits that one object gave to threads or tasks, and that they have not given back through it."""
+    """The permits that threads or tasks acquired through one object and have not yet released through it."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
@@ -73,8 +73,8 @@ class _Given:
         self._permits.append((ref(who), permit))
 
     def take(self, who: object) -> Any:
-        """It gives its newest one back. Who has got none gives one back for somebody else, as the end of a generator or
-        of an `ExitStack` may do: so as many stay as are in. One of those that ended comes first. Until Python 3.12
+        """Pops the caller's newest permit. A caller without one (the end of a generator or an `ExitStack`, say) gets
+        another's, so that the count stays right. Permits of finished threads and tasks go first: before Python 3.12,
         `asyncio.wait_for(lock.acquire(), 1)` acquires in a task of its own."""
         with self._lock:
             owners = [entered() for entered, _ in self._permits]
@@ -83,32 +83,32 @@ class _Given:
             return self._permits.pop((own or left or [-1])[-1])[1]
 
     def forget(self, who: object, count: int) -> None:
-        """All that were released by themselves, or lost by somebody who is gone, or by this one before so many others.
+        """Drops permits that were released directly or lost by a vanished owner; `who` keeps `count` lost ones.
 
-        The rest of those that were lost stays: without it, who gives it back would take somebody else's. One by one: a
-        list made anew would lack what another thread, or a signal handler, adds meanwhile.
+        Other lost permits stay, or their owner's release would take another's permit. Removes entries one by one: a
+        rebuilt list would miss what another thread or a signal handler adds meanwhile.
         """
         over = [given for given in self._permits if not given[1].may_last()]  # `alive` would end it by the clock
         lost = [given for given in over if given[0]() is who and not given[1].is_given_back]
         for given in over:
             if given[1].is_given_back or given[0]() is None or given in lost[:-count]:
-                with contextlib.suppress(ValueError):  # another thread forgets it, too
+                with contextlib.suppress(ValueError):  # another thread removed it first
                     self._permits.remove(given)
 
 
 def _is_over(who: Any) -> bool:
-    """Whether this thread or task has ended; None: it is even forgotten."""
+    """Whether this thread or task has ended. None stands for one that was garbage-collected."""
     return who is None or (who.done() if isinstance(who, asyncio.Task) else not who.is_alive())
 
 
 class _Attempt:
-    """To get in, by one place after the other if they are lost."""
+    """One attempt to acquire a permit. It takes a new place whenever its current place is lost."""
 
     permit: _Permit
 
 
 class _Line(Handle):
-    """What a thread's and a coroutine's have in common."""
+    """Base class of the blocking and async semaphores and barriers."""
 
     _watch: type[Watch | AsyncWatch]
     _is_barrier = False
@@ -125,12 +125,12 @@ class _Line(Handle):
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
         self._waiting: set[_Attempt] = set()
-        """Those that are under way. One that is taken out is cancelled."""
+        """The attempts in progress. Removing an attempt cancels it."""
         self._entered, self._acquired = _Given(), _Given()
 
     def cancel(self) -> None:
-        """All who wait for a permit of this object, in any thread or task, stop, and raise `Cancelled`. Those who
-        have one keep it, and later attempts are not concerned."""
+        """Makes every call that waits on this object, in any thread or task, raise `Cancelled`. Holders keep their
+        permits, and later attempts are not affected."""
         with contextlib.suppress(KeyError):  # the set is empty
             while True:
                 self._waiting.pop().permit.end_here()
@@ -140,7 +140,7 @@ class _Line(Handle):
         return 0.0 if given == 0 and not self._is_barrier else self._calls.seconds(given)
 
     def _line(self, permit: _Permit) -> Line:
-        """News that tell when this place is in."""
+        """Returns what to watch to learn when this place gets its turn."""
         name, ask = str(self._name).encode(), self._leases.requests.standing
         if self._is_barrier:
             name, ask = BARRIER + name, self._leases.requests.confirm
@@ -148,7 +148,7 @@ class _Line(Handle):
 
     @gives_back
     def _getting_in(self, kind: type[P], timeout_s: float | None) -> Steps[tuple[P, Standing]]:
-        """A permit, and where it stands."""
+        """Acquires a permit. Returns it with its position in the line."""
         seconds, attempt = self._seconds(timeout_s), _Attempt()
         attempt.permit = kind(self._leases, self._ttl_s)
         try:
@@ -163,7 +163,7 @@ class _Line(Handle):
         answered_s = until_s if seconds else time.monotonic() + self._calls.timeout_s
         while True:
             permit, sent_s = kind(self._leases, self._ttl_s), clock_s()
-            permit.ends_when_told = True  # it keeps nobody out yet, and would lose its turn, or miss its meeting
+            permit.ends_when_told = True  # not a holder yet: a local expiry would only cost its turn or meeting
             attempt.permit = permit
             how = {"resize": self._resize, "is_barrier": self._is_barrier}
             request = self._calls.requests.enter(self._name, self._ttl_s, self._permits, self._leases.holder(), **how)
@@ -171,7 +171,7 @@ class _Line(Handle):
             try:
                 standing: Standing = yield Answer(entering, answered_s, partial(self._require_waiting, attempt))
                 permit.granted(standing.lease_id, sent_s)
-                self._require_waiting(attempt)  # it may have been cancelled while it had no place
+                self._require_waiting(attempt)  # the attempt may have been cancelled before it had a place
                 if not standing.is_in:
                     watch = self._watch(self._calls, "", None, math.inf, line=self._line(permit))
                     with contextlib.closing(watch):
@@ -191,19 +191,19 @@ class _Line(Handle):
             yield from pause(PAUSE_S)
 
     def _renewed(self, permit: _Permit, until_s: float) -> Steps[None]:
-        """An outage may have been longer than the place lasts. No turn in the line is lost: the store has not ended it,
-        and its renewal is under way."""
+        """Waits for a renewal if an outage outlasted the place's TTL. The place keeps its turn: the store has not ended
+        it, and its renewal is in flight."""
         until_s = min(until_s, time.monotonic() + permit.ttl_s)
         while not self._is_barrier and permit.awaits_renewal() and time.monotonic() < until_s:
             yield from pause(LOOK_S)
 
     def _require_waiting(self, attempt: _Attempt) -> None:
-        """Raises `LeaseEnded` if it was cancelled."""
+        """Raises `LeaseEnded` if the attempt was cancelled."""
         if attempt not in self._waiting:
             raise LeaseEnded.of()
 
     def _failed(self, attempt: _Attempt, entering: Future[Standing], failure: BaseException, seconds: float) -> None:
-        """It has ended so: its place goes, or will as soon as it is known. Returns if another one follows."""
+        """Releases the attempt's place, now or once it is granted. Returns if the caller should retry, else raises."""
         is_cancelled = attempt not in self._waiting
         self._leases.forsake(attempt.permit, entering)  # first: Ctrl-C may come again
         if isinstance(failure, LeaseEnded) or (seconds == math.inf and isinstance(failure, OUTAGES)):
@@ -242,21 +242,21 @@ class _Line(Handle):
 
 
 class Semaphore(_Line):
-    """`with store.lock("weights") as held:`, `with store.semaphore("gpu", permits=4):`. Serves in order. Not reentrant:
-    who acquires it again waits for himself."""
+    """`with store.lock("weights") as held:`, `with store.semaphore("gpu", permits=4):`. Serves waiters in order. Not
+    reentrant: a holder that acquires a lock again waits for itself."""
 
     _watch = Watch
 
     def acquire(self, *, timeout_s: float | None = None) -> Permit:
-        """Wait for a permit. Raises `Timeout`; with `timeout_s=0` at once, if none is free. A place that is lost
-        meanwhile is taken anew, at the end of the line."""
+        """Waits for a permit. Raises `Timeout`; with `timeout_s=0` at once, if none is free. A caller that loses its
+        place while waiting rejoins at the end of the line."""
         permit = self._calls.run(self._getting_in(Permit, timeout_s))[0]
         self._acquired.add(threading.current_thread(), permit)
         self._acquired.forget(threading.current_thread(), self._permits)
         return permit
 
     def release(self) -> None:
-        """Let the next one in: the same as `release()` of what `acquire` returned last in this thread."""
+        """Releases the permit that `acquire` last returned in this thread."""
         self._taken_back(threading.current_thread()).release()
 
     def __enter__(self) -> Permit:
@@ -269,7 +269,7 @@ class Semaphore(_Line):
         permit.__exit__(kind, failure, traceback)
 
     async def __aenter__(self) -> NoReturn:
-        """Python would only say that this is no asynchronous context manager."""
+        """Raises `UseAio`. Python's own error would only say that this is not an async context manager."""
         raise UseAio("a coroutine takes the one of store.aio, nothing was sent: `async with store.aio.lock(...)`")
 
     async def __aexit__(self, *_: object) -> None:
@@ -305,19 +305,19 @@ class AsyncSemaphore(_Line):
 
 
 class Meeting(NamedTuple):
-    """A meeting of those who passed a barrier together."""
+    """The result of passing a barrier."""
 
     rank: int
-    """The place of this one among them, from 0, in the order in which they came."""
+    """The caller's position among the parties, from 0, in order of arrival."""
     number: int
-    """All of them have the same one. It is higher than that of any earlier meeting."""
+    """Identifies the meeting: equal for all its parties, and higher than for any earlier meeting."""
 
 
 class Barrier(_Line):
-    """`rank, group = store.barrier("trainers", parties=4).wait()`: goes on when so many have come.
+    """`rank, group = store.barrier("trainers", parties=4).wait()`: returns once all parties have arrived.
 
-    When the last one comes, all confirm that they are there. So who gives up, dies or freezes while it waits does not
-    count, and who comes again counts once. The barrier can be used again at once.
+    When the last party arrives, all confirm their presence. So a process that gives up, crashes or freezes while
+    waiting does not count, and a restarted process counts once. The barrier can be reused at once.
     """
 
     _watch = Watch
@@ -356,7 +356,7 @@ class Leader:
 
 
 class _Observed:
-    """What `observe` tells: each leader once."""
+    """The state of `observe`, which reports each leader once."""
 
     def __init__(self, line: _Line) -> None:
         self._name = encode_name(plain(line._name))
@@ -365,7 +365,7 @@ class _Observed:
         self._has_told = False
 
     def news(self, places: list[Place]) -> list[Leader | None]:
-        """The leader now, if that was not told last."""
+        """Returns the current leader in a list, or an empty list if the leader is unchanged."""
         first = next((place for place in places if place.line == self._name and place.is_in), None)
         leader = None if first is None else Leader(first.lease_id, first.held_by)
         if self._has_told and leader == self._told:
@@ -375,28 +375,28 @@ class _Observed:
 
 
 class _Election(Handle, Generic[L]):
-    """What a thread's and a coroutine's have in common."""
+    """Base class of `Election` and `AsyncElection`."""
 
     def __init__(self, line: L) -> None:
         self._line = line
 
     def lead(self) -> L:
-        """`with election.lead() as term:`, in a coroutine `async with`, waits until this process leads, as long as it
-        takes, and leads until the end of the block. `term` is as of a lock: `term.alive`, `fence=term`."""
+        """`with election.lead() as term:` (`async with` in a coroutine) waits without a timeout until this process
+        leads, and leads until the block ends. `term` is a lock's permit: `term.alive`, `fence=term`."""
         return self._line
 
     def cancel(self) -> None:
-        """Stand for election no more: calls that wait in `run` return, and in `lead()` raise `Cancelled`. A leader goes
-        on until its function returns. The election can be used again at once."""
+        """Withdraws the candidacy: waiting `run` calls return None, and waiting `lead()` blocks raise `Cancelled`. A
+        leader continues until its function returns. The election can be reused at once."""
         self._line.cancel()
 
 
 class Election(_Election[Semaphore]):
-    """`store.election("scheduler")`. For any number of threads."""
+    """`store.election("scheduler")`: elects one leader at a time. Thread-safe."""
 
     def run(self, function: Callable[[Permit], T]) -> T | None:
-        """Wait until this process leads, call `function(term)`, and give way when it returns. Returns what it returned;
-        None if `cancel` came first. Raises `LeaseEnded` if another one took over meanwhile: look at `term.alive`."""
+        """Waits until this process leads, calls `function(term)`, then steps down. Returns the function's result, or
+        None if `cancel` came first. Raises `LeaseEnded` if leadership was lost meanwhile: check `term.alive`."""
         try:
             term = self._line.acquire()
         except Cancelled:
@@ -405,8 +405,8 @@ class Election(_Election[Semaphore]):
             return function(term)
 
     def observe(self) -> Iterator[Leader | None]:
-        """The leader, first now and then after each change, without an end; None: there is none. One that led for a
-        moment only may be left out."""
+        """Yields the current leader, then each new leader, for ever; None when there is no leader. May skip a leader
+        that led only briefly."""
         observed = _Observed(self._line)
         with Watch(self._line._calls, "", None, math.inf, line=observed.line) as watch:
             while True:

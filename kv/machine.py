@@ -39,14 +39,14 @@ from raft_actors.kv.lease_table import LeaseTable
 from raft_actors.kv.snapshot import SNAPSHOT_FORMAT, read_snapshot
 
 ITEM_OVERHEAD_BYTES: Final = 32
-"""Bytes of one key in an answer beside key and value, rounded up; less than the room that Limits leaves for it."""
+"""Overhead of one key in an answer beyond key and value, rounded up; less than the room that Limits leaves for it."""
 
 
 class KVMachine(LeaseMachine):
     """The replicated state: values by key, and the number of the newest write. Used by one thread at a time."""
 
     def __init__(self, limits: Limits) -> None:
-        """Raises `VersionDiffers` when the limits ask for a machine that this code is not."""
+        """Raises `VersionDiffers` if the limits name another machine version."""
         check_machine_version(limits.machine_version)
         super().__init__(limits)
 
@@ -66,7 +66,7 @@ class KVMachine(LeaseMachine):
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all keys and values, without what Python needs besides."""
+        """Bytes of all keys and values, without Python's overhead."""
         return self._keys.size_bytes
 
     def __len__(self) -> int:
@@ -74,7 +74,7 @@ class KVMachine(LeaseMachine):
         return len(self._keys.values)
 
     def watched(self) -> Watched:
-        """What a server needs for those who watch. Changes are kept from the first call on."""
+        """Returns the state that a server answers watchers from. The first call starts the change log."""
         return self._keys.watched()
 
     # -- commands ---------------------------------------------------------------------------------------------------
@@ -164,7 +164,7 @@ class KVMachine(LeaseMachine):
         return results.encode_committed(failed, first, (place for place, number in enumerate(numbers) if not number))
 
     def _failed(self, conditions: Iterable[EncodedCondition]) -> int | None:
-        """Place of the first condition that does not hold."""
+        """Returns the index of the first condition that does not hold, or None."""
         return next((place for place, condition in enumerate(conditions) if not self._holds(condition)), None)
 
     def _holds(self, condition: EncodedCondition) -> bool:
@@ -213,7 +213,7 @@ class KVMachine(LeaseMachine):
         return results.encode_number(self._keys.skip(*commands.decode_skip(command)))
 
     def _check(self, key: bytes, value: bytes) -> None:
-        if key not in self._keys.values or key.startswith(ITEM):  # what is there was checked when it came
+        if key not in self._keys.values or key.startswith(ITEM):  # an existing key was checked when it was written
             self._limits.check_key(key)
         self._limits.check_value(len(value) - 1)
 
@@ -266,7 +266,7 @@ class KVMachine(LeaseMachine):
         return results.encode_page(page, more)
 
     def _compare(self, query: bytes) -> bytes:
-        """A commit without changes."""
+        """Evaluates a commit's conditions, and changes nothing."""
         conditions, _, _ = commands.decode_commit(query)
         return results.encode_committed(self._failed(conditions), self._keys.write_count + 1, ())
 
@@ -285,7 +285,7 @@ class KVMachine(LeaseMachine):
         return pack_fields(chain.from_iterable(chain((header,), leases, rates, keys)))
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
-        """Become what a snapshot holds, limits included; all of it or, when this raises, nothing.
+        """Replaces the state, limits included, with a snapshot's. Changes nothing if it raises.
 
         Raises `SnapshotMalformed`, and `VersionDiffers` for the snapshot of another machine version.
         """
@@ -296,7 +296,7 @@ class KVMachine(LeaseMachine):
             raise SnapshotMalformed(
                 f"these bytes are no snapshot of the store ({broken}): restore another one"
             ) from broken
-        # Snapshots under way go on reading the keys before, which do not change any more.
+        # Snapshots in progress keep reading the old keyspace, which no longer changes.
         self._hold(state.limits, LeaseTable(state.leases), RateTable(state.rates), state.write_count, values)
 
 

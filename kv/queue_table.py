@@ -2,9 +2,9 @@
 
 Never:  claims, which are leases that hold the item's key (lease_table.py); values.
 
-An item is a key of the machine that no client can name, because it is no UTF-8. So snapshots hold it as they hold any
-key. A claim that ends without an acknowledgement puts the item back at its old place, until it was claimed as often as
-it may be: then it is a dead letter. So an item may be done twice, and never not at all.
+An item is stored under a key that is invalid UTF-8, so no client can name it, and snapshots hold it like any other key.
+A claim that ends unacknowledged returns the item to its old position; after its last try the item becomes a dead
+letter. So an item may be processed twice, but is never lost.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ _LIVE, _DEAD = b"\xff", b"\xfe"
 """An item's key is `ITEM`, the queue's name, one of these marks, and the item's number of 8 bytes."""
 _TAIL_BYTES: Final = 9
 QUEUE_NEWS: Final = b"\xfe"
-"""Before the name of a queue in which an item waits, where none did (change_log.py)."""
+"""Prefix of a queue's name in the notice that an item is waiting where none was (change_log.py)."""
 ROOM_NEWS: Final = b"\xfd"
-"""Before the name of a queue that has fewer items now."""
+"""Prefix of a queue's name in the notice that the queue has shrunk."""
 
 
 def is_item(key: bytes) -> bool:
-    """Whether it is the key of an item, whole."""
+    """Whether this is a well-formed key of a queue item."""
     return key[:1] == ITEM and len(key) > 1 + _TAIL_BYTES and key[-_TAIL_BYTES : 1 - _TAIL_BYTES] in (_LIVE, _DEAD)
 
 
@@ -42,7 +42,7 @@ class _Queue:
     waiting: list[int] = field(default_factory=list)
     """A heap of numbers."""
     dead: list[int] = field(default_factory=list)
-    """A heap, too: members drop the same ones, whenever they restored a snapshot."""
+    """Also a heap, so that all members drop the same items, no matter when they restored a snapshot."""
     count: int = 0
     """Number of all items, claimed ones and dead letters too."""
 
@@ -51,7 +51,7 @@ class Queues:
     """All queues of a store. Used by one thread at a time."""
 
     def __init__(self, keys: Keyspace) -> None:
-        """Those whose items are there."""
+        """Rebuilds the queues from the items in `keys`."""
         self._keys = keys
         self._queues: dict[bytes, _Queue] = {}
         for key in keys.order.walk_from(ITEM):
@@ -61,10 +61,10 @@ class Queues:
             if is_dead(key):
                 queue.dead.append(number)
             elif not keys.values[key].lease_id:
-                queue.waiting.append(number)  # ascending, as keys are: that is a heap
+                queue.waiting.append(number)  # keys ascend, and a sorted list is a heap
 
     def put(self, name: bytes, values: Sequence[bytes], first: int, count_max: int) -> int:
-        """Add these behind all others; `first`: the number of the next write. 0: there is no bound. Raises `Full`."""
+        """Appends the values. `first`: the number of the next write. `count_max`: 0 for no bound. Raises `Full`."""
         queue = self._queues.get(name) or _Queue()
         if count_max and queue.count + len(values) > count_max:
             raise Full.of(count=queue.count, count_max=count_max)
@@ -81,8 +81,8 @@ class Queues:
         return queue is not None and bool(queue.waiting)
 
     def claim(self, name: bytes, lease_id: int, tries_max: int) -> Item:
-        """The first item that waits belongs to this lease now. When the claim ends without being acknowledged, and the
-        item was claimed `tries_max` times, it is a dead letter."""
+        """Assigns the first waiting item to this lease. If the claim ends unacknowledged and the item has been claimed
+        `tries_max` times, the item becomes a dead letter."""
         number = heapq.heappop(self._queues[name].waiting)
         key = _key(name, _LIVE, number)
         item = self.item(key)
@@ -95,18 +95,18 @@ class Queues:
         return Item(parsed(key)[1], data[-2], data[:-2])
 
     def done(self, key: bytes) -> None:
-        """Its claim was acknowledged."""
+        """Removes an item whose claim was acknowledged."""
         name, _ = parsed(key)
         self._keys.remove(key)
         self._leave(name, 1)
 
     def uncount(self, key: bytes, lease_id: int) -> None:
-        """This claim is going to end, and its item was never seen: it was not tried."""
+        """Refunds the try of a claim that is about to end before its consumer has seen the item."""
         item = self.item(key)
         self._keys.write(key, item.value + bytes((item.tries - 1, TRIES_MAX)), lease_id)
 
     def put_back(self, key: bytes) -> None:
-        """Its claim has ended without that."""
+        """Requeues an item whose claim ended unacknowledged, or makes it a dead letter after its last try."""
         name, number = parsed(key)
         queue, data = self._queues[name], self._keys.values[key].parts[0]
         tries, tries_max = data[-2:]
@@ -119,7 +119,7 @@ class Queues:
             heapq.heappush(queue.dead, number)
 
     def retry(self, name: bytes, count_max: int) -> int:
-        """Dead letters wait again, as if they had never been claimed; at most so many. Returns how many."""
+        """Requeues up to `count_max` dead letters with their tries reset. Returns how many."""
         queue = self._queues.get(name) or _Queue()
         numbers = [heapq.heappop(queue.dead) for _ in range(min(count_max, len(queue.dead)))]
         for number in numbers:
@@ -130,7 +130,7 @@ class Queues:
         return len(numbers)
 
     def drop(self, name: bytes, count_max: int, *, only_dead: bool) -> int:
-        """Remove dead letters, and unless `only_dead` also what waits; at most so many. Returns how many."""
+        """Removes up to `count_max` items: dead letters, then waiting items unless `only_dead`. Returns how many."""
         queue = self._queues.get(name) or _Queue()
         dropped = [(_DEAD, heapq.heappop(queue.dead)) for _ in range(min(count_max, len(queue.dead)))]
         if not only_dead:
@@ -155,7 +155,7 @@ class Queues:
         return waiting, sum(queue.count for queue in self._queues.values()) - waiting - dead, dead
 
     def _offer(self, name: bytes, queue: _Queue, number: int) -> None:
-        """Let an item wait. Consumers hear only of the first one in an empty queue: a claim then finds the others."""
+        """Makes an item claimable. Notifies consumers only if no item was waiting: their claims find the rest."""
         if not queue.waiting:
             self._keys.tell(QUEUE_NEWS + name)
         heapq.heappush(queue.waiting, number)
@@ -169,7 +169,7 @@ class Queues:
 
 
 def keys_of(name: bytes) -> Iterator[bytes]:
-    """What the keys of a queue's items begin with: dead letters, then the others."""
+    """Yields the key prefixes of a queue's dead letters and of its other items, in that order."""
     yield ITEM + name + _DEAD
     yield ITEM + name + _LIVE
 

@@ -1,9 +1,9 @@
-"""Queues that lose no item: each stays until somebody says that it is done (schedule 33).
+"""Queues that lose no item: each item stays until a consumer acknowledges it (schedule 33).
 
 Never:  the order of items, and when one is given to another consumer (queue_table.py); renewing (leases.py).
 
-A claim is a lease. If its process dies, the next consumer gets the item, so it may be done twice. Where that matters,
-write what comes of it with `fence=claim`: that is refused once somebody else may have the item.
+A claim is a lease. If its process crashes, the next consumer gets the item, so an item may be processed twice. Where
+that matters, write the result with `fence=claim`: the store refuses it once another consumer may have the item.
 """
 
 from __future__ import annotations
@@ -52,37 +52,37 @@ TRIES: Final = 5
 """How often an item is claimed before it is a dead letter."""
 
 
-# -- an item in hand ---------------------------------------------------------------------------------------------------
+# -- claims ------------------------------------------------------------------------------------------------------------
 
 
 class _Item(Held):
-    """What a thread's and a coroutine's have in common."""
+    """Base class of `Claim` and `AsyncClaim`."""
 
     loss_class = ClaimLost
-    is_kept = False  # whoever raises, and has no `with`, must not keep the item from others
+    is_kept = False  # a consumer that raises outside a `with` block must not keep the item from others
 
     def __init__(self, leases: Leases, ttl_s: float, queue: str) -> None:
         super().__init__(leases, ttl_s)
         self.tries = 0
         """How often the item was claimed, this time included."""
         self.is_unreadable = False
-        """`value` has raised."""
+        """Whether decoding `value` failed."""
         self._acknowledging: Future[int] | None = None
         self._queue = queue
         self._value: Encoded | None = None
 
     @property
     def value(self) -> Any:
-        """What was put. A pickle is opened at each look."""
+        """The item's value. Every access decodes it again, a pickle too."""
         assert self._value is not None, "a claim without its item"
         return self.leases.requests.decode(self._value)
 
     def unused(self, lease_id: int) -> bytes:
-        """The command that ends it before it was of any use. The claim counts only if the item is to blame."""
+        """Returns the command that ends an unused claim. The try counts only if the item is unreadable."""
         return super().unused(lease_id) if self.is_unreadable else encode_for_lease(Op.UNCLAIM, lease_id)
 
     def acking(self, timeout_s: float | None) -> Steps[None]:
-        """The store judges whether it is too late: after an outage the claim may last, though not by the clock here."""
+        """Acknowledges the item. The store decides if it is too late: a claim may outlive its TTL in an outage."""
         if not self.may_last():
             raise self.lost()
         request = self.leases.requests.acknowledge(self.id)
@@ -90,13 +90,13 @@ class _Item(Held):
             try:
                 self._acknowledging = self.leases.calls.submit(request, timeout_s)
                 yield Answer(self._acknowledging)
-            except Overloaded:  # a load of others must not have it done twice (schedule 25)
+            except Overloaded:  # other callers' load must not cause a second delivery (schedule 25)
                 request.is_urgent = True
                 self._acknowledging = self.leases.calls.submit(request, timeout_s)
                 yield Answer(self._acknowledging)
 
     def put_again(self) -> None:
-        """If it was acknowledged, or is going to be: no consumer has it. Does not wait."""
+        """Enqueues the item again if its acknowledgement succeeds, because no consumer received it. Does not wait."""
 
         def told(acknowledged: Future[int]) -> None:
             if acknowledged.exception() is None and self._value is not None:
@@ -108,8 +108,8 @@ class _Item(Held):
 
     @contextlib.contextmanager
     def ending(self) -> Iterator[None]:
-        """Around its acknowledgement. A renewal may tell that it has ended before the answer is here: that is no loss.
-        After an unknown outcome it is not renewed: the item is done, or is given to another consumer."""
+        """Wraps an acknowledgement. A renewal may report the claim as ended before the answer arrives, which is not a
+        loss. Renewal stops after an unknown outcome: the item is either done or goes to another consumer."""
         self.is_given_back = True
         try:
             yield
@@ -126,11 +126,11 @@ class _Item(Held):
 
 
 class Claim(_Item, Lease):
-    """An item in hand. This process renews the claim until `ack()`, `release()`, or the end of its `with` block, which
-    acknowledges it if the body has raised nothing; and no longer than something refers to this object."""
+    """A claimed item. This process renews the claim until `ack()`, `release()`, the end of its `with` block, or the
+    garbage collection of this object. A block that ends without an exception acknowledges the item."""
 
     def ack(self, *, timeout_s: float | None = None) -> None:
-        """The item is done, and goes. Raises `ClaimLost` if that comes too late: then somebody else does it, too."""
+        """Removes the item as done. Raises `ClaimLost` if that is too late: another consumer may process it, too."""
         run(self.acking(timeout_s))
 
     def release(self) -> None:
@@ -170,7 +170,7 @@ C = TypeVar("C", bound=Claim | AsyncClaim)
 
 
 class _Queue(Handle):
-    """What a thread's and a coroutine's have in common."""
+    """Base class of `Queue` and `AsyncQueue`."""
 
     _watch: type[Watch | AsyncWatch]
     _kind: type[Claim | AsyncClaim]
@@ -183,12 +183,12 @@ class _Queue(Handle):
         self._tries = plain(tries)
 
     def _news(self, mark: bytes) -> contextlib.closing[Watch | AsyncWatch]:
-        """Tells of items that come, or of room for them."""
+        """Returns a watch for new items or for free room, depending on `mark`."""
         line = Line(mark + str(self._name).encode())
         return contextlib.closing(self._watch(self._calls, "", None, math.inf, line=line))
 
     def _patience(self, block: bool, timeout: float | None) -> tuple[bool, float]:
-        """Whether to wait, and until when. As in Ray's queue None is as long as it takes; and 0 not at all."""
+        """Returns whether to wait, and the deadline. Like Ray's queue, waits for ever with None, and not with 0."""
         waits = block and timeout != 0
         return waits, self._calls.until_s((math.inf if timeout is None else timeout) if waits else None)
 
@@ -196,7 +196,7 @@ class _Queue(Handle):
     def _claiming(
         self, kind: type[C], done: LeaseToken | None, ttl_s: float, until_s: float, *, waits: bool = True
     ) -> Steps[C | None]:
-        """The next item; None: none came in time."""
+        """Claims the next item. Returns None if none arrives in time."""
         try:
             claim = yield from self._trying(kind, done, ttl_s, until_s)
         except Late:
@@ -213,14 +213,14 @@ class _Queue(Handle):
                     yield partial(news.run, news.turn(), until_s)
                 except Timeout:
                     return None
-                with contextlib.suppress(Late):  # the store does answer: no item came in time
+                with contextlib.suppress(Late):  # the store answered earlier, so report that no item came in time
                     claim = yield from self._trying(kind, None, ttl_s, until_s)
         return claim
 
     def _trying(self, kind: type[C], done: LeaseToken | None, ttl_s: float, until_s: float) -> Steps[C | None]:
-        """The next item, if one is there."""
+        """Claims the next item, if one is waiting."""
         claim, sent_s = kind(self._leases, ttl_s, self._name), clock_s()
-        finished = LeaseToken(done.group, done.id) if isinstance(done, _Item) and done.may_last() else done  # as by ack
+        finished = LeaseToken(done.group, done.id) if isinstance(done, _Item) and done.may_last() else done  # like ack
         request = self._calls.requests.claim(self._name, ttl_s, self._tries, finished, self._leases.holder())
         claiming = self._leases.begin(request, until_s, claim.ttl_s)
         try:
@@ -238,12 +238,12 @@ class _Queue(Handle):
             return claim
         except BaseException as failure:
             self._leases.forsake(claim, claiming)
-            if claim.id and isinstance(failure, ClaimLost):  # its time had passed before its answer was here
+            if claim.id and isinstance(failure, ClaimLost):  # the claim expired before the answer arrived
                 return (yield from self._trying(kind, None, ttl_s, until_s))
             raise
 
     def _getting(self, block: bool, timeout: float | None = None) -> Steps[Any]:
-        """The value of the next item, once the store knows that it is here."""
+        """Claims and acknowledges the next item, and returns its value."""
         waits, until_s = self._patience(block, timeout)
         while True:
             claim = yield from self._claiming(self._kind, None, LEASE_TTL_S, until_s, waits=waits)
@@ -253,10 +253,10 @@ class _Queue(Handle):
                 if values := (yield from self._taking([claim])):
                     return values[0]
             finally:
-                claim.forsake()  # unless it was taken
+                claim.forsake()  # does nothing after an acknowledgement
 
     def _getting_many(self, count: int) -> Steps[list[Any]]:
-        """The values of so many items, or none is taken."""
+        """Takes `count` items and returns their values. Takes none if fewer are waiting."""
         count = plain(count)
         if type(count) is not int or count < 0:
             raise ArgumentInvalid(f"num_items={count!r:.80} must be a whole number of items to take")
@@ -270,10 +270,10 @@ class _Queue(Handle):
             return (yield from self._taking(claims))
         finally:
             for each in claims:
-                each.forsake()  # unless it was taken
+                each.forsake()  # does nothing after an acknowledgement
 
     def _taking(self, claims: Sequence[Claim | AsyncClaim]) -> Steps[list[Any]]:
-        """Their values; without those that somebody else got meanwhile, or that could not be taken out."""
+        """Acknowledges the claims and returns their values, except where the claim was lost or the ack refused."""
         values = []
         for claim in claims:
             try:
@@ -288,11 +288,11 @@ class _Queue(Handle):
             except ClaimLost:
                 continue
             except KVError as failure:
-                if failure.outcome == "not_done":  # it stays in the queue, for others
+                if failure.outcome == "not_done":  # the item stays in the queue, for other consumers
                     if taken:
                         break
                     raise
-                # it is in hand, and perhaps gone from the queue: else somebody else gets it, too
+                # unknown outcome: return the item, which may be gone from the queue; at worst it is delivered twice
             except BaseException:  # a cancellation, Ctrl-C, or what another signal handler raises
                 for each in claims:
                     each.put_again()
@@ -323,13 +323,13 @@ class _Queue(Handle):
                     return
 
     def _counted(self) -> Steps[QueueState]:
-        """What is in the queue, without the items."""
+        """Returns the queue's counts, without its items."""
         state: QueueState = yield ResultOf(self._calls, self._calls.requests.queue(self._name, 0))
         return state
 
     def _tidying(self, how: int) -> Steps[int]:
         total, is_all = 0, False
-        while not is_all:  # not until none is left: others may come all the time
+        while not is_all:  # stop at a partial batch, not an empty one: new items may keep arriving
             count: int = yield ResultOf(self._calls, self._calls.requests.tidy_queue(self._name, how))
             total, is_all = total + count, count < TIDIED_MAX
         return total
@@ -339,8 +339,8 @@ class _Queue(Handle):
 
 
 class Queue(_Queue):
-    """`store.queue("jobs")`: the calls of `ray.util.queue.Queue`, and `claim`, on which they rest. For any number of
-    threads, tasks and actors: items are in the store."""
+    """`store.queue("jobs")`: the interface of `ray.util.queue.Queue`, built on `claim`. The items live in the store, so
+    any number of threads, tasks and actors can share the queue."""
 
     _watch = Watch
     _kind = Claim
@@ -354,10 +354,10 @@ class Queue(_Queue):
     def claim(
         self, *, ack: LeaseToken | None = None, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
     ) -> Claim | None:
-        """Take the next item in hand; None if none came within `timeout_s`; 0: it does not wait for one.
+        """Claims the next item. Returns None if none arrives within `timeout_s`; with 0 it does not wait.
 
-        If this process dies, freezes or is cut off, the next consumer gets it after `ttl_s`. ack: a claim whose item is
-        done, in the same command; raises `ClaimLost` if that comes too late, and then nothing is claimed.
+        If this process crashes, freezes or is cut off, the next consumer gets the item after `ttl_s`. ack: a claim to
+        acknowledge in the same command; if that claim has ended, raises `ClaimLost` and claims nothing.
         """
         until_s = self._calls.until_s(timeout_s or None)
         return self._calls.run(self._claiming(Claim, ack, ttl_s, until_s, waits=timeout_s != 0))
@@ -366,9 +366,9 @@ class Queue(_Queue):
     def put(
         self, item: Any, block: bool = True, timeout: float | None = None, *, fence: LeaseToken | None = None
     ) -> Steps[None]:
-        """Add an item behind all others. Raises `Full` if there is no room for it, in `timeout` seconds if it waits.
+        """Appends an item. Raises `Full` if there is no room; with `block`, after waiting up to `timeout` seconds.
 
-        fence: as for all writes.
+        fence: see `Client.put`.
         """
         return self._putting([item], block, timeout, fence)
 
@@ -379,15 +379,15 @@ class Queue(_Queue):
 
     @blocking
     def put_nowait_batch(self, items: Iterable[Any]) -> Steps[None]:
-        """Add all of them or none. Raises `Full`."""
+        """Appends all items or none. Raises `Full`."""
         return self._putting(items, block=False)
 
     @blocking
     def get(self, block: bool = True, timeout: float | None = None) -> Steps[Any]:
-        """Take the next item out. Raises `Empty` if there is none, in `timeout` seconds if it waits.
+        """Removes and returns the next item. Raises `Empty` if there is none; with `block`, after `timeout` seconds.
 
-        It is yours alone, but if you die now it is lost: `claim` is for work that has to be done. If the call is
-        cancelled while the item is on its way, that comes behind all others.
+        The item is the caller's alone, and is lost if the caller crashes: use `claim` for work that must get done. If
+        the call is cancelled while the item is being removed, the item goes to the back of the queue.
         """
         return self._getting(block, timeout)
 
@@ -398,7 +398,7 @@ class Queue(_Queue):
 
     @blocking
     def get_nowait_batch(self, num_items: int) -> Steps[list[Any]]:
-        """Take so many items. Raises `Empty` if there are fewer, and takes none."""
+        """Removes and returns `num_items` items. Raises `Empty`, and takes none, if fewer are waiting."""
         return self._getting_many(num_items)
 
     @blocking
@@ -420,27 +420,27 @@ class Queue(_Queue):
 
     @blocking
     def full(self) -> Steps[bool]:
-        """Whether there is room for no more. Claimed items and dead letters count, too."""
+        """Whether the queue has reached `maxsize`. Claimed items and dead letters count, too."""
         state = yield from self._counted()
         return 0 < self._maxsize <= state.waiting + state.claimed + state.dead
 
     @blocking
     def retry_dead(self) -> Steps[int]:
-        """Dead letters wait again, as if they had never been claimed. Returns how many."""
+        """Requeues all dead letters with their tries reset. Returns how many."""
         return self._tidying(RETRY_DEAD)
 
     @blocking
     def drop_dead(self) -> Steps[int]:
-        """Forget all dead letters. Returns how many."""
+        """Deletes all dead letters. Returns how many."""
         return self._tidying(DROP_DEAD)
 
     @blocking
     def clear(self) -> Steps[int]:
-        """Forget all items but those that are claimed. Returns how many."""
+        """Deletes all items that are not claimed. Returns how many."""
         return self._tidying(DROP_ALL)
 
     def shutdown(self, force: bool = False, grace_period_s: float = 5) -> None:
-        """Ray's queue ends here. This one stays, with its items, for its next user: `clear` forgets them."""
+        """Does nothing: unlike Ray's queue, this queue keeps its items for the next user. `clear` deletes them."""
 
 
 class AsyncQueue(_Queue):

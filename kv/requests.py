@@ -29,18 +29,18 @@ T = TypeVar("T")
 
 NS_PER_S: Final = 10**9
 FAR_S: Final = 2**53
-"""No lease lasts as long; larger numbers may not even be a float."""
+"""Seconds beyond any lease's TTL. Larger numbers may not even fit in a float."""
 LEASE_TTL_S: Final = 15.0
-"""Duration of a lease whose taker does not say."""
+"""The default TTL of a lease, in seconds."""
 RENEWED_PER_TTL: Final = 3
-"""How often the holder of a lease renews it."""
+"""How many times per TTL a holder renews its lease."""
 NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})
 """No changes."""
 
 
 class LeaseToken:
-    """Names a lease in writes. It is what a lease becomes where it is sent, for example as a task's argument: one can
-    write with it there, and neither renew nor end it."""
+    """Names a lease in writes. A lease becomes a token when it is pickled, for example as a task's argument: the
+    receiver can write with it, but cannot renew or end it."""
 
     def __init__(self, group: str, lease_id: int) -> None:
         """Raises `ArgumentInvalid` for an id that no lease can have."""
@@ -52,7 +52,7 @@ class LeaseToken:
 
     @property
     def fence(self) -> int:
-        """A number that is higher for each later holder of a lock, or of an item, for others than the store."""
+        """A fencing token for external systems: higher for each later holder of a lock or an item."""
         return self.id
 
     def require(self, group: str) -> int:
@@ -72,7 +72,7 @@ class LeaseToken:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Requests:
-    """The requests of one client. Each is named as the client's call, and its answer becomes what that returns."""
+    """Builds one client's requests. Each is named after the client's call, and decodes that call's result."""
 
     group: str
     allow_pickle: bool
@@ -89,8 +89,8 @@ class Requests:
         return decode(value, self.allow_pickle)
 
     def decode_one_of(self, key: str, value: Encoded) -> Any:
-        """The value of one of several keys. A pickle that this client may not open stays as it is: it must not hide the
-        others. Raises `ValueUnreadable`, which names the key."""
+        """Decodes one value of a multi-key read. A pickle that this client may not open stays `Encoded`, so that the
+        other values remain readable. Raises `ValueUnreadable`, which names the key."""
         if value.kind is ValueKind.OPAQUE and not self.allow_pickle:
             return value
         try:
@@ -154,7 +154,7 @@ class Requests:
         otherwise: Mapping[str, Any],
         lease: LeaseToken | None = None,
     ) -> Ask[Committed]:
-        """Whether all conditions held, and the numbers of the changes."""
+        """Request for a commit. Its result says whether all conditions held, and gives the new versions."""
         conditions = map(self._encode_condition, compare if isinstance(compare, Iterable) else (compare,))
         changes = self._encode_changes(then), self._encode_changes(otherwise)
         leases = {} if lease is None else dict.fromkeys({**changes[0], **changes[1]}, self.lease_id(lease))
@@ -168,8 +168,8 @@ class Requests:
         found: Mapping[str, int],
         leases: Mapping[str, int],
     ) -> Ask[Committed]:
-        """Like `commit`, for values that are encoded. `found`: versions that the conditions imply, for the record.
-        `leases`: by key the lease that it goes with."""
+        """Like `commit`, for encoded values. `found`: the versions that the conditions imply, for the record. `leases`
+        maps a written key to its lease."""
         data = commands.encode_commit(conditions, then, otherwise, leases=leases, limits=self.limits)
         versions = {key: version for kind, key, version in conditions if kind is ConditionKind.VERSION_IS}
         decode = partial(results.decode_committed, then=tuple(then), otherwise=tuple(otherwise))
@@ -196,7 +196,7 @@ class Requests:
         return Ask("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_told)
 
     def take(self, name: str, count: int, per_s: float, burst: int | None, wait_s: float) -> Ask[int]:
-        """Milliseconds until the tokens of a rate limiter are there. `burst`: by default those of a second."""
+        """Request for tokens; its result is the wait in milliseconds. `burst` defaults to one second's worth."""
         per_s = plain(per_s)
         if type(per_s) not in (int, float) or not NS_PER_S / FULL_NS_MAX <= per_s <= NS_PER_S:
             raise ArgumentInvalid(f"per_s={per_s!r} must be a number of tokens a second, and at least one a year")
@@ -211,7 +211,7 @@ class Requests:
         return Ask("grant_lease", data, results.decode_version, is_urgent=True, measure=rows.version_told)
 
     def ttl_ms(self, ttl_s: float) -> int:
-        """For a lease. Raises `ArgumentInvalid`."""
+        """Converts a lease's TTL to milliseconds. Raises `ArgumentInvalid`."""
         ttl_s = plain(ttl_s)
         if type(ttl_s) not in (int, float) or not abs(ttl_s) < FAR_S:
             raise ArgumentInvalid(f"ttl_s={ttl_s!r} must be seconds, as in store.lease(ttl_s=15)")
@@ -236,7 +236,7 @@ class Requests:
         return Ask("standing", query, results.decode_standing, "linearizable")
 
     def confirm(self, lease_id: int) -> Ask[Standing]:
-        """Like `standing`, for a place at a barrier, whose holder says by it that it is there."""
+        """Like `standing`, but also confirms that the holder of a place at a barrier is present."""
         data = lease_commands.encode_for_lease(Op.STANDING, lease_id)
         return Ask("confirm", data, results.decode_standing, is_urgent=True)
 
@@ -244,18 +244,18 @@ class Requests:
         return Ask("places", lease_commands.encode_places_query(plain(prefix)), results.decode_places, "linearizable")
 
     def fenced(self, request: Ask[T], fence: LeaseToken | None) -> Ask[T]:
-        """The write, done only if this holder is in."""
+        """Makes the request conditional on `fence` still being held, if a fence is given."""
         if fence is not None:
             request.data = lease_commands.encode_fenced(self.lease_id(fence), request.data)
         return request
 
     def end_lease(self, lease_id: int) -> Ask[bool]:
-        """Whether it had not ended before."""
+        """Request to end a lease. Its result says whether the lease was still active."""
         data = lease_commands.encode_for_lease(Op.END_LEASE, LeaseToken(self.group, plain(lease_id)).id)
         return Ask("end_lease", data, results.decode_removed, is_urgent=True, measure=rows.removal_told)
 
     def enqueue(self, queue: str, values: Iterable[Any], count_max: int) -> Ask[int]:
-        """These come behind all others, all or none, if there are at most `count_max` then; 0: any number."""
+        """Request to append all values, or none if the queue would exceed `count_max` items; 0: no bound."""
         if not isinstance(values, Iterable):
             raise ArgumentInvalid(f"a {type(values).__name__} is no batch of items, such as a list")
         data = lease_commands.encode_enqueue(queue, map(self.encode, values), count_max, limits=self.limits)
@@ -264,7 +264,7 @@ class Requests:
     def claim(
         self, queue: str, ttl_s: float, tries: int, done: LeaseToken | None, holder: bytes
     ) -> Ask[Claimed | None]:
-        """The next item. `done`: a claim that is acknowledged first."""
+        """Request to claim the next item. `done`: a claim to acknowledge first."""
         done_id = 0 if done is None else self.lease_id(done)
         data = lease_commands.encode_claim(queue, self.ttl_ms(ttl_s), tries, done_id, holder, limits=self.limits)
         return Ask("claim", data, lease_commands.decode_claimed)
@@ -281,11 +281,11 @@ class Requests:
         return Ask("queue", query, lease_commands.decode_queue, "linearizable")
 
     def tidy_queue(self, name: str, how: int) -> Ask[int]:
-        """How many items were retried or dropped; there may be more."""
+        """Request to retry or drop items. Its result is their count; more may remain."""
         return Ask("tidy_queue", lease_commands.encode_tidy(name, how), results.decode_number)
 
     def lease_id(self, lease: LeaseToken) -> int:
-        """For a write with it. Raises `LeaseEnded`, and `ArgumentInvalid` for what is no lease of this store."""
+        """Returns the id for a write. Raises `LeaseEnded`, and `ArgumentInvalid` unless it is this store's lease."""
         if not isinstance(lease, LeaseToken):
             raise ArgumentInvalid("lease must be what store.lease() gave, fence what is held: nothing was sent")
         return lease.require(self.group)
@@ -322,7 +322,7 @@ class Requests:
     def _opened(
         self, ask: Ask[Any], decode: Callable[[bytes], Mapping[str, Versioned[Encoded] | None]]
     ) -> Ask[dict[str, Any]]:
-        """The read with its values decoded, without the keys that are missing."""
+        """Wraps a read so that its result has decoded values and omits missing keys."""
 
         def found(result: bytes) -> dict[str, Encoded]:
             return {key: each.value for key, each in decode(result).items() if each is not None}
@@ -350,13 +350,13 @@ class Requests:
 
     def encode(self, value: Any) -> Encoded:
         """The value as the store holds it. Raises `ValueTooLarge`, `ValueInvalid`, `ValueNotNative`."""
-        if value is MISSING:  # else it would be pickled, and be there
+        if value is MISSING:  # otherwise the marker would be pickled and stored
             raise ArgumentInvalid("kv.MISSING is no value, only a mark for `commit`: use delete(key)")
         return encode(value, allow_pickle=self.allow_pickle, value_bytes_max=self.limits.value_bytes_max)
 
 
 def each_once(keys: Iterable[Any]) -> tuple[Any, ...]:
-    """The keys, those of NumPy as plain ones. Raises `ArgumentInvalid` for what cannot be keys."""
+    """Returns the keys without duplicates, NumPy's as plain values. Raises `ArgumentInvalid` if they cannot be keys."""
     try:
         return tuple(dict.fromkeys(map(plain, keys)))
     except TypeError as failure:
@@ -364,7 +364,7 @@ def each_once(keys: Iterable[Any]) -> tuple[Any, ...]:
 
 
 def _items(values: Mapping[str, T]) -> Iterable[tuple[str, T]]:
-    if not hasattr(values, "items"):  # a series of pandas has them, and is no Mapping
+    if not hasattr(values, "items"):  # a pandas Series has `items`, but is not a Mapping
         raise ArgumentInvalid(f"a {type(values).__name__} is no mapping of keys to values, such as a dict")
     return values.items()
 

@@ -58,13 +58,13 @@ _ADDED: Final = Struct("<BQQq")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Committed:
-    """What became of a commit."""
+    """The result of a commit."""
 
     failed: int | None
-    """Place of the first condition that did not hold, from 0; None: all did."""
+    """Index of the first condition that did not hold, from 0; None: all held."""
     versions: dict[str, int]
-    """By key that it changed: the number of that write, which is the key's version if it was put. 0: there was nothing
-    to remove."""
+    """Maps each changed key to the number of its write, which for a put is the key's new version. 0: the key to delete
+    was already missing."""
 
     @property
     def held(self) -> bool:
@@ -73,14 +73,14 @@ class Committed:
 
 
 class Standing(NamedTuple):
-    """Where a lease stands in its line, or among those with which it has passed a barrier."""
+    """A lease's position in its line, or in the cohort with which it passed a barrier."""
 
     lease_id: int
     before_count: int
     permits: int
-    """0: it waits at a barrier."""
+    """0: the lease waits at a barrier."""
     cohort: int
-    """A number that all who passed a barrier together share; 0: it has passed none."""
+    """A number shared by all leases that passed a barrier together; 0: this lease has passed none."""
 
     @property
     def is_in(self) -> bool:
@@ -88,16 +88,16 @@ class Standing(NamedTuple):
 
 
 class Place(NamedTuple):
-    """A place in a line, or none: a lease."""
+    """A lease, with its place in a line if it has one."""
 
     line: bytes
-    """Empty: the lease stands in none."""
+    """The line's name; empty: the lease is in no line."""
     permits: int
-    """0: it is a barrier."""
+    """0: the line is a barrier, or there is no line."""
     before_count: int
     lease_id: int
     remaining_ms: int
-    """By the entry that was applied last."""
+    """Time until expiry, measured from the last applied entry."""
     holder: bytes
 
     @property
@@ -108,23 +108,23 @@ class Place(NamedTuple):
     def held_by(self) -> Holder:
         try:
             return Holder._make(unpack(self.holder))
-        except (TypeError, ValueError):  # of another client than ours
+        except (TypeError, ValueError):  # written by another client implementation
             return Holder(None, None, None, None)
 
 
 class Holder(NamedTuple):
-    """The holder of a lease, as that process said."""
+    """The holder of a lease, as that process described itself."""
 
     host: str | None
     process: int | None
     label: str | None
-    """The client's `label`, or a name that was made up for it."""
+    """The client's `label`, or a generated name."""
     since_us: int | None
-    """Microseconds since 1970, by its own clock."""
+    """When the lease was requested: microseconds since 1970, by the holder's clock."""
 
 
 class Added(NamedTuple):
-    """What became of a counter."""
+    """The result of adding to a counter."""
 
     version: int
     before: int
@@ -149,8 +149,8 @@ def encode_refusal(refusal: StoreRefusal) -> bytes:
 
 
 def encode_number(number: int) -> bytes:
-    """Result of all that says one number: of put, append and put_many the (first) version written; of what removes the
-    number of that write, 0 where there was nothing; of take after how many ms the tokens are there."""
+    """Encodes a one-number result. Put, append, put_many: the (first) version written. A removal: the number of that
+    write, or 0 if there was nothing to remove. Take: the milliseconds until the tokens are available."""
     return _VERSION.pack(OK, number)
 
 
@@ -165,12 +165,12 @@ def encode_added(version: int, before: int, value: int) -> bytes:
 
 
 def encode_standing(lease_id: int, before_count: int, permits: int, cohort: int) -> bytes:
-    """Result of enter, and of the question where one stands."""
+    """Result of enter and standing."""
     return _STANDING.pack(OK, lease_id, before_count, permits, cohort)
 
 
 def encode_fields(fields: Iterable[Field]) -> bytes:
-    """Result of renew: the leases that have ended; and of the questions who stands where, and what is in a queue."""
+    """Result of renew (the leases that have ended), and of the places and queue queries."""
     return _OK + pack_many(fields)
 
 
@@ -224,7 +224,7 @@ def decode_committed(result: bytes, then: Collection[str], otherwise: Collection
 
 
 def decode_number(result: bytes) -> int:
-    """The number in a result that says one."""
+    """Decodes a one-number result."""
     if len(result) != _VERSION.size or result[0] != OK:
         raise refusal_in(result)
     _, version = _VERSION.unpack(result)
@@ -285,7 +285,7 @@ def decode_found_many(result: bytes, keys: Sequence[str]) -> list[Versioned[Enco
 
 
 def range_of(page: Page, start_after: str | None) -> Scanned:
-    """What a scan found behind this key, for a commit to depend on."""
+    """Summarises the page that a scan found after `start_after`, as a condition for a commit."""
     return Scanned(
         after=None if start_after is None else start_after.encode(),
         until=list(page.items)[-1].encode() if page.more else None,
@@ -304,7 +304,7 @@ def decode_page(result: bytes) -> Page:
 
 
 def fields_of(result: bytes) -> list[Any]:
-    """Those of a long result; raises the refusal when it is one."""
+    """Returns the fields of a variable-length result, or raises the refusal that it holds."""
     if result[:1] != _OK:
         raise refusal_in(result)
     try:
@@ -314,7 +314,7 @@ def fields_of(result: bytes) -> list[Any]:
 
 
 def refusal_in(result: bytes) -> StoreRefusal | AnswerMalformed:
-    """The refusal in a result that is not the one asked for; else `AnswerMalformed`."""
+    """Returns the error for an unexpected result: the refusal that it holds, or else `AnswerMalformed`."""
     refusal = REFUSAL_CODES.get(result[0]) if result else None
     if refusal is None:
         return malformed()

@@ -32,7 +32,7 @@ class SnapshotContent:
     """Rows of `RateTable`."""
     key_count: int
     items: Iterator[tuple[bytes, Rope]]
-    """Keys and values, ascending, read as they are asked for; raises `Malformed`."""
+    """Keys and values, ascending, read lazily; iteration may raise `Malformed`."""
 
 
 def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
@@ -52,7 +52,7 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
         raise Malformed("the limits make no sense") from broken
     write_count = reader.read(int)
     lease_count, rate_count = reader.read_count(LEASES_MAX), reader.read_count(LIMITERS_MAX)
-    key_count = reader.read_count(write_count)  # each key was written, by a write of its own
+    key_count = reader.read_count(write_count)  # every key took at least one write
     leases = [_read_lease(reader, write_count) for _ in range(lease_count)]
     return SnapshotContent(
         limits=limits,

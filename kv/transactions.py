@@ -2,13 +2,13 @@
 
 Never:  when a commit holds (machine.py), sending (raft_actors/client).
 
-A transaction takes no lock. It reads as it goes, gathers what is to be written, and commits both with one command: the
-writes happen if all that was read is still so. That is known from versions, and of a scan from its range (commands.py).
+A transaction takes no lock. It reads as it goes, buffers its writes, and commits with one command: the writes apply if
+nothing that it read has changed. The store checks keys by their versions, and scans by their ranges (commands.py).
 
-What a function raises may come of reads that never held together: a sum that is wrong because one account was read
-before a transfer and the other one after it. So an error of the function counts only if its reads hold at one moment,
-which a commit without changes tells; else it was a conflict. Nothing is done before the commit, so whatever fails
-earlier has a definite outcome.
+A function may raise because its reads were inconsistent: a sum is wrong if one account was read before a transfer and
+the other after it. So the function's exception propagates only if a commit without changes confirms that its reads hold
+at one moment; otherwise it counts as a conflict. Nothing is written before the commit, so any earlier failure has a
+definite outcome.
 """
 
 from __future__ import annotations
@@ -38,25 +38,25 @@ T = TypeVar("T")
 
 PAUSE_S: Final = 0.002
 PAUSE_S_MAX: Final = 0.1
-"""Before another attempt: at random up to this, twice as long each time."""
+"""The pause before a retry is random, below a bound that doubles from `PAUSE_S` up to this many seconds."""
 CHECK_S: Final = 1.0
-"""An error of a function that took all its time is checked all the same, for so long at least."""
+"""Minimum seconds allowed for validating the reads of a function that raised, even past its deadline."""
 
 
 class _Attempts:
-    """How often a function is run, and how long is waited in between."""
+    """The retry policy of `transact`: whether to run the function again, and after what pause."""
 
     def __init__(self, until_s: float) -> None:
         self.until_s = until_s
-        """When all of them have to be over."""
+        """The deadline for all attempts together."""
         self._pause_s = PAUSE_S
         self._conflicts = 0
         self._began_s = time.monotonic()
-        """When the present one began."""
+        """When the current attempt began."""
 
     def pause_after(self, failure: KVError) -> float:
-        """Seconds until the next attempt. Raises the failure if there is none: after a conflict there is one, as long
-        as there is time. An attempt that had too little of it ends as the conflicts before it."""
+        """Returns the seconds to wait before a retry, or raises. Only conflicts are retried, while time remains. An
+        attempt that runs out of time after earlier conflicts, with nothing written, also raises `Conflict`."""
         if not isinstance(failure, Conflict):
             if self._conflicts and failure.outcome == "not_done" and time.monotonic() >= self.until_s:
                 raise self._given_up() from failure
@@ -65,7 +65,7 @@ class _Attempts:
         took_s = time.monotonic() - self._began_s
         pause_s = random.Random().uniform(0, self._pause_s)
         self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
-        if time.monotonic() + pause_s + took_s >= self.until_s:  # cut off, it might end as unknown
+        if time.monotonic() + pause_s + took_s >= self.until_s:  # a retry cut short might end as unknown
             raise self._given_up() from failure
         self._began_s = time.monotonic() + pause_s
         return pause_s
@@ -78,14 +78,14 @@ class _Attempts:
 
 
 class _Transaction:
-    """What it has read and is going to write. Writes wait for nothing."""
+    """A transaction's reads and buffered writes. Writes never block."""
 
     _send: Callable[[Request[Any], float], Any]
-    """Waits for the answer, or is awaited."""
+    """Sends a request: blocking in `Transaction`, a coroutine in `AsyncTransaction`."""
 
     def __init__(self, calls: Calls, until_s: float, fence: LeaseToken | None) -> None:
-        """In a function that `transact` calls the commit of another transaction would stay, and come again with each
-        attempt, of which it may be the reason: that is refused."""
+        """Refuses to nest inside a function that `transact` runs. The inner commit would survive an abort, repeat with
+        every retry, and might itself cause the conflict."""
         running = _RUNNING.get()
         if running is not None and running._calls.shared is calls.shared and running.is_open:
             raise ArgumentInvalid(
@@ -93,25 +93,25 @@ class _Transaction:
             )
         self._calls: Calls = calls
         self._until_s = until_s
-        """All that it asks ends with its time."""
+        """The deadline for all requests of the transaction."""
         self._requests = calls.requests
         self._fence = fence
         self._changes: dict[str, Encoded | None] = {}
         self._leases: dict[str, int] = {}
-        """By key that is put with a lease: which."""
+        """The lease id of each key that is put with a lease."""
         self._found: dict[str, Versioned[Encoded] | None] = {}
-        """By key that was read or scanned: what was there then. The first answer counts, though several reads may be
-        under way at a time: it may have been used."""
+        """What each read or scanned key held. If several reads are in flight, the first answer wins, because the caller
+        may already have used it."""
         self._looked_at: set[str] = set()
         """Keys that were read by name."""
         self._scanned: list[tuple[ConditionKind, str, Scanned]] = []
         self._scanned_count = 0
         self._read_count = 0
-        """Calls that have read something; each saw one moment."""
+        """Number of reads from the store; each saw a single point in the history."""
         self._has_begun = False
         self._is_over = False
         self.versions: dict[str, int] = {}
-        """After the commit, by key that was changed: the number of the write. 0: there was nothing to delete."""
+        """The write number of each changed key, set by the commit. 0: there was nothing to delete."""
 
     @property
     def is_open(self) -> bool:
@@ -144,7 +144,7 @@ class _Transaction:
         self._has_begun = True
 
     def _end(self, failure: BaseException | None) -> Steps[None]:
-        """Its block is left. Raises `Conflict` if a failure may have come of reads that never held together."""
+        """Commits or aborts at the block's end. Raises `Conflict` if inconsistent reads may have caused `failure`."""
         if failure is None:
             self.versions = yield from self._commit()
             return
@@ -169,14 +169,14 @@ class _Transaction:
             return answer
         except KVError as failure:
             if request.read is not None:
-                failure.outcome = "not_done"  # of the transaction
+                failure.outcome = "not_done"  # the transaction's outcome: nothing is written yet
             raise
 
     def _commit(self) -> Steps[dict[str, int]]:
-        """Make the changes, if all that was read is still so; their numbers by key. Raises `Conflict`."""
+        """Commits the changes if nothing read has changed. Returns their write numbers by key. Raises `Conflict`."""
         self._is_over = True
         if not self._changes and self._read_count < 2 and self._fence is None:
-            return {}  # one call saw one moment
+            return {}  # a single read is consistent by itself
         versions = {key: 0 if found is None else found.version for key, found in self._found.items()}
         conditions = [(ConditionKind.VERSION_IS, key, versions[key]) for key in self._looked_at]
         request = self._requests.commit_encoded(
@@ -191,7 +191,7 @@ class _Transaction:
         return committed.versions
 
     def _look(self, keys: Iterable[str]) -> Steps[dict[str, Encoded]]:
-        """The values of the keys that are there, as the transaction would leave them now."""
+        """Returns the values of the keys that exist, with the transaction's own writes applied."""
         self._require_open()
         names = each_once(keys)
         if unread := [key for key in names if key not in self._changes and key not in self._found]:
@@ -234,30 +234,30 @@ class _Transaction:
 
 
 class Transaction(_Transaction):
-    """What `Client.transaction` and the function of `Client.transact` work with. For one thread."""
+    """The transaction that `Client.transaction` returns and `Client.transact` passes in. Not thread-safe."""
 
     def _send(self, request: Request[T], timeout_s: float) -> T:
         return self._calls.wait(request, timeout_s)
 
     @blocking
     def get(self, key: str, default: Any = None) -> Steps[Any]:
-        """The key's value, or `default`. A second read of a key finds what the first one did."""
+        """Returns the key's value, or `default`. Reads are repeatable, and see the transaction's own writes."""
         found = yield from self._look((key,))
         return self._requests.decode(found[plain(key)]) if found else default
 
     @blocking
     def get_many(self, keys: Iterable[str]) -> Steps[dict[str, Any]]:
-        """The values of the keys that are there."""
+        """Returns the values of these keys. Missing keys are left out."""
         return self._decoded((yield from self._look(keys)))
 
     @blocking
     def scan(
         self, prefix: str = "", *, start_after: str | None = None, limit: int = SCAN_LIMIT_DEFAULT
     ) -> Steps[dict[str, Any]]:
-        """Keys with this prefix, ascending, as `Client.scan`. A key that comes into the range is a conflict, too."""
+        """Like `Client.scan`. A key that another writer adds to the scanned range also causes a conflict."""
         self._require_open()
         prefix, start_after = plain(prefix), plain(start_after)
-        while True:  # to the next page if the transaction deletes all that this one has
+        while True:  # read the next page if the transaction deletes every key of this page
             page: Page = yield from self._ask(self._requests.page(prefix, start_after, limit))
             until = list(page.items)[-1] if page.more else None
             self._depend_on_range(prefix, start_after, page)
@@ -299,14 +299,14 @@ class AsyncTransaction(_Transaction):
 
 
 def _may_come_of_reads(failure: BaseException | None) -> bool:
-    """Whether other reads might not have led to it. Of the store's own errors those may that refuse an argument."""
+    """Whether inconsistent reads could have caused the failure. A `KVError` counts only if it refuses an argument."""
     if isinstance(failure, KVError):
         return isinstance(failure, ValueError | TypeError) and failure.outcome == "not_done"
     return isinstance(failure, Exception)
 
 
 _RUNNING: Final[ContextVar[_Transaction | None]] = ContextVar("transact", default=None)
-"""The transaction for which a function is called here."""
+"""The transaction whose function is running in this context."""
 
 
 @contextmanager
@@ -319,7 +319,7 @@ def _calling_for(transaction: _Transaction) -> Iterator[None]:
 
 
 def transact(calls: Calls, function: Callable[[Transaction], T], until_s: float, fence: LeaseToken | None) -> T:
-    """Like `Client.transact`."""
+    """Implements `Client.transact`."""
     attempts = _Attempts(until_s)
     while True:
         try:
@@ -340,7 +340,7 @@ def transact(calls: Calls, function: Callable[[Transaction], T], until_s: float,
 async def transact_async(
     calls: Calls, function: Callable[[AsyncTransaction], Awaitable[T]], until_s: float, fence: LeaseToken | None
 ) -> T:
-    """Like `AsyncClient.transact`."""
+    """Implements `AsyncClient.transact`."""
     attempts = _Attempts(until_s)
     while True:
         try:

@@ -46,11 +46,11 @@ _OTHER, _STR, _BYTES, _LIST, _OPAQUE = (bytes((kind,)) for kind in ValueKind)
 """First byte of an encoded value, by kind."""
 
 _LEAVES: Final = frozenset({type(None), bool, float, str, bytes})
-"""Native whatever they hold."""
+"""Types whose values are always native."""
 
 
 def encode(value: Any, *, allow_pickle: bool = True, value_bytes_max: int) -> Encoded:
-    """The value as the store holds it; an `Encoded`, a pickle that was read closed for example, is that already.
+    """Encodes a value for the store. An `Encoded`, such as a pickle that was read unopened, passes through.
 
     Raises `ValueTooLarge` beyond value_bytes_max bytes, `ValueInvalid` for a text with a lone surrogate, and
     `ValueNotNative` where the value is not native and allow_pickle is False, or where cloudpickle cannot take it.
@@ -105,7 +105,7 @@ def decode(encoded: Any, allow_pickle: bool = True) -> Any:
 
 
 def opened(value: Encoded) -> Any:
-    """The value that was put, but a pickle stays closed."""
+    """Decodes a native value. A pickle stays `Encoded`."""
     return value if value.kind is ValueKind.OPAQUE else decode(value, allow_pickle=False)
 
 
@@ -126,10 +126,10 @@ def _pickler_of(library: Any) -> Any:
 
 
 def _pickled(value: Any, foreign: str) -> bytes:
-    """With Ray's own copy of cloudpickle where Ray is loaded.
+    """Pickles the value, with Ray's own copy of cloudpickle if Ray is loaded.
 
-    A class of the user's script travels by value, and at the other end each copy makes another class of it: what the
-    store gives a task would not equal what Ray brought there.
+    A class from the user's script is pickled by value, and each copy of cloudpickle rebuilds it as a separate class. A
+    value that a task reads from the store would then not equal the same value passed through Ray.
     """
     library = sys.modules.get("ray.cloudpickle", cloudpickle)
     try:
@@ -148,7 +148,7 @@ def _pickled(value: Any, foreign: str) -> bytes:
 
 @lru_cache(LOGGED_MAX)
 def _log_pickled(foreign: str) -> None:
-    """Once for each class. Not by `warnings`: where these are errors, a put that is right would fail."""
+    """Logs once per class. Avoids `warnings`: where warnings are errors, a valid put would fail."""
     LOG.warning(
         "a value that holds %s is stored as a pickle: only Python opens it, and runs its writer's code then. Convert "
         "it, or use allow_pickle=False to have such values refused",
@@ -157,7 +157,7 @@ def _log_pickled(foreign: str) -> None:
 
 
 def _encode_native(value: Any) -> Encoded:
-    """Encodes a value in which nothing is foreign."""
+    """Encodes a value that is entirely native."""
     kind = type(value)
     try:
         if kind is str:
@@ -197,7 +197,7 @@ def _foreign(value: Any, value_bytes_max: int) -> str | None:
                 known = plain(element)
                 if known is element or (type(known) is int and known > INT64_MAX):
                     return f"a {_name_of(kind)}"
-            # Each element costs a byte at least: what has more can be refused before it is encoded.
+            # Each element takes at least a byte, so a value with too many can be refused before it is encoded.
             if count + len(below) > value_bytes_max:
                 raise ValueTooLarge.of(size_bytes=count + len(below), size_bytes_max=value_bytes_max)
         if not below:
@@ -226,7 +226,7 @@ def _elements(body: bytes) -> list[Any]:
     unpacker = msgpack.Unpacker(max_buffer_size=len(body), ext_hook=_extension_hook(1))
     unpacker.feed(body)
     elements = []
-    # Not list(unpacker), which takes a last element that was cut off for the end.
+    # Not list(unpacker), which silently drops a truncated last element.
     while unpacker.tell() < len(body):
         elements.append(unpacker.unpack())
     return elements
@@ -238,7 +238,7 @@ def _unpack(body: bytes, depth: int) -> Any:
 
 
 def _extension_hook(depth: int) -> Any:
-    """Opens tuples, to a depth: a value that was never encoded here could nest them without end."""
+    """Returns a hook that decodes tuples down to `DEPTH_MAX`: bytes from another encoder could nest without limit."""
 
     def tuple_of(code: int, data: bytes) -> tuple[Any, ...]:
         elements = _unpack(bytes(data), depth + 1) if code == TUPLE_EXT and depth <= DEPTH_MAX else None
@@ -260,13 +260,13 @@ _PLAIN: Final[dict[str, Callable[[Any], Any]]] = {
     "str_": str.__str__,  # str() and .item() drop zeros at the end
     "bytes_": bytes,
 }
-"""By the name of the class: the function that makes an equal plain value of it."""
+"""Maps the name of a NumPy class to the function that converts its scalars to equal plain values."""
 
 
 def plain(value: Any) -> Any:
-    """The bool, int, float, str or bytes that a scalar of NumPy is; anything else as it is."""
+    """Converts a NumPy scalar to bool, int, float, str or bytes. Returns any other value unchanged."""
     kind = type(value)
-    if kind is str:  # each key is asked
+    if kind is str:  # fast path: every key passes through here
         return value
     convert = _PLAIN.get(kind.__name__) if kind.__module__ == "numpy" else None
     return value if convert is None else convert(value)

@@ -2,8 +2,8 @@
 
 Never:  what is waited for (client.py, locks.py, queues.py, watch.py).
 
-Steps are a generator. It yields what it waits for, and is sent what came of that, or is thrown what that raised, a
-cancellation and Ctrl-C too.
+`Steps` is a generator that yields what it waits for. Its driver sends the result back, or throws in the exception,
+including a cancellation or Ctrl-C.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ H = TypeVar("H", bound="Handle")
 T = TypeVar("T")
 
 WAIT_GRACE_S: Final = 5.0
-"""A blocking call waits this much longer than its operation may take: only a fault of ours ends it there."""
+"""Seconds that a blocking call waits beyond its operation's timeout. Only a bug in this library lets them run out."""
 
 GIVEN_BACK: Final = (
     "the call was cancelled but may go on in the store: a place or an item that it gets there is given back, or is "
@@ -54,7 +54,7 @@ Asked: TypeAlias = tuple[Ask[T], float | None]
 def blocking(
     call: Callable[Concatenate[Any, P], Asked[T] | Generator[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
-    """A method that waits for what the function says."""
+    """Turns a function that returns a request or steps into a method that blocks for the result."""
 
     def method(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
         result: T = self._calls.run(call(self, *args, **options))
@@ -65,12 +65,12 @@ def blocking(
 
 
 def awaited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
-    """A method like a `blocking` one, for coroutines."""
+    """Makes the coroutine twin of a `blocking` method."""
     call = inspect.unwrap(method)
 
     async def twin(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
         asked = call(self, *args, **options)
-        if isinstance(asked, tuple) and asked[0].found is None:  # as most calls: without another coroutine
+        if isinstance(asked, tuple) and asked[0].found is None:  # the common case: saves a coroutine
             result: T = await self._calls.perform(*asked)
         else:
             result = await self._calls.run_async(asked)
@@ -81,7 +81,7 @@ def awaited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
 
 
 def submitted(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Future[T]]:
-    """A method like a `blocking` one, which returns a future and does not wait."""
+    """Makes the twin of a `blocking` method that returns a future instead of waiting."""
     call = inspect.unwrap(method)
 
     def twin(self: Any, /, *args: P.args, **options: P.kwargs) -> Future[T]:
@@ -93,18 +93,18 @@ def submitted(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
 
 
 class Handle:
-    """What can be sent."""
+    """An object that can be pickled and sent to another process."""
 
     anew: Callable[[], Any]
-    """Makes the same where it arrives."""
+    """Recreates the handle in the receiving process."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return self.anew, ()
 
 
 def handle(kind: Callable[..., H]) -> Callable[[Callable[Concatenate[Any, P], Any]], Callable[Concatenate[Any, P], H]]:
-    """A method of a client that makes a handle of this kind, with the arguments that the function gives. Where the
-    handle is sent, the same method makes it. Of a method that was made so it makes a twin."""
+    """Turns a function that returns constructor arguments into a client method that creates a `kind` handle. Unpickling
+    the handle calls that method again. Decorating such a method again makes its twin for `kind`."""
 
     def method_of(function: Callable[Concatenate[Any, P], Any]) -> Callable[Concatenate[Any, P], H]:
         call = inspect.unwrap(function)
@@ -121,7 +121,7 @@ def handle(kind: Callable[..., H]) -> Callable[[Callable[Concatenate[Any, P], An
 
 
 def _describe(method: Any, call: Callable[..., Any], returned: str) -> None:
-    """`help` shows the function's text and arguments, and what becomes of what `Asked` or `Steps` have in brackets."""
+    """Gives `method` the docstring and signature of `call`, for `help`, with `Asked[T]` or `Steps[T]` unwrapped."""
     signature = inspect.signature(call)
     result = str(signature.return_annotation).partition("[")[2].removesuffix("]")
     update_wrapper(method, call)
@@ -129,14 +129,14 @@ def _describe(method: Any, call: Callable[..., Any], returned: str) -> None:
 
 
 class Calls(Requester):
-    """What all calls of one client go through. Thread-safe."""
+    """Runs all calls of one client. Thread-safe."""
 
     def __init__(self, requests: Requests, shared: SharedClient, records: Records, timeout_s: float) -> None:
         super().__init__(shared, records, timeout_s)
         self.requests: Final = requests
 
     def seconds(self, timeout_s: float | None) -> float:
-        """How long to wait. None: this client's own time; infinite: as long as it takes. Raises `ConfigError`."""
+        """Returns the seconds to wait. None: the client's default; infinite: no limit. Raises `ConfigError`."""
         if timeout_s is None:
             return self.timeout_s
         if timeout_s != math.inf:
@@ -144,11 +144,11 @@ class Calls(Requester):
         return timeout_s
 
     def until_s(self, timeout_s: float | None) -> float:
-        """When what begins now has to be over, as of `seconds`."""
+        """Returns the deadline of a call that starts now; see `seconds`."""
         return time.monotonic() + self.seconds(timeout_s)
 
     def require_thread(self) -> None:
-        """Raises `UseAio` where no call may wait."""
+        """Raises `UseAio` if the current thread must not block."""
         if _in_event_loop() or self.shared.get().is_own_thread:
             raise UseAio(
                 "a blocking call here would hold up the event loop or the client's own thread, nothing was sent: in a "
@@ -176,7 +176,7 @@ class Calls(Requester):
         return await self.perform(request, timeout_s)
 
     async def decoded(self, found: Mapping[str, Encoded]) -> AsyncIterator[tuple[str, Any]]:
-        """The values, some `TURN_BYTES_MAX` in one turn of the loop."""
+        """Decodes the values, and yields to the event loop after about every `TURN_BYTES_MAX` bytes."""
         size_bytes = 0
         for key, value in found.items():
             if size_bytes > TURN_BYTES_MAX:
@@ -191,7 +191,7 @@ class Calls(Requester):
 
 
 def _in_event_loop() -> bool:
-    """Whether to wait here would hold up others. A notebook's cells run in a loop as well, and may be waited for."""
+    """Whether blocking here would stall an event loop. Notebook cells also run in a loop, but may block."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -204,23 +204,23 @@ def _in_event_loop() -> bool:
 
 
 class Late(TimeoutError):
-    """An answer is not there in time. Of a class of its own: a signal handler may raise `TimeoutError`, too."""
+    """An answer did not arrive in time. A separate class, because a signal handler may also raise `TimeoutError`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The result of an operation."""
+    """A wait for the result of an operation in flight."""
 
     future: Future[Any]
     until_s: float = math.inf
-    """If it is not there by then, that raises `Late`. The operation goes on."""
+    """The wait raises `Late` at this deadline. The operation continues."""
     look: Callable[[], object] = lambda: None
-    """Called each second meanwhile. What it raises ends the wait."""
+    """Called every second during the wait. An exception from it ends the wait."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResultOf:
-    """One operation, begun and waited for. A cancelled coroutine withdraws it if it was not sent yet, as any call."""
+    """An operation to start and wait for. Like any call, it is withdrawn if cancelled before it is sent."""
 
     calls: Calls
     request: Request[Any]
@@ -237,8 +237,8 @@ def pause(seconds: float) -> Steps[None]:
 
 
 def gives_back(steps_of: Callable[P, Steps[T]]) -> Callable[P, Steps[T]]:
-    """Steps that give back what they got if they are cancelled. The `CancelledError` says that, and not what became of
-    the one request during which it came."""
+    """Marks steps that release what they acquired when they are cancelled. A note on the `CancelledError` says so, and
+    replaces the note about the interrupted request."""
 
     @wraps(steps_of)
     def steps(*args: P.args, **options: P.kwargs) -> Steps[T]:
@@ -252,7 +252,7 @@ def gives_back(steps_of: Callable[P, Steps[T]]) -> Callable[P, Steps[T]]:
 
 
 def left_s(until_s: float) -> float:
-    """Seconds until then; a call needs some."""
+    """Returns the seconds until the deadline, but at least a millisecond: a timeout must be positive."""
     return max(0.001, until_s - time.monotonic())
 
 
@@ -272,13 +272,13 @@ def _found(need: Need) -> Any:
 
 
 def _is_from_a_wait(late: TimeoutError) -> bool:
-    """A clock does not tell: where Python waits by the wall clock, a wait is over when that is set forward."""
+    """Whether a future's wait raised this. The time cannot tell: setting the wall clock forward may end a wait."""
     *_, (frame, _) = walk_tb(late.__traceback__)
     return frame.f_globals["__name__"] in (Future.__module__, DecodedFuture.__module__)
 
 
 def run(steps: Generator[Any, Any, T], find: Callable[[Any], Any] = _found) -> T:
-    """Go through them in this thread. `find` waits for what they yield."""
+    """Runs the steps in this thread. `find` waits for each thing that they yield."""
     try:
         need = next(steps)
         while True:
@@ -291,7 +291,7 @@ def run(steps: Generator[Any, Any, T], find: Callable[[Any], Any] = _found) -> T
     except StopIteration as end:
         result: T = end.value
         return result
-    except BaseException:  # Ctrl-C between two steps: a traceback that somebody keeps would keep them waiting
+    except BaseException:  # Ctrl-C between two steps: a retained traceback would keep the generator suspended
         steps.close()
         raise
 
@@ -301,14 +301,14 @@ async def _found_async(need: Need) -> Any:
         return await need.calls.perform(need.request, None)
     if not isinstance(need, Answer):
         return await need()
-    awaited = asyncio.wrap_future(need.future)  # once: each leaves a callback there
+    awaited = asyncio.wrap_future(need.future)  # wrap only once: each wrapper leaves a callback on the future
     try:
         while not awaited.done():
             await asyncio.wait((awaited,), timeout=min(LOOK_S, left_s(need.until_s)))
             _look(need)
         return awaited.result()
     finally:
-        awaited.cancel()  # does not reach the operation
+        awaited.cancel()  # does not cancel the operation
 
 
 async def run_async(steps: Generator[Any, Any, T], find: Callable[[Any], Awaitable[Any]] = _found_async) -> T:
@@ -330,7 +330,7 @@ async def run_async(steps: Generator[Any, Any, T], find: Callable[[Any], Awaitab
 
 
 def _look(answer: Answer) -> None:
-    """Raises `Late` if its time is over. An answer that has come meanwhile counts."""
+    """Calls `answer.look`, and raises `Late` after the deadline, unless the answer has arrived."""
     if not answer.future.done():
         answer.look()
         if time.monotonic() >= answer.until_s:

@@ -1,11 +1,11 @@
-"""Watching: what is there below a prefix, then every change of it, in order.
+"""Watches: the current keys under a prefix, then every change to them, in order.
 
 Never:  asking servers (watch_hub.py), what servers keep, and when they answer (change_log.py).
 
-A watch begins with the state at one moment. It is read page by page, while all that happens meanwhile is kept; that is
-then laid over what was read, up to a number that lies behind the last page (schedule 30). Changes with higher numbers
-follow. If a server has forgotten some of them, the state is read again. What it holds beyond what was told is told as
-ordinary changes, and so are keys that are gone (schedule 31). So a loop that knows nothing of gaps is right.
+A watch starts with the state at one moment. It reads the state page by page, buffers concurrent changes, and applies
+them on top, up to a write number after the last page (schedule 30). Later changes follow. If the servers have dropped
+some of those, the watch reads the state again and reports the differences, deleted keys included, as ordinary changes
+(schedule 31). So a loop that ignores gaps is still correct.
 """
 
 from __future__ import annotations
@@ -38,29 +38,29 @@ from raft_actors.kv.watch_hub import LOOK_S, Heard, Inbox, Item, hub_of
 T = TypeVar("T")
 
 SILENCE_S: Final = 60.0
-"""A watch ends with an error if the store was silent for so long."""
+"""Seconds of silence from the store after which a watch raises `NoQuorum`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What became of one key."""
+    """A change to one key."""
 
     key: str
     kind: Literal["put", "deleted", "expired"]
-    """"expired": its lease ran out. Keys of a lease that is given back are "deleted"."""
+    """A key is "expired" if its lease ran out, and "deleted" if it was removed or its lease was released."""
     value: Any
     """None: the key is gone."""
     version: int
-    """The number of this write. `store.watch(since=version)` goes on behind it. Of a key that went in a gap: the number
-    up to which all was told before."""
+    """The number of this write; `store.watch(since=version)` resumes after it. A key deleted during a gap has the
+    number up to which the watch had reported everything before the gap."""
     previous_version: int
-    """That the key had; 0: it was missing, or nothing had been told of it."""
+    """The key's version before this change; 0: it was missing, or the watch had not reported it."""
     after_gap: bool = False
-    """Changes between this one and the one before were missed, as far as they do not show in this one."""
+    """Whether the watch may have missed changes before this one, which then shows only their net effect."""
 
 
 def is_there(value: Any) -> bool:
-    """What `wait_for` waits for if it is not told."""
+    """The default predicate of `wait_for`."""
     return value is not None
 
 
@@ -71,32 +71,32 @@ KINDS: Final[dict[Kind, Literal["put", "deleted", "expired"]]] = {
 }
 
 
-# -- what one watch tells ----------------------------------------------------------------------------------------------
+# -- what one watch reports --------------------------------------------------------------------------------------------
 
 
 Steps: TypeAlias = Generator[Request[Any] | None, Any, T]
-"""It yields a request whose answer it needs, or None for the next item of its inbox. So it is written once, for threads
-and for coroutines."""
+"""A generator that yields a request to get its answer, or None to get the next inbox item. This lets threads and
+coroutines share the logic."""
 
 
 class _Story:
-    """What was told, and what comes next."""
+    """Tracks what a watch of keys has reported, and works out the next changes."""
 
     def __init__(self, requests: Requests, inbox: Inbox) -> None:
         self._requests = requests
         self._inbox = inbox
         self._told: dict[str, int] = {}
-        """Versions of the keys that are there, as far as this watch has said."""
+        """Versions of the existing keys, as this watch has reported them."""
         self._is_resumed = inbox.position is not None
-        """It goes on where another one stopped, and does not know what that has told."""
+        """Whether this watch resumes an earlier one, and so does not know which keys were reported."""
         self._needs_state = not self._is_resumed
-        """Until that was read to its end: a reader may give up meanwhile, and come back."""
+        """Stays True until the whole state is read: a reader may give up midway and come back."""
         self._after_gap = False
         self._until = inbox.position or 0
-        """Up to which number it has told everything."""
+        """Every change up to this number has been reported."""
 
     def next(self) -> Steps[list[Change]]:
-        """The next changes, their values encoded; empty only for a beginning where nothing is there."""
+        """Returns the next changes, with encoded values. Empty only if reading the state found nothing to report."""
         while not self._needs_state:
             item = yield None
             if item is None:
@@ -120,7 +120,7 @@ class _Story:
         return Change(key, KINDS[kind], None if value is None else Encoded(value), number, before)
 
     def _state(self) -> Steps[tuple[int, dict[str, Versioned[Encoded]]] | None]:
-        """All keys, as they were after the write with this number; None: begin again."""
+        """Returns a write number and all watched keys as of that write; None: the caller must retry."""
         if (yield from self._until_fresh()) is None:
             return None
         prefix = self._inbox.prefix.decode()
@@ -129,7 +129,7 @@ class _Story:
         while more:
             try:
                 page: Page = yield self._requests.page(prefix, start_after, limit)
-            except (Timeout, NoQuorum, Overloaded):  # the inbox tells when that takes too long
+            except (Timeout, NoQuorum, Overloaded):  # the wait on the inbox raises if the outage lasts too long
                 return None
             state.update(page.items)
             start_after, more = next(reversed(state), None), page.more and not self._inbox.is_one_key
@@ -142,14 +142,14 @@ class _Story:
             for number, name, _, _, value in heard.changes:
                 key = name.decode()
                 if key in state and state[key].version >= number:
-                    continue  # a later page has seen it, or what came after it
+                    continue  # the scan already saw this change, or a later one
                 state.pop(key, None)
                 if value is not None:
                     state[key] = Versioned(Encoded(value), number)
         return until, {key: found for key, found in state.items() if self._inbox.wants(key.encode())}
 
     def _until_fresh(self) -> Steps[list[News] | None]:
-        """All news up to one that is as new as this call; None: there is a gap."""
+        """Collects news until it covers every write acknowledged before this call. Returns None on a gap."""
         asked = self._inbox.refresh()
         heard: list[News] = []
         while True:
@@ -161,8 +161,8 @@ class _Story:
                 return heard
 
     def _differences(self, until: int, state: dict[str, Versioned[Encoded]]) -> list[Change]:
-        """Between what was told and what is there, in the order of versions, so that `since` may be any of them. First
-        what is gone: who stops behind that, and goes on with `since`, hears of it no more."""
+        """Returns the changes from the reported state to `state`, in version order, so that any can serve as `since`.
+        Deletions come first: a reader that resumes from a later change would never see them."""
         told, self._told = self._told, {key: found.version for key, found in state.items()}
         told_until, self._until = self._until, until
         changes = []
@@ -180,17 +180,17 @@ class Line:
     """What is watched in place of keys: a line, a barrier, or a queue."""
 
     name: bytes
-    """Name by which the machine tells news of it."""
+    """The name under which the state machine announces changes to the line."""
     ask: Callable[[], Request[Any]] | None = None
-    """What to ask at each news; None: the news will do."""
+    """Builds the request to send after each notification; None: the notification is enough."""
     accepts: Callable[[Any], bool] = bool
-    """Whether this answer is what is waited for."""
+    """Whether an answer to that request ends the wait."""
     place: Lease | AsyncLease | None = None
-    """Lease of the one that waits: only news that may concern it count, and its loss ends the wait."""
+    """The waiter's lease. Only changes that may concern it count, and losing it ends the wait."""
 
 
 class _Turn:
-    """Tells of news in a line."""
+    """Follows the changes in a line."""
 
     def __init__(self, inbox: Inbox, line: Line) -> None:
         self._inbox = inbox
@@ -198,7 +198,7 @@ class _Turn:
         self._asks = True
 
     def next(self) -> Steps[list[Any]]:
-        """Waits for something to change in the line, first for news as new as this call. Empty: not yet."""
+        """Waits for a change in the line (at first, for fresh news). Returns the accepted answer in a list, or []."""
         if self._asks:
             self._asks = False
             self._inbox.refresh()
@@ -218,11 +218,11 @@ class _Turn:
 
 
 class _Closed(ArgumentInvalid):
-    """By somebody else than its reader."""
+    """The watch was closed while its reader was still using it."""
 
 
 class _Watch:
-    """What a thread's and a coroutine's have in common."""
+    """Base class of `Watch` and `AsyncWatch`."""
 
     def __init__(
         self,
@@ -236,7 +236,7 @@ class _Watch:
         line: Line | None = None,
     ) -> None:
         prefix, since, silence_s = plain(prefix), plain(since), plain(silence_s)
-        calls.requests.page(prefix, None, 1)  # refuses what is no prefix
+        calls.requests.page(prefix, None, 1)  # validates the prefix
         if since is not None and not (type(since) is int and 0 <= since < 2**63):
             raise ArgumentInvalid(f"since={since!r:.80} must be the version of a change, or None")
         if type(silence_s) not in (int, float) or not silence_s > 0:
@@ -259,8 +259,8 @@ class _Watch:
         self._leave = weakref.finalize(self, self._inbox.leave)
 
     def close(self) -> None:
-        """Watch no more. So does the end of a `with` block, and of the object itself. Who waits for the next change, in
-        another thread or task, has come to the end within a second."""
+        """Stops the watch, as leaving its `with` block or garbage collection does. An iteration that is waiting in
+        another thread or task ends within a second."""
         self._leave()
 
     def _begin(self) -> None:
@@ -276,7 +276,7 @@ class _Watch:
             self._inbox.leave()
 
     def _read(self, item: Item) -> Heard | None:
-        """One item of the inbox, as the story takes it."""
+        """Accounts for one inbox item, and returns it for the story. Rejoins the hub after a gap."""
         if isinstance(item, ClientClosed):
             self._move(item)
             item = None
@@ -291,9 +291,9 @@ class _Watch:
         return item
 
     def _move(self, end: ClientClosed) -> None:
-        """The caller that all clients of this process share has ended. If that was not done by the user of this one, as
-        when the store was shut down, another caller takes its place, and the watch goes on when the store does. Who
-        waits in a line has lost what he waits for."""
+        """Handles the closing of the process's shared `GroupClient`. Unless the user closed this watch's client, a new
+        `GroupClient` takes over (after a store shutdown, for example), and the watch resumes when the store does. A
+        waiter in a line has lost what it waited for, and gets the error."""
         with contextlib.suppress(RaftActorsError):
             if self._is_of_keys:
                 self._inbox.hub = hub_of(self._calls.shared.get())
@@ -302,7 +302,7 @@ class _Watch:
         raise end
 
     def _opened(self, change: Change) -> Change:
-        """With its value. Raises `ValueUnreadable`, which costs no other change."""
+        """Returns the change with its value decoded. Raises `ValueUnreadable`, which loses no other change."""
         if change.value is None:
             return change
         return replace(change, value=self._calls.requests.decode_one_of(change.key, change.value))
@@ -312,13 +312,13 @@ class _Watch:
         return (yield from self._story.next())
 
     def turn(self) -> Steps[Any]:
-        """Wait until there is news in the line, and what it asks for is there; that is returned. Raises `Timeout`."""
+        """Waits for news in the line until `Line.accepts` an answer, and returns that answer. Raises `Timeout`."""
         while not (found := (yield from self._more())):
             pass
         return found[0]
 
     def until(self, predicate: Callable[[Any], bool]) -> Steps[Any]:
-        """The first value of the one key for which this is true; None stands for a missing key."""
+        """Returns the watched key's first value that satisfies `predicate`; None stands for a missing key."""
         values = [self._opened(change).value for change in (yield from self._more())] or [None]
         while True:
             for value in values:
@@ -348,7 +348,7 @@ class _Watch:
 
 
 class Watch(_Watch):
-    """An iterator without an end over the changes below a prefix. For one thread."""
+    """An endless iterator over the changes under a prefix. Only one thread may iterate."""
 
     def __init__(self, calls: Calls, prefix: str, since: int | None, silence_s: float, **how: Any) -> None:
         self._items: queue.SimpleQueue[Item] = queue.SimpleQueue()
@@ -366,7 +366,7 @@ class Watch(_Watch):
         return self._opened(self._ready.popleft())
 
     def run(self, steps: Steps[T], until_s: float) -> T:
-        """Go through steps of this watch, as long as there is time."""
+        """Runs steps of this watch, with the deadline `until_s`."""
         self._calls.require_thread()
         return run(steps, partial(self._find, until_s))
 

@@ -1,6 +1,6 @@
-"""One call at a time for all watches of a process: what has happened in a store, handed to who watches it.
+"""Fetches a store's changes for all watches of a process, one call at a time, and delivers them to each watch.
 
-Never:  what a watch tells of it (watch.py), what servers keep, and when they answer (change_log.py).
+Never:  what a watch reports (watch.py), what servers keep, and when they answer (change_log.py).
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from raft_actors.kv.change_log import HOLD_MS, LINE, News, Refusal, WatchCall, d
 log = logging.getLogger(__name__)
 
 LATE_S: Final = 2.0
-"""An answer that comes so much later than it should is not waited for."""
+"""Seconds beyond `HOLD_MS` after which a call times out."""
 REMIND_S: Final = 5.0
-"""Between two reminders to all members to keep changes."""
+"""Seconds between two reminders to all members to keep their change logs."""
 PAUSE_S: Final = (0.02, 1.0)
-"""After the first failure, and at most."""
+"""Seconds to wait before a retry: the initial pause and the maximum."""
 UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Changes that wait for a slow reader. With more, servers are asked for him only when he has caught up."""
+"""Limit on the changes buffered for a slow reader. Beyond it, the hub fetches no more until the reader catches up."""
 CHANGE_BYTES: Final = 200
-"""Bytes of a change beside key and value."""
+"""Overhead of a change beyond its key and value, in bytes."""
 NO_PREFIX: Final = b"\xff"
-"""No key begins so: it is no UTF-8."""
+"""A prefix that matches no key, because it is invalid UTF-8."""
 LOOK_S: Final = 1.0
-"""Between two looks at the clock, of who reads and of the thread that asks."""
+"""Seconds between two checks of the clock by a reader or by the hub's thread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,31 +46,31 @@ class Heard:
     news: News
     size_bytes: int
     fresh: int
-    """They hold all that had happened when the watch asked for fresh news for this time."""
+    """The number of the latest `Inbox.refresh` served: the watch now has every change from before that call."""
 
 
 Item: TypeAlias = Heard | ClientClosed | None
-"""None: changes are gone."""
+"""None marks a gap: the servers no longer have the changes."""
 
 
 @dataclass(slots=True, eq=False)
 class Inbox:
-    """Where the news of one watch arrive."""
+    """Receives the news for one watch."""
 
     hub: Hub
-    """The hub that brings them."""
+    """The hub that fills this inbox."""
     prefix: bytes
     deliver: Callable[[Item], object]
-    """Raises RuntimeError where no reader is left."""
+    """Passes an item to the reader. Raises RuntimeError if the reader is gone."""
     position: int | None
-    """Up to which number it has heard of everything; None: it asks for that first."""
+    """Every change up to this number has been delivered; None: the starting number is not known yet."""
     is_one_key: bool = False
     place: int = 0
-    """Lease that waits in a line: a change there concerns it if this lease, or a later one, has a permit now."""
+    """The lease that waits in a line. A change there concerns it only if it, or a later lease, now has a permit."""
     asked: int = 0
     """How often the reader has asked for fresh news."""
     fresh: int = 0
-    """The last time for which it was given them."""
+    """The number of the latest such request that was served."""
     delivered_bytes: int = 0
     """Counted by the hub's thread."""
     read_bytes: int = 0
@@ -78,11 +78,11 @@ class Inbox:
 
     @property
     def is_full(self) -> bool:
-        """Whether the reader is to catch up before more comes."""
+        """Whether the reader must catch up before the hub delivers more."""
         return self.delivered_bytes - self.read_bytes > UNREAD_BYTES_MAX
 
     def refresh(self) -> int:
-        """Have news brought soon that are as new as this call. Returns for which time it was asked."""
+        """Requests news that covers every write acknowledged before this call. Returns the request's number."""
         self.asked += 1
         self.hub.look()
         return self.asked
@@ -96,14 +96,14 @@ class Inbox:
 
 @dataclass(slots=True)
 class _Call:
-    """The call that is open."""
+    """The call in flight."""
 
     number: int
     until_s: float
     since: int | None
     is_fresh: bool
     included: dict[Inbox, int]
-    """How often each had asked for fresh news when it began."""
+    """The inboxes that the call serves, each with its `asked` count when the call began."""
     member_count: int
     """Number of members that could be asked."""
 
@@ -112,7 +112,7 @@ class Hub:
     """Asks one store for the news of all its watches in this process, with one call at a time."""
 
     def __init__(self, client: GroupClient) -> None:
-        self._client = weakref.ref(client)  # which is kept alive by its own thread, until it is closed
+        self._client = weakref.ref(client)  # the client's own thread keeps it alive until it is closed
         self._group = client.group
         self._process = os.urandom(16)
         self._lock = threading.RLock()
@@ -122,13 +122,13 @@ class Hub:
         self._call: _Call | None = None
         self._numbers = 0
         self._member_place = int.from_bytes(self._process[:2], "little")
-        """So that the processes spread over the members."""
+        """Selects the member to ask. Starts at random, so that processes spread over the members."""
         self._remind_s = 0.0
         """When all members are reminded next."""
         self._reminded: set[MemberId] = set()
-        """Those who have not answered that."""
+        """The members that have not answered their last reminder."""
         self._gone_count = 0
-        """Members that have said so one after the other."""
+        """How many members in a row have answered `GONE`."""
         self._pause_s = PAUSE_S[0]
         self._not_before_s = 0.0
         self._heard_s = self._looked_s = time.monotonic()
@@ -136,7 +136,7 @@ class Hub:
 
     @property
     def silent_s(self) -> float:
-        """For how long no server has answered."""
+        """Seconds since a server last answered."""
         return self._looked_s - self._heard_s
 
     def join(self, inbox: Inbox) -> None:
@@ -145,24 +145,24 @@ class Hub:
                 self._heard_s = self._looked_s = time.monotonic()
                 thread = threading.Thread(target=self._run, name=f"raft-watch-{self._group}", daemon=True)
                 thread.start()
-                self._thread = thread  # now that it runs: if it could not start, the next watch tries again
+                self._thread = thread  # set after the start: if that fails, the next watch tries again
             self._inboxes[inbox] = None
         self.look()
 
     def look(self) -> None:
-        """Somebody joined, has room again, or wants a fresh answer."""
+        """Wakes the hub's thread, because an inbox has joined, has room again, or wants fresh news."""
         self._messages.put(self._supersede)
 
     def leave(self, inbox: Inbox) -> None:
         self._inboxes.pop(inbox, None)
 
-    # -- its thread ---------------------------------------------------------------------------------------------------
+    # -- the hub's thread ---------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         while True:
             with self._lock:
                 if self._thread is not threading.current_thread():
-                    return  # another one took its place: Ctrl-C came before it was noted in `join`
+                    return  # this thread is an orphan: Ctrl-C came before `join` recorded it
                 if not self._inboxes:
                     self._thread = self._call = None
                     return
@@ -174,7 +174,7 @@ class Hub:
 
     def _step(self) -> None:
         now_s = time.monotonic()
-        if now_s - self._looked_s > 2 * LOOK_S:  # this process stood still, and heard nobody
+        if now_s - self._looked_s > 2 * LOOK_S:  # this process stalled, which does not count as the store's silence
             self._heard_s += now_s - self._looked_s
         self._looked_s = now_s
         client = self._client()
@@ -192,14 +192,14 @@ class Hub:
             self._messages.get(timeout=min(LOOK_S, max(0.001, wake_s - now_s)))()
 
     def _asking(self) -> dict[Inbox, int]:
-        """For whom to ask, and how often each has asked for fresh news."""
+        """Returns the inboxes that have room, each with its count of requests for fresh news."""
         return {inbox: inbox.asked for inbox in list(self._inboxes) if not inbox.is_full}
 
     def _supersede(self) -> None:
-        """Begin anew if the open call leaves somebody out, or will not bring the fresh answer that he wants.
+        """Abandons the call in flight if it omits an inbox, or will not bring the fresh news that an inbox wants.
 
-        A fresh answer comes at once, and is waited for: were each newcomer to begin anew, none would hear anything
-        where they come fast, and a silent server would never be left.
+        A fresh call is answered at once, so it is kept. If every new watch restarted the call, a rapid series of them
+        would starve all watches, and the hub would never leave a silent server.
         """
         if self._call is not None and not self._call.is_fresh:
             included = self._call.included
@@ -210,7 +210,7 @@ class Hub:
         members = client.servers.members()
         included = self._asking()
         if not included:
-            self._heard_s = now_s  # all have enough to read
+            self._heard_s = now_s  # every inbox is full, so the silence is not the store's
         if not members or not included:
             self._not_before_s = now_s + PAUSE_S[0]
             return
@@ -233,8 +233,8 @@ class Hub:
             self._remind(client, {MemberId(each) for each in members} - {member} - self._reminded)
 
     def _remind(self, client: GroupClient, members: set[MemberId]) -> None:
-        """A server keeps changes from when it is first asked. So all are, and the end of the one that tells them costs
-        none."""
+        """Sends these members a dummy call. A server keeps changes only once it has been asked, so asking all of them
+        means that no change is lost when the current server fails."""
         data = encode_call(WatchCall(self._process, None, False, (NO_PREFIX,)))
         for member in members:
 
@@ -254,7 +254,7 @@ class Hub:
     def _answered(self, number: int, data: bytes | None) -> None:
         call = self._call
         if call is None or call.number != number:
-            return  # another one took its place, from where everybody was
+            return  # superseded: the next call starts from the same positions
         try:
             answer = Refusal.BUSY if data is None else decode_answer(data)
         except ValueError:
@@ -263,7 +263,7 @@ class Hub:
             self._failed()
             return
         if answer is Refusal.GONE and self._gone_count + 1 < call.member_count:
-            self._call = None  # perhaps another member remembers: this one may have started a moment ago
+            self._call = None  # another member may have the changes: this one may have just started
             self._gone_count += 1
             self._member_place += 1
             return
@@ -274,7 +274,7 @@ class Hub:
                 continue
             if isinstance(answer, News):
                 self._deliver(inbox, answer, asked if call.is_fresh and not answer.has_more else inbox.fresh)
-            elif inbox.position == call.since:  # what it lacks is gone: it begins again when it gets there
+            elif inbox.position == call.since:  # its changes are gone: the watch starts over when it reads the gap
                 self.leave(inbox)
                 self._hand(inbox, None)
 
@@ -296,7 +296,7 @@ class Hub:
     def _hand(self, inbox: Inbox, item: Item) -> None:
         try:
             inbox.deliver(item)
-        except RuntimeError:  # its event loop is closed
+        except RuntimeError:  # the reader's event loop is closed
             self.leave(inbox)
 
 

@@ -1,6 +1,6 @@
 """Raft peers as Ray actors: a replicated, durable, linearizable state machine on a running Ray cluster.
 
-The public names are found when they are first asked for, so that the pure parts load without Ray. `kv` and `analysis`
+The public names are imported on first use, so that the pure parts load without Ray. `kv` and `analysis`
 are links to the folders beside this one (docs/adr/0019).
 """
 
@@ -110,7 +110,7 @@ _MODULES: Final = {
     "start": "raft_actors.cluster.group",
     "RaftConfig": "raft_actors.config",
 }
-"""Where a public name is defined; those not listed are errors."""
+"""The module that defines each public name. Unlisted names come from errors.py."""
 
 
 def __getattr__(name: str) -> object:

@@ -1,4 +1,4 @@
-"""Stored data as bytes and back: entries with their configurations, and the genesis of a group.
+"""Encodes and decodes stored data: entries with their configurations, and the genesis of a group.
 
 Never:  what travels between peers (envelopes.py), what an entry means (core), where bytes go, the payload of a command.
 
@@ -8,9 +8,9 @@ An envelope, a hello and a genesis each begin with a frame head: magic `RA`, ver
 same version byte and stands inside such a frame, or inside a framed record of the log. Every value has one encoding
 only, and a decoder accepts nothing else: what it accepts encodes to the same bytes again.
 
-What is decoded comes from outside. Anything malformed, cut off, too long or of another version is a `CodecError`, and
-no other exception; counts and lengths are held against the bytes that remain before anything is made of them. What is
-encoded is our own; a value that does not fit is a bug.
+Decoders do not trust their input. Anything malformed, truncated, too long or of another version raises `CodecError` and
+no other exception; counts and lengths are checked against the remaining bytes before use. Encoders trust their input: a
+value that does not fit is a bug.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Mem
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, MemberId
 
 CODEC_VERSION: Final = 2
-"""Version of every form here and in envelopes.py. Another one is refused, never guessed at."""
+"""Version of every format here and in envelopes.py. Any other version is refused, never guessed at."""
 
 FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
 """Longest envelope or genesis: far above `append_bytes_max` and one largest proposal, far below what hurts a peer."""
 
 CHUNK_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Longest piece in which a state is cut, written and synced. The log's syncs take 6 ms beside those."""
+"""Largest chunk in which a state is written and synced. Concurrent syncs of the log take 6 ms at this size."""
 
 CLUSTER_ID_BYTES: Final = 16
 
@@ -65,7 +65,7 @@ _MEMBER: Final = Struct("<I16sB")  # member id, directory id, voter
 _LENGTH: Final = Struct("<I")
 
 ENTRY_BYTES_MIN: Final = _ENTRY.size
-"""An encoded entry without payload."""
+"""Size of an encoded entry without payload."""
 
 
 class CodecError(ValueError):
@@ -76,10 +76,10 @@ class CodecError(ValueError):
 
 
 def entry_parts(entry: Entry) -> tuple[bytes, bytes]:
-    """The two pieces of an encoded entry: its head, and a command's data, which is the entry's own and not copied here.
+    """Returns an encoded entry in two pieces: its head, and the command's data, which is not copied.
 
-    The head is packed when the leader first sends or writes the entry. It stays with the entry, and comes to the other
-    members with it. (Two threads may pack the same bytes at once; either's will do.)
+    The head is packed when the leader first sends or writes the entry. It is cached on the entry, and travels with it
+    to the other members. (Two threads may pack it at once; both get the same bytes.)
     """
     payload = entry.payload
     data = payload.data if type(payload) is Command else b""
@@ -89,7 +89,7 @@ def entry_parts(entry: Entry) -> tuple[bytes, bytes]:
 
 
 def _pack_head(entry: Entry) -> bytes:
-    """All that stands before the data of a command; the whole entry where there is no command."""
+    """Encode everything before a command's data, or the whole entry if it holds no command."""
     payload, at = entry.payload, entry.id
     kind, length, body = _NOOP, 0, b""
     if type(payload) is Command:
@@ -101,7 +101,7 @@ def _pack_head(entry: Entry) -> bytes:
 
 
 def encode_entry(entry: Entry) -> bytes:
-    """One entry. Its length is `ENTRY_BYTES_MIN` and the payload's."""
+    """Encode one entry, in `ENTRY_BYTES_MIN` bytes plus the payload."""
     return b"".join(entry_parts(entry))
 
 
@@ -113,7 +113,7 @@ def decode_entry(data: bytes) -> Entry:
 
 
 def read_entry(data: bytes, at: int, end: int) -> tuple[Entry, int]:
-    """The entry that begins at offset `at`, and the offset behind it; looks at nothing from `end` on.
+    """Returns the entry at offset `at`, and the offset after it. Reads nothing from `end` on.
 
     The entry owns its bytes: it keeps nothing of `data`, which may be a message of many megabytes (schedule 19).
     Raises `CodecError`.
@@ -145,7 +145,7 @@ def read_entry(data: bytes, at: int, end: int) -> tuple[Entry, int]:
 
 
 def read_entries(data: bytes, at: int, count: int) -> tuple[Entry, ...]:
-    """So many entries, which begin at offset `at` and are all that follows there. Raises `CodecError`."""
+    """Read `count` entries, which must fill `data` from offset `at` to its end. Raises `CodecError`."""
     end = len(data)
     if count * ENTRY_BYTES_MIN > end - at:
         raise CodecError(f"{count} entries cut off: {end - at} bytes left")
@@ -158,7 +158,7 @@ def read_entries(data: bytes, at: int, count: int) -> tuple[Entry, ...]:
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """A count, and a line for each member."""
+    """Encode the member count, then one record per member."""
     parts = [_COUNT.pack(len(configuration.members))]
     for member in configuration.members:
         assert len(member.directory_id) == DIRECTORY_ID_BYTES, f"directory id of {len(member.directory_id)} bytes"
@@ -197,7 +197,7 @@ def _read_configuration(data: bytes, at: int, end: int) -> tuple[Configuration, 
 
 
 def cluster_id_of(group: str, members: Iterable[Member], settings: bytes) -> bytes:
-    """The 16 bytes that name a cluster: computed from what it starts with, never drawn.
+    """The 16 bytes that name a cluster: a hash of what it starts with, never random.
 
     The same group, first members (in any order) and settings give the same id, so that two concurrent starters cannot
     make two clusters of one set of directories.
@@ -211,8 +211,8 @@ def cluster_id_of(group: str, members: Iterable[Member], settings: bytes) -> byt
 def successor_cluster_id(old: bytes, group: str, members: Iterable[Member], settings: bytes) -> bytes:
     """The 16 bytes that name a cluster founded from the state of an older one with the id `old` (ADR 14).
 
-    Computed, too, from the id before it and what it starts with. A directory that is founded draws its id anew, so no
-    two foundings give the same.
+    The id is a hash of `old` and of what the cluster starts with. Each founded directory gets a new random id, so no
+    two foundings give the same cluster id.
     """
     assert len(old) == CLUSTER_ID_BYTES, f"cluster id of {len(old)} bytes"
     parts = old + cluster_id_of(group, members, settings)
@@ -220,7 +220,7 @@ def successor_cluster_id(old: bytes, group: str, members: Iterable[Member], sett
 
 
 def supersedes(new: Genesis, old: Genesis) -> bool:
-    """Whether `new` was founded from the state of `old`, under its name: both records together show it."""
+    """Whether `new` was founded from the state of `old`, under the same group name. The two records prove it."""
     members, settings = new.configuration.members, new.settings
     return new.group == old.group and new.cluster_id == successor_cluster_id(
         old.cluster_id, new.group, members, settings
@@ -245,7 +245,7 @@ def encode_genesis(genesis: Genesis) -> bytes:
 
 
 def decode_genesis(data: bytes) -> Genesis:
-    """The reverse of `encode_genesis`. Raises `CodecError`. Whether the cluster id fits is the caller's question."""
+    """The reverse of `encode_genesis`. Raises `CodecError`. The caller must verify the cluster id."""
     kind = read_head(data)
     if kind != FrameKind.GENESIS:
         raise CodecError(f"kind {kind} is not a genesis")
@@ -304,6 +304,6 @@ def boolean_of(value: int) -> bool:
 
 
 def require_end(at: int, end: int) -> None:
-    """Nothing follows what was read. Raises `CodecError`."""
+    """Raises `CodecError` if any bytes remain."""
     if at != end:
         raise CodecError(f"{end - at} bytes too many")

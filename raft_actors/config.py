@@ -25,11 +25,11 @@ def require_positive(settings: Any) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftConfig:
-    """How one group behaves. Every member and client of a group uses the same."""
+    """The Raft settings of one group, shared by all its members and clients."""
 
     heartbeat_interval_ms: int = 150
-    """Leader's longest silence towards a follower. Heartbeats, 13 Ray calls a second in a group of three, take more CPU
-    time than all else that an idle one does (docs/PERFORMANCE.md)."""
+    """The leader's longest silence towards a follower. Heartbeats, 13 Ray calls a second in a group of three, take most
+    of an idle group's CPU time (docs/PERFORMANCE.md)."""
     election_timeout_ms_min: int = 600
     """Shortest silence before an election; also how long a voter that heard its leader refuses pre-votes. At least
     four heartbeats, so that a few lost ones or a garbage collection start no election (Raft §9.3)."""
@@ -38,11 +38,11 @@ class RaftConfig:
     check_quorum_ms: int = 1200
     """A leader that no majority answered for this long steps down (dissertation §6.2)."""
     rpc_deadline_ms: int = 1000
-    """When an unanswered call between peers counts as failed. Its slot stays taken until Ray ends the call."""
+    """Timeout of a call between peers. The call's slot stays taken until Ray ends the call."""
     calls_in_flight_max: int = 6
     """Ray calls to one follower that may be open at a time; when all are overdue, probes go out one by one."""
     appends_in_flight_max: int = 3
-    """AppendEntries with entries under way to one follower; more hides latency, less makes bigger batches."""
+    """Non-empty AppendEntries in flight to one follower; more hide latency, fewer make bigger batches."""
     append_bytes_max: int = 1 * MIB
     """Bytes of entries in one AppendEntries, so that a heartbeat never waits long behind one."""
     append_entries_max: int = 512
@@ -52,18 +52,18 @@ class RaftConfig:
     proposal_bytes_max: int = 9 * MIB
     """Largest single proposal; above the store's largest batch (8 MiB) and its framing."""
     uncommitted_bytes_max: int = 64 * MIB
-    """Bytes a leader takes that no majority holds yet, or that its own disk has yet to write; then `Overloaded` (bug
-    G12: unbounded without a quorum)."""
+    """Bytes that a leader accepts before a majority holds them or its own disk has written them; beyond this it answers
+    `Overloaded` (bug G12: unbounded without a quorum)."""
     reads_waiting_max: int = 10_000
     """Reads that may wait for confirmation at once."""
     snapshot_log_bytes: int = 64 * MIB
-    """Size of the log files that snapshots keep them near: one is taken when half as much was written since the last,
-    and the log begins at the one before it. Where the state is larger, and above 64 KiB, its size counts instead."""
+    """Target size of the log files. A snapshot is taken each time half this much is written, and the log then begins at
+    the previous snapshot. If the state is larger than this and than 64 KiB, its size counts instead."""
     snapshot_slice_bytes_max: int = 8 * MIB
     """Bytes of a state that travel in one call; two such slices are in memory while a snapshot is written."""
     log_bytes_max: int = 1024 * MIB
-    """Size of the log behind the newest snapshot at which writes are refused with `LogFull`: no other one could be
-    taken for long."""
+    """Size of the log since the newest snapshot at which writes are refused with `LogFull`. The log gets there only if
+    no snapshot could be taken for a long time."""
     segment_bytes_max: int = 8 * MIB
     """Size at which a log file is closed and the next one begins. Only whole files are removed."""
     idle_mark_ms: int = 100
@@ -116,7 +116,7 @@ class RaftConfig:
 
     @property
     def segment_bytes(self) -> int:
-        """Size of a log file: `segment_bytes_max`, or less where snapshots shall keep the log small."""
+        """Size of a log file: `segment_bytes_max`, or less if `snapshot_log_bytes` asks for a small log."""
         return min(self.segment_bytes_max, max(1, self.snapshot_log_bytes // 8))
 
     def core(self) -> CoreSettings:

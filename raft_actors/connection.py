@@ -1,10 +1,9 @@
-"""This process's connection to Ray: whether there is one, actors by their names, calls with an answer in time, and the
-wire.
+"""This process's connection to Ray: its state, actor lookup by name, calls with timeouts, and the wire.
 
 Never:  the called actor and the purpose (peer/transport.py, client/ray_servers.py), faults (faults/wire.py).
 
-`Wire` is the seam where a group that was started with `faults=True` loses, delays and holds calls. In all others
-`DIRECT` is there, and nothing that could do so.
+`Wire` is the seam where a group started with `faults=True` drops, delays and holds calls. All other groups use
+`DIRECT`, which cannot inject faults.
 """
 
 from __future__ import annotations
@@ -30,41 +29,41 @@ from raft_actors.names import NAMESPACE, member_of
 K = TypeVar("K")
 
 IN_NO_GROUP: Final = {"scheduling_strategy": "DEFAULT"}
-"""Option of every actor that has no other strategy. Without one, Ray puts it into the placement group of the task that
-makes it, where a pin finds no room, and ends it with that group."""
+"""Option for every actor without another scheduling strategy. Otherwise Ray puts the actor into the placement group of
+the creating task, where a pinned actor finds no room, and kills it with that group."""
 
 CREATE_ATTEMPTS: Final = 10
 CREATE_PAUSE_S: Final = 0.05
-"""A name that is taken may be free a moment later, and taken again; not for ever."""
+"""Bounded retries for creating an actor: a taken name may be free a moment later, and then taken again."""
 ANSWERED_S: Final = 0.1
-"""For an answer that is there, or will not be."""
+"""Timeout for fetching an answer that has either arrived already or will not come."""
 
 _is_cut_off = False
-"""Whether this process was forked from one that was connected. Ray's threads and locks did not come along: each call
-would hang, `ray.init` and `ray.shutdown` too, and it takes the connection for a good one."""
+"""Whether this process was forked from a connected process. Ray's threads and locks do not survive a fork: Ray still
+reports a connection, but every call would hang, even `ray.init` and `ray.shutdown`."""
 _of_worker: str | None = None
-"""The one connection of a worker. Ray ends the process of one that asks for its own name behind its end, whatever is
-still to be done at exit."""
+"""The cached name of a worker's only connection. Ray kills a worker that asks for its own id after shutdown, even if
+exit handlers have yet to run."""
 _has_left_ray = False
-"""Whether this is a worker whose connection has ended with it, before what Python does at exit."""
+"""Whether this is an exiting worker, whose connection ends before Python's exit handlers run."""
 
 
 def leave_ray() -> None:
-    """To be called at exit: a worker can ask Ray for nothing any more."""
+    """Call this at exit, when a worker can no longer use Ray."""
     global _has_left_ray  # noqa: PLW0603 - what the process is, and stays
     _has_left_ray = _of_worker is not None
 
 
 def has_left_ray() -> bool:
-    """Whether Ray cannot be asked any more, though the connection was good until now."""
+    """Whether this worker is exiting and can no longer use Ray, though its connection was good until now."""
     return _has_left_ray
 
 
 def connection() -> str | None:
-    """Names the present connection; another one after `ray.shutdown()` and `ray.init()`, None where there is none.
+    """Returns the name of the current connection, or None. The name changes after `ray.shutdown()` and `ray.init()`.
 
-    A handle of a connection that is over must not be used: Ray would end this process. The first driver of every Ray
-    has the same worker id, so the session belongs to it.
+    Never use a handle from an ended connection: Ray would kill this process. The name includes the session, because the
+    first driver of every Ray cluster has the same worker id.
     """
     global _of_worker  # noqa: PLW0603 - what the process is, and stays
     if _is_cut_off or _has_left_ray or not ray.is_initialized():
@@ -74,7 +73,7 @@ def connection() -> str | None:
     context = ray.get_runtime_context()
     try:
         name = f"{context.get_session_name()} {context.get_worker_id()}"
-    except AttributeError:  # it is just being shut down, and has no session any more
+    except AttributeError:  # Ray is shutting down, and its session is gone
         return None
     if context.worker.mode == WORKER_MODE:
         _of_worker = name
@@ -82,8 +81,8 @@ def connection() -> str | None:
 
 
 def require_ray() -> None:
-    """Raises `RayNotInitialised` unless this process is connected, as a driver or worker of its own; `ForkedProcess`
-    where it never will be."""
+    """Raises `RayNotInitialised` unless this process is itself a connected driver or worker, and `ForkedProcess` if it
+    can never connect."""
     refuse_in_a_fork()
     if ray_client.is_connected():
         raise RayNotInitialised(
@@ -95,7 +94,7 @@ def require_ray() -> None:
 
 
 def refuse_in_a_fork() -> None:
-    """Raises `ForkedProcess` where the parent was connected: whatever asks Ray would never have an answer."""
+    """Raises `ForkedProcess` in a fork of a connected process, where every call to Ray would hang."""
     if _is_cut_off:
         raise ForkedProcess(
             "this process was forked from one that was connected to Ray, and cannot use that connection; nothing was "
@@ -104,18 +103,18 @@ def refuse_in_a_fork() -> None:
 
 
 def find_actor(name: str) -> Any:
-    """The handle of one of our actors, or None when there is none of this name. Raises `RayError` where Ray does not
-    say, and `ForkedProcess`."""
+    """Returns the handle of our actor with this name, or None if there is none. Raises `RayError` if the lookup fails,
+    and `ForkedProcess`."""
     refuse_in_a_fork()
     try:
         return ray.get_actor(name, namespace=NAMESPACE)
-    except (ValueError, AssertionError):  # Ray asserts where who created it was killed before Ray had its class
+    except (ValueError, AssertionError):  # Ray asserts if the creator was killed before Ray had the class
         return None
 
 
 def members_with(group: str, *parts: str) -> set[MemberId]:
-    """Members of the group that have such an actor now ("peer", "server"), alive or being restarted. Raises `RayError`
-    where Ray does not say, and `ForkedProcess`."""
+    """Returns the members that have a live or restarting actor among `parts` ("peer", "server"). Raises `RayError` if
+    the lookup fails, and `ForkedProcess`."""
     refuse_in_a_fork()
     rows = ray.util.list_named_actors(all_namespaces=True)
     names = [row["name"] for row in rows if row["namespace"] == NAMESPACE]
@@ -124,10 +123,10 @@ def members_with(group: str, *parts: str) -> set[MemberId]:
 
 
 def create_or_find(name: str, create: Callable[[], Any]) -> tuple[Any, bool]:
-    """The handle of our actor of this name, and whether `create` has made it; another process may be first.
+    """Returns the handle of the named actor, and whether `create` made it; another process may win the race.
 
-    Ray says by a `ValueError` that a name is taken, and many other things: it means the name only where the name is
-    found. Raises what `create` raises otherwise.
+    Ray raises `ValueError` for a taken name, but also for many other reasons. The name counts as taken only if the
+    actor is then found. Otherwise the exception from `create` propagates.
     """
     for attempts_left in reversed(range(CREATE_ATTEMPTS)):
         try:
@@ -173,8 +172,8 @@ os.register_at_fork(after_in_child=_forked)
 
 
 def begin(actor: Any, method: str, *arguments: Any) -> Any:
-    """Call an actor. None where there is none, where it has no such method, being of another version, and where Ray
-    takes no more calls for it: it stands still, and as many wait as may."""
+    """Begin a call to an actor. Returns None if the actor is None, lacks the method (another version), or is stalled
+    with as many pending calls as Ray allows."""
     try:
         return getattr(actor, method).remote(*arguments)
     except (RayError, AttributeError):
@@ -182,10 +181,10 @@ def begin(actor: Any, method: str, *arguments: Any) -> Any:
 
 
 def result_of(ref: Any, timeout_s: float) -> Any:
-    """Result of a call, like `ray.get`, for what clients ask. In an async actor `ray.get` warns, once, of a blocked
-    event loop: those who connect in `__init__`, as they should, would read it for nothing, and miss it for a call of
-    their own. A future of Ray would not warn either, but is never done while Ray unpickles a client for a task."""
-    has_warned = getattr(worker, "blocking_get_inside_async_warned", True)  # no public name
+    """Like `ray.get`, for clients' calls, but without Ray's one-time warning about blocking an async actor's loop.
+    Users that connect in `__init__`, as they should, would get a false warning and miss a later real one. A Ray future
+    would not warn either, but never completes while Ray unpickles a client for a task."""
+    has_warned = getattr(worker, "blocking_get_inside_async_warned", True)  # private to Ray
     worker.blocking_get_inside_async_warned = True
     try:
         return ray.get(ref, timeout=timeout_s)
@@ -194,7 +193,7 @@ def result_of(ref: Any, timeout_s: float) -> Any:
 
 
 def answer_of(ref: Any, timeout_s: float, otherwise: Any = None) -> Any:
-    """The result of a call, or `otherwise` where it failed, is not over in time, or was not begun."""
+    """Returns the result of a call, or `otherwise` if the call failed, timed out or never began."""
     if ref is None:
         return otherwise
     try:
@@ -204,7 +203,7 @@ def answer_of(ref: Any, timeout_s: float, otherwise: Any = None) -> Any:
 
 
 def answers_of(refs: Mapping[K, Any], timeout_s: float, otherwise: Any = None) -> dict[K, Any]:
-    """Answers of calls that were begun together, each like `answer_of`: they share the time."""
+    """Like `answer_of`, for concurrent calls that share one timeout."""
     begun = [ref for ref in refs.values() if ref is not None]
     if begun:
         ray.wait(begun, num_returns=len(begun), timeout=timeout_s)
@@ -212,7 +211,7 @@ def answers_of(refs: Mapping[K, Any], timeout_s: float, otherwise: Any = None) -
 
 
 def ask(name: str, method: str, *arguments: Any, timeout_s: float) -> Any:
-    """The answer of our actor of this name; None where there is none, or it gives none in time."""
+    """Call the named actor and return its answer; None if the actor is missing, fails or times out."""
     return answer_of(begin_named(name, method, *arguments), timeout_s)
 
 
@@ -220,7 +219,7 @@ def begin_named(name: str, method: str, *arguments: Any) -> Any:
     """Like `begin`, for our actor of this name."""
     try:
         return begin(find_actor(name), method, *arguments)
-    except RayError:  # Ray does not say whether it is there
+    except RayError:  # the lookup failed
         return None
 
 
@@ -229,12 +228,12 @@ def begin_named(name: str, method: str, *arguments: Any) -> Any:
 Begin: TypeAlias = Callable[[], Future[Any]]
 """Makes the call. May raise what Ray raises when it takes no more calls for that actor."""
 Ended: TypeAlias = Callable[[Future[Any]], None]
-"""Called once with the future that is done, in any thread. Must only take note."""
+"""Called once with the finished future, in any thread. Must only record the result."""
 
 
 PIECE_BYTES: Final = 64 * 1024
-"""Ray puts a longer argument into its object store. Where others keep that full, the caller waits for room, and so
-does every heartbeat behind it. Up to 10 MiB of shorter ones travel within the call."""
+"""Ray puts a longer argument into its object store. If that is full, the caller blocks, and so does every later
+heartbeat. Shorter arguments travel within the call, up to 10 MiB in total."""
 
 
 def in_pieces(data: bytes) -> list[bytes]:
@@ -252,16 +251,16 @@ class Wire(Protocol):
     """How calls leave a process."""
 
     def send(self, dst: Node, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
-        """Make a call whose arguments have this size. Raises what `begin` raises, if it is called here and now."""
+        """Make a call with `size_bytes` of arguments. Exceptions from `begin` propagate if it runs synchronously."""
         ...
 
     def close(self) -> None:
-        """Carry nothing any more; `ended` of calls that are under way may never be called."""
+        """Stop sending. The `ended` callbacks of calls in flight may never run."""
         ...
 
 
 class _Direct:
-    """Nothing between the caller and Ray."""
+    """The wire that passes calls straight to Ray."""
 
     def send(self, dst: Node, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
         """Like `Wire.send`."""

@@ -1,4 +1,4 @@
-"""Messages between peers as bytes and back: in their envelopes, with hellos, ends and invitations.
+"""Encodes and decodes messages between peers: envelopes, `Hello`, `Ended` and `Join`.
 
 Never:  entries and the head of a frame (codec.py, whose rules for what is decoded hold here too).
 """
@@ -45,7 +45,7 @@ from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, Inc
 
 _ENVELOPE: Final = Struct("<2sBB16sI16sQI")  # head, cluster id, sender, directory id, start count, addressee
 _KIND_AT: Final = 3
-_TERM: Final = Struct("<Q")  # of every message, its first field
+_TERM: Final = Struct("<Q")  # the first field of every message
 _NOTICE_FORM: Final = Struct("<2sBB16sI16sQ")  # head, cluster id, member id, directory id, start count
 _JOIN_FORM: Final = Struct("<2sBB16s")  # head, directory id; a genesis follows
 _PRE_VOTE_FORM: Final = Struct("<QQQQ")  # term, last term, last index, campaign
@@ -84,12 +84,12 @@ class Join:
     """A leader sends it to a member that has no log yet (schedule 10 a); it needs no answer."""
 
     directory_id: DirectoryId
-    """Whom it is for: another directory in that place does not take it."""
+    """The addressee. Any other directory in that member's place ignores the join."""
     genesis: Genesis
 
 
 def encode_envelope(envelope: Envelope) -> bytes:
-    """A message and who says it, as the one bytes argument of a call between peers."""
+    """Encode a message and its sender as the single bytes argument of a call between peers."""
     kind, body = _encode_message(envelope.message)
     assert len(envelope.cluster_id) == CLUSTER_ID_BYTES, f"cluster id of {len(envelope.cluster_id)} bytes"
     speaker = envelope.incarnation
@@ -113,7 +113,7 @@ def encode_envelope(envelope: Envelope) -> bytes:
 
 
 def headline(data: bytes) -> tuple[int | None, int | None]:
-    """Term and number of entries of an encoded envelope, for a record of it; None: it has none."""
+    """Returns an encoded envelope's term and entry count, for records. The count is None except for AppendEntries."""
     term: int = _TERM.unpack_from(data, _ENVELOPE.size)[0]
     if data[_KIND_AT] != FrameKind.APPEND_ENTRIES:
         return term, None

@@ -1,10 +1,10 @@
-"""Every refusal that a caller can meet: named, picklable, one sentence that says what to do.
+"""Every error that a caller can meet: named, picklable, with one sentence that says what to do.
 
 Never:  bugs (those are AssertionError and stop the member) and outcomes of consensus (those are values).
 
-Two families. `RefusedError`s say that something was asked in a wrong way or in a wrong place, and that nothing
-changed. `OperationError`s end an operation and carry its `outcome`: "not_done" is definite, "unknown" means that it may
-have happened or may yet happen; unknown is never reported as failed.
+There are two families. A `RefusedError` means that a request was invalid or made in the wrong place, and that nothing
+changed. An `OperationError` ends an operation and carries its `outcome`: "not_done" is definite, "unknown" means that
+it may have happened or may yet happen; unknown is never reported as failed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ Outcome: TypeAlias = Literal["not_done", "unknown"]
 
 
 class RaftActorsError(Exception):
-    """Root of all our exceptions. Carries its details as attributes, and both through a pickle."""
+    """Base class of all our exceptions. Details are attributes; message and details survive pickling."""
 
     def __init__(self, message: str, **details: Any) -> None:
         super().__init__(message)
@@ -44,11 +44,11 @@ def _rebuild(cls: type[RaftActorsError], message: str, details: Mapping[str, Any
 
 
 class RefusedError(RaftActorsError):
-    """Asked in a wrong way or place; nothing changed."""
+    """The request was invalid or made in the wrong place; nothing changed."""
 
 
 class ConfigError(RefusedError, ValueError):
-    """A setting, alone or against another one, makes no sense."""
+    """A setting is invalid, or conflicts with another setting."""
 
 
 class InvalidName(RefusedError, ValueError):
@@ -60,11 +60,11 @@ class RayNotInitialised(RefusedError):
 
 
 class ForkedProcess(RefusedError):
-    """This process was forked, and what was asked needs the threads or the connection of its parent: spawn it."""
+    """The call needs threads or a connection that this forked process did not inherit: use spawn instead of fork."""
 
 
 class TooManyCallbacks(RefusedError):
-    """Callbacks of futures wait for one that does not return, and no more of them can be attached."""
+    """The callback queue is full behind a callback that does not return, so no more can be attached."""
 
 
 class UnknownGroup(RefusedError):
@@ -72,12 +72,12 @@ class UnknownGroup(RefusedError):
 
     @classmethod
     def of(cls, group: str) -> Self:
-        """With the sentence that all of them share."""
+        """Returns the error with the standard message for this group."""
         return cls(f"no group {group!r} runs on this Ray cluster; start it first, or look with `raft-kv list`")
 
 
 class OptionsDiffer(RefusedError):
-    """The group runs with other options than the ones given; lists each."""
+    """The group runs with different options than those given; the message lists each difference."""
 
 
 class VersionDiffers(RefusedError):
@@ -85,11 +85,11 @@ class VersionDiffers(RefusedError):
 
 
 class StartTimeout(RefusedError, TimeoutError):
-    """The group did not commit a write in time; says which member waits for what."""
+    """The group did not commit a write in time; the message says what each member waits for."""
 
 
 class StartFailed(StartTimeout):
-    """So many members failed that the group cannot start before their cause is mended; said at once."""
+    """Too many members failed for the group to start until the cause is fixed. Raised without waiting for a timeout."""
 
 
 class NothingToResume(RefusedError, FileNotFoundError):
@@ -97,35 +97,35 @@ class NothingToResume(RefusedError, FileNotFoundError):
 
 
 class FaultsNotEnabled(RefusedError):
-    """Fault injection asked of a group that has none."""
+    """The group was started without fault injection."""
 
 
 class FaultFailed(RefusedError):
-    """A fault that could not be done to a process, a disk or a node; says why."""
+    """A fault could not be injected into a process, a disk or a node; the message says why."""
 
 
 class TargetGone(FaultFailed):
-    """The process that a fault was meant for had just ended by itself: nothing was done. It is back soon; try again."""
+    """The fault's target process had just exited by itself, so nothing was done. It restarts soon; try again."""
 
 
 class FaultUnanswered(FaultFailed):
-    """The node did not say whether it did the fault: it may have happened, or happen yet."""
+    """The node did not confirm the fault, which may have happened or may yet happen."""
 
 
 class FaultsIneffective(RaftActorsError):
-    """Faults of a run touched nothing, so that it shows nothing; `faults` has their rows."""
+    """Faults of a run had no effect, so the run proves nothing; `faults` has their rows."""
 
 
 class AlreadyThere(RefusedError, FileExistsError):
-    """A file, or a group of that name or its data, exists and would be overwritten; says which."""
+    """An existing file, group or group's data would be overwritten; the message says which."""
 
 
 class HasQuorum(RefusedError):
-    """A new cluster asked of a group whose old one still has a quorum; replace the lost members instead."""
+    """The group still has a quorum, so no new cluster is founded; replace the lost members instead."""
 
 
 class CannotRecover(RefusedError):
-    """No new cluster can be founded there, or from that; says why and what to do."""
+    """No new cluster can be founded in that place or from that data; the message says why and what to do."""
 
 
 # -- membership: what was asked for was not done --------------------------------------------------------------------
@@ -140,7 +140,7 @@ class NoLeader(MembershipError):
 
 
 class NoSuchNode(MembershipError):
-    """No live node of the Ray cluster is meant by what was given."""
+    """No live node of the Ray cluster matches the given node."""
 
 
 class NotMember(MembershipError):
@@ -148,15 +148,15 @@ class NotMember(MembershipError):
 
 
 class AlreadyMember(MembershipError):
-    """The place is taken."""
+    """The group already has a member in that place."""
 
 
 class AlreadyVoter(MembershipError):
-    """The member votes already."""
+    """The member is already a voter."""
 
 
 class MemberLags(MembershipError):
-    """The member is too far behind to vote, or was not heard of lately."""
+    """The member is too far behind to vote, or has not answered recently."""
 
 
 class LastVoter(MembershipError):
@@ -164,18 +164,18 @@ class LastVoter(MembershipError):
 
 
 class TooFewLeft(MembershipError):
-    """Without the member too few voters would be left that answer: the group would stand still."""
+    """Removing the member would leave too few responsive voters for the group to make progress."""
 
 
 class ChangeUnderWay(MembershipError, TimeoutError):
-    """Another change, or this one, is not done in time; it may go on by itself, and the text says how far it is."""
+    """This or another change did not finish in time. It may continue by itself; the message says how far it got."""
 
 
 class TransferFailed(MembershipError):
-    """Leadership is not where it was asked to go, or that was not known in time; `outcome` tells which."""
+    """Leadership did not move to the target, or the move was not confirmed in time; `outcome` tells which."""
 
 
-# -- storage: the member that meets one is `failed` or waits, and says so -------------------------------------------
+# -- storage: the affected member is `failed` or waits, and reports why ---------------------------------------------
 
 
 class StorageError(RaftActorsError):
@@ -183,19 +183,19 @@ class StorageError(RaftActorsError):
 
 
 class UnsafeDirectory(StorageError):
-    """Another user's, a symlink, open to others and no member's, on tmpfs or on a network file system."""
+    """The directory is another user's, a symlink, open to others and not a member's, on tmpfs or a network mount."""
 
 
 class DirectoryNotWritable(StorageError):
-    """The directory cannot be created or written; it may be yet, when its disk is mounted or its mode is mended."""
+    """The directory cannot be created or written. Mounting its disk or fixing its mode may resolve this."""
 
 
 class NoDirectory(DirectoryNotWritable):
-    """Something else stands in its place: move it away."""
+    """Something other than a directory is at this path: move it away."""
 
 
 class DirectoryLocked(StorageError):
-    """Another process holds the directory; says which."""
+    """Another process holds the directory; the message says which."""
 
 
 class ForeignDirectory(StorageError):
@@ -207,23 +207,23 @@ class NewerFormat(StorageError):
 
 
 class OlderFormat(StorageError):
-    """The directory was written by an older version of raft-actors; says how its data comes into this one."""
+    """An older version of raft-actors wrote the directory; the message says how to migrate its data."""
 
 
 class LogDamaged(StorageError):
-    """Acknowledged data in the log is damaged; says file, offset and index."""
+    """Acknowledged data in the log is damaged; the message gives file, offset and index."""
 
 
 class SnapshotDamaged(StorageError):
-    """A snapshot file is damaged; says file, offset and why. An older one, or another member, has the state."""
+    """A snapshot is damaged; the message gives file, offset and cause. An older one or another member has the state."""
 
 
 class SnapshotGone(SnapshotDamaged):
-    """This snapshot is not there any more, a newer one is; no fault."""
+    """A newer snapshot has replaced this one. This is not a fault."""
 
 
 class SnapshotFailed(StorageError):
-    """A snapshot could not be written; the state before is as it was, and the next attempt begins anew."""
+    """A snapshot could not be written. The previous state is intact, and the next attempt starts over."""
 
 
 class MemberStopped(StorageError):
@@ -238,19 +238,19 @@ class StorageFailed(StorageError, OSError):
 
 
 class BackupFailed(RaftActorsError):
-    """No backup was written; what was there before is as it was."""
+    """No backup was written; any existing file is unchanged."""
 
 
 class BackupRefused(RefusedError):
-    """Nothing is restored from this file; says why."""
+    """Nothing is restored from this file; the message says why."""
 
 
 class BackupDamaged(BackupRefused):
-    """The file was cut off or changed; says where and how."""
+    """The file was truncated or modified; the message says where and how."""
 
 
 class BackupForeign(BackupRefused):
-    """The file is no backup, or one of another state machine."""
+    """The file is not a backup, or is a backup of another state machine."""
 
 
 class BackupNewer(BackupRefused):
@@ -258,14 +258,14 @@ class BackupNewer(BackupRefused):
 
 
 class BackupOlder(BackupRefused):
-    """The file was written by an older version of raft-actors; says how its data comes into this one."""
+    """An older version of raft-actors wrote the file; the message says how to migrate its data."""
 
 
 # -- peers ----------------------------------------------------------------------------------------------------------
 
 
 class PeerFailed(RaftActorsError):
-    """A peer recorded failures until its end; `failures` is a list of texts, each with its daemon's name."""
+    """A peer recorded failures before it ended; `failures` lists their messages, each with its daemon's name."""
 
 
 class DaemonFailed(RaftActorsError):
@@ -286,7 +286,7 @@ class OperationError(RaftActorsError):
 
     @property
     def told(self) -> dict[str, int]:
-        """Facts about the store's state that it carries, as columns of a run's `ops`."""
+        """Facts about the store's state that this error carries, as columns of a run's `ops`."""
         return {}
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -304,7 +304,7 @@ class NoQuorum(OperationError):
 
 
 class Overloaded(OperationError):
-    """Too much is waiting already; try again later."""
+    """Too many operations are already waiting; try again later."""
 
 
 class LogFull(OperationError):

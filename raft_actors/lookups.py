@@ -63,7 +63,7 @@ class Lookups:
         self._bell.put(None)
 
     def close(self, timeout_s: float) -> None:
-        """End the thread, and wait for that so long. Behind a look-up that hangs it ends later."""
+        """Stop the thread, and wait at most `timeout_s` seconds for it. A hanging look-up delays its end."""
         self._is_closed = True
         self.wake()
         if threading.current_thread() is not self._thread:

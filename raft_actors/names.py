@@ -19,14 +19,14 @@ _ACTOR: Final = re.compile(r"raft:(?P<group>[A-Za-z0-9_.-]{1,64}):(?P<part>peer|
 
 
 def check_group(name: object) -> str:
-    """The name, if it may be one. Raises `InvalidName`: it becomes part of paths and of actor names."""
+    """Returns `name` if it is a valid group name, safe in paths and actor names. Raises `InvalidName` otherwise."""
     if not isinstance(name, str) or _GROUP.fullmatch(name) is None:
         raise InvalidName(f"{name!r} cannot name a group: use 1 to 64 of A-Z a-z 0-9 _ . - and do not begin with a dot")
     return name
 
 
 def shell_command(group: str, words: str) -> str:
-    """A command of the shell that does this to this group and to no other, to be copied from a text."""
+    """Returns a `raft-kv` command for exactly this group, which users can copy from a message."""
     return f"`raft-kv --name {group} {words}`"
 
 
@@ -44,7 +44,7 @@ def keeper_name(group: str) -> str:
 
 
 def recorder_name(group: str) -> str:
-    """Actor name of what records the group's run, if anything does."""
+    """Actor name of the recorder of the group's run, if it has one."""
     return f"raft:{group}:recorder"
 
 
@@ -54,7 +54,7 @@ def faults_name(group: str) -> str:
 
 
 def member_of(actor_name: str, group: str, part: str) -> MemberId | None:
-    """Which member's `part` ("peer" or "server") of `group` this actor name says, or None."""
+    """Returns the member id if `actor_name` names a `part` ("peer" or "server") of `group`, else None."""
     match = _ACTOR.fullmatch(actor_name)
     if match is None or match["group"] != group or match["part"] != part:
         return None

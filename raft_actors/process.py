@@ -19,17 +19,17 @@ from typing import Final
 import psutil
 
 SWITCH_INTERVAL_S: Final = 0.0001
-"""Threads hand over often: an answer must not wait 5 ms for a thread that encodes."""
+"""Switch threads often: an answer must not wait 5 ms for a thread that encodes."""
 
 FREEZE_AFTER: Final = 4
-"""Collections of the middle generation, of 7,000 objects or so each; at 10 Python begins a full one."""
+"""Middle-generation collections (about 7,000 objects each) before a freeze; at 10 Python begins a full collection."""
 
 GIVE_BACK_S: Final = 60.0
 
 GIVE_BACK_BYTES: Final = 64 * 1024 * 1024
-"""Less is not worth a halt of all threads."""
+"""Returning less memory than this is not worth pausing all threads."""
 GIVE_BACK_SHARE: Final = 4
-"""Nor is less than this part of what is still held: a halt is as long as that is large."""
+"""The freed memory must also be a quarter of the memory still held, because the pause grows with the latter."""
 
 LOG_LEVEL_VARIABLE: Final = "RAFT_ACTORS_LOG_LEVEL"
 
@@ -40,11 +40,11 @@ KEPT_S: Final = 60.0
 
 
 def prefer_this_process() -> None:
-    """Hand over between threads often, and do not run behind all others.
+    """Switch threads often, and raise this process's scheduling priority to normal.
 
-    Ray starts its workers at niceness 15. A member there is starved by any busy driver, and a starved leader is
-    deposed; so it asks for niceness 0, which the system grants to root and to those with CAP_SYS_NICE. On Linux each
-    thread has its own, and those that Ray started before us matter most: they carry every message.
+    Ray starts its workers at niceness 15, where any busy driver starves a member, and a starved leader is deposed. So
+    this requests niceness 0, which needs root or CAP_SYS_NICE. On Linux niceness is per thread, and the threads that
+    Ray has already started matter most: they carry every message.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     with contextlib.suppress(OSError):
@@ -53,7 +53,7 @@ def prefer_this_process() -> None:
 
 
 def call_until(is_done: Callable[[], bool], call: Callable[[], object], *, every_s: float, times: int) -> None:
-    """Call now, and again in a thread until it is done, so many times at most. What `call` raises there is logged."""
+    """Run `call` now, then retry it in a thread until `is_done`, at most `times` times. Failed retries are logged."""
 
     def again() -> None:
         for _ in range(times):
@@ -70,31 +70,31 @@ def call_until(is_done: Callable[[], bool], call: Callable[[], object], *, every
 
 
 def freeze_what_lasts() -> None:
-    """Keep full garbage collections short; to be called some times a second, and nearly free.
+    """Keep full garbage collections short. Call this a few times a second; it is nearly free.
 
-    A full collection walks every container that lives, 130 ms for a million keys, with all threads standing still. What
-    has outlived two generations here is the log and the state, in hardly any cycles: the collector need not look at it
-    again. So before enough has gathered for a full collection, it is set aside. Reference counts still free it; what
-    has to be free of cycles all the same says so (`collect_all`).
+    A full collection scans every live container and pauses all threads: 130 ms for a million keys. The objects that
+    survive two generations here are the log and the state, which have hardly any cycles. So they are frozen before a
+    full collection is due. Reference counting still frees them; code that needs frozen cycles freed as well calls
+    `collect_all`.
     """
     if gc.get_count()[2] >= FREEZE_AFTER:
-        gc.collect(1)  # what is young and dead must not be set aside with the rest
+        gc.collect(1)  # young garbage must not be frozen with the rest
         gc.freeze()
 
 
 def collect_all() -> None:
-    """A full collection of everything, what was set aside too. Takes long; for times when no client is served."""
+    """Run a full collection that includes frozen objects. Slow: use it only while no client is served."""
     gc.unfreeze()
     gc.collect()
 
 
 def give_memory_back(every_s: float = GIVE_BACK_S) -> threading.Event:
-    """Return pages that were freed to the system, now and then, until the event is set: for as long as a process lives.
+    """Return freed pages to the system periodically, until the returned event is set or the process ends.
 
-    The allocator keeps what was freed for later use, in arenas of its own for many threads. A log that grows by tens of
-    MiB and is cut, again and again, leaves holes in all of them, and a process that holds no more than an hour ago
-    takes more (`make soak` measures it). All threads stand still meanwhile: some milliseconds for a peer and its log,
-    a hundred for a state of a GiB, so applications do it only when it is worth it (`FreedMemory`).
+    The allocator keeps freed memory for reuse, in separate arenas for many threads. A log that repeatedly grows by tens
+    of MiB and is compacted fragments them all, so the process grows although its data does not (`make soak` measures
+    this). Trimming pauses all threads: a few milliseconds for a peer and its log, a hundred for a 1 GiB state. So
+    applications trim only when it pays off (`FreedMemory`).
     """
     stop = threading.Event()
 
@@ -114,8 +114,8 @@ def end_process() -> None:
 
 
 def trim_memory() -> None:
-    """Return all pages that were freed to the system. Nothing is done where the allocator cannot (musl has no such
-    call), or an older Ray brings a psutil that does not know how."""
+    """Return all freed pages to the system. Does nothing if the allocator cannot trim (musl), or if an older Ray
+    bundles a psutil without `heap_trim`."""
     if _can_trim():
         psutil.heap_trim()
 
@@ -125,9 +125,9 @@ def _can_trim() -> bool:
 
 
 class FreedMemory:
-    """When a state has become so much smaller that its memory is worth giving back: once, when it shrinks no more.
+    """Decides when to return memory to the system: once, after a state has shrunk a lot and stopped shrinking.
 
-    The allocator would keep it, and Ray's memory monitor ends actors for what they seem to use.
+    The allocator would keep that memory, and Ray's memory monitor kills actors for their apparent usage.
     """
 
     def __init__(self) -> None:
@@ -135,9 +135,9 @@ class FreedMemory:
         self._last_bytes = 0
 
     def is_due(self, held_bytes: int, *, is_kept: bool = False) -> bool:
-        """Call it now and then with the size of the state. True once for each time that much was freed.
+        """Call this periodically with the state's size. Returns True once after each large drop.
 
-        is_kept: the state as it was is still in memory, for a snapshot. It is not due yet then, and not forgotten.
+        is_kept: a snapshot still holds the old state in memory, so trimming is postponed.
         """
         is_shrinking = held_bytes < self._last_bytes
         self._last_bytes = held_bytes
@@ -150,9 +150,9 @@ class FreedMemory:
 
 
 def log_to_stderr() -> None:
-    """Let the processes that are ours say what they do; Ray keeps it in the worker's log file, and shows it to drivers.
+    """Log to stderr in our own processes. Ray keeps the output in the worker's log file, and shows it to drivers.
 
-    `RAFT_ACTORS_LOG_LEVEL` in the node's environment: INFO unless it says otherwise; DEBUG tells every message.
+    `RAFT_ACTORS_LOG_LEVEL` in the node's environment sets the level: INFO by default; DEBUG logs every message.
     """
     logger = logging.getLogger("raft_actors")
     wanted = os.environ.get(LOG_LEVEL_VARIABLE, "INFO").upper()
@@ -186,8 +186,8 @@ _not_for_forks: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 
 
 def keep_from_forks(connection: socket.socket) -> None:
-    """Have forked children close their copy of it. A connection lives until its last copy is closed, so while such a
-    child lives, as a machine's or a user's own worker, no peer would learn that this process has ended."""
+    """Make forked children close their copy of this socket. A connection lives until its last copy is closed, so a
+    child, such as a machine's or a user's worker, would otherwise hide this process's exit from the other side."""
     _not_for_forks.add(connection)
 
 
@@ -201,9 +201,9 @@ os.register_at_fork(after_in_child=_close_copies)
 
 
 class StallGauge:
-    """The longest time, lately, that a loop did not come round when it should have. For one thread, read by any.
+    """The longest recent delay of a loop's iteration. One thread writes it; any thread may read it.
 
-    It tells a starved machine, or work that holds up all others, from a fault.
+    It distinguishes a starved machine, or work that blocks the loop, from a fault.
     """
 
     def __init__(self) -> None:
@@ -211,7 +211,7 @@ class StallGauge:
         self._since_s = time.monotonic()
 
     def look(self, due_s: float) -> None:
-        """The loop comes round; it meant to do so at `due_s` (monotonic seconds), or sooner if there was work."""
+        """Record an iteration of the loop that was due by `due_s` (monotonic seconds)."""
         now_s = time.monotonic()
         if now_s - self._since_s > KEPT_S:
             self._since_s, self.ms_max = now_s, 0.0
@@ -219,18 +219,18 @@ class StallGauge:
 
 
 BOUNDS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
-"""Upper bounds of the buckets; the last one has none."""
+"""Upper bounds of the buckets; a final bucket is unbounded."""
 
 
 class RequestTimes:
-    """How long requests of one kind took since the process began, as a histogram of Prometheus has it."""
+    """A Prometheus-style histogram of the durations of one kind of request since the process began."""
 
     def __init__(self) -> None:
         self.counts = [0] * (len(BOUNDS_S) + 1)
-        """Requests by bucket; each one in one alone."""
+        """Requests per bucket, not cumulative."""
         self.seconds = 0.0
         self.operations = 0
-        """One request carries many."""
+        """Total operations; one request carries many."""
 
     def add(self, seconds: float, operations: int) -> None:
         self.counts[bisect_left(BOUNDS_S, seconds)] += 1

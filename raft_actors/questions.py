@@ -1,7 +1,7 @@
-"""Commands of a shell that answer a question with their exit code: 0 is yes and 1 is no, as with grep.
+"""Shell commands that answer a question with their exit code: 0 is yes and 1 is no, as with grep.
 
-Python and click end with 1 whatever went wrong. Where 1 is an answer (there is no such key, no quorum, no order), a
-script would take a crash for it. So what ends a question without an answer ends it with `UNANSWERED`.
+Python and click exit with 1 on any error. Where 1 is an answer (no such key, no quorum, no order), a script would
+mistake a crash for a no. So a question that fails without an answer exits with `UNANSWERED`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import click
 
 NO: Final = 1
 UNANSWERED: Final = 2
-"""Click has the same code for a command line that makes no sense."""
+"""Click uses the same code for a usage error."""
 
 
 class Question(click.Command):
@@ -25,20 +25,20 @@ class Question(click.Command):
 
 
 class No(click.ClickException):
-    """The answer, in a sentence."""
+    """The answer is no; the message explains it."""
 
     exit_code = NO
 
 
 class Unanswered(click.ClickException):
-    """Why there is no answer."""
+    """There is no answer; the message says why."""
 
     exit_code = UNANSWERED
 
 
 @contextlib.contextmanager
 def telling(code: int) -> Iterator[None]:
-    """Around all that is said and written once the answer is known: a no stays one, whatever runs out meanwhile."""
+    """Wraps all output once the answer is known, so that a no stays a no even if writing fails."""
     try:
         yield
     except BaseException as failure:
@@ -53,7 +53,7 @@ class Questions(click.Group):
     """A group of commands, some of them questions."""
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the command. The traceback of a fault of ours is printed here where Python would end with 1 after it."""
+        """Run the command. If a question crashes, print the traceback here, because Python would exit with 1."""
         try:
             return super().invoke(ctx)
         except (No, click.UsageError, click.exceptions.Exit):
@@ -85,6 +85,6 @@ def _sentence(failure: BaseException) -> str:
 
 
 def _write_no_more() -> None:
-    """Where stdout takes nothing (a closed pipe, a full disk) Python would try again at its end, and exit with 120."""
+    """Discard stdout. After a failed write (closed pipe, full disk) Python would flush again and exit with 120."""
     with contextlib.suppress(OSError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

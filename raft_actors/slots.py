@@ -30,7 +30,7 @@ class Slots(Generic[C]):
         self._probe_ms = probe_ms
         self._probe_at_ms = 0
         self.calls: dict[int, C] = {}
-        """The open calls by their numbers, oldest first. Others only read it."""
+        """The open calls by number, oldest first. Read-only outside this class."""
 
     @property
     def is_full(self) -> bool:
@@ -39,7 +39,7 @@ class Slots(Generic[C]):
 
     @property
     def next_probe_ms(self) -> int | None:
-        """When a probe may go beyond full slots; None: not before a call has ended."""
+        """When the next probe may be sent while the slots are full; None: not until a call ends."""
         if len(self.calls) >= self._pending_max:
             return None
         return max(self._probe_at_ms, *(call.overdue_at_ms for call in self.calls.values()))
@@ -49,12 +49,12 @@ class Slots(Generic[C]):
         return not self.is_full or ((probe_ms := self.next_probe_ms) is not None and now_ms >= probe_ms)
 
     def take(self, number: int, call: C, now_ms: int) -> None:
-        """The call begins."""
+        """Take a slot for a call that begins now."""
         if self.is_full:
             self._probe_at_ms = now_ms + self._probe_ms
         self.calls[number] = call
 
     def free(self, number: int) -> None:
-        """The call has ended. The next probe need not wait: it adds nothing to what the actor had collected."""
+        """Free an ended call's slot. The next probe need not wait, since it does not grow the actor's backlog."""
         del self.calls[number]
         self._probe_at_ms = 0

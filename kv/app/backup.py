@@ -1,4 +1,4 @@
-"""`raft-kv snapshot save`, `snapshot restore`, `dump`, `recover`: what a store's owner needs on the worst day.
+"""`raft-kv snapshot save`, `snapshot restore`, `dump`, `recover`: the commands for backup and disaster recovery.
 
 Never:  what they do (kv/backup.py), what a dump looks like (input_files.py).
 """
@@ -96,7 +96,7 @@ def restore(common: Common, file: str, **options: Any) -> None:
     """
     with ExitStack() as stack:
         path = file
-        if file == "-":  # it is read twice
+        if file == "-":  # a restore reads the file twice
             path = os.path.join(stack.enter_context(_aside()), "stdin")
             with _disk(path), open(path, "wb") as copy:
                 shutil.copyfileobj(stdin(), copy)
@@ -140,17 +140,17 @@ def dump(common: Common, file: str, force: bool, backup: str | None) -> None:
 
 
 def _aside(file: str = "-") -> tempfile.TemporaryDirectory[str]:
-    """A folder for unfinished files, readable by its owner alone: beside FILE, or where the system has such ones."""
+    """Creates a private folder for unfinished files: beside FILE, or for `-` in the system's temporary directory."""
     with _disk(file):
         return tempfile.TemporaryDirectory(prefix="raft-kv-", dir=None if file == "-" else os.path.dirname(file) or ".")
 
 
 @contextmanager
 def _disk(file: str) -> Iterator[None]:
-    """Turns a refusal of the system while FILE is written into one sentence."""
+    """Turns an `OSError` while writing FILE into a one-sentence error."""
     try:
         yield
-    except BrokenPipeError:  # the reader of stdout has enough
+    except BrokenPipeError:  # the reader has closed stdout
         raise
     except OSError as refusal:
         where = "stdout" if file == "-" else file
@@ -202,7 +202,7 @@ def recover(
 
 
 def _wait_for_members(common: Common) -> None:
-    """Waits until all members vote: the store begins with one. If it takes too long, the keeper goes on by itself."""
+    """Waits until all members vote; the store starts with a single voter. After a timeout the keeper carries on."""
     try:
         kv.membership(common.name).wait_for_all(timeout_s=common.timeout or START_TIMEOUT_S, on_progress=say)
     except MembershipError as late:
@@ -213,7 +213,7 @@ def _wait_for_members(common: Common) -> None:
 
 
 def _restore(common: Common, path: str, label: str, arguments: dict[str, Any]) -> int:
-    """How many bytes the state has. Its size is known, and the bar begins, when all of the file was checked."""
+    """Restores the store and returns the state's size in bytes. The progress bar starts once the file is verified."""
     with ExitStack() as stack:
         bar: Any = None
 
@@ -231,7 +231,7 @@ def _restore(common: Common, path: str, label: str, arguments: dict[str, Any]) -
 
 @contextmanager
 def _counting() -> Iterator[Callable[[int], None]]:
-    """Counts bytes on a terminal. There is no bar, because the number of all bytes is known at the end alone."""
+    """Shows a byte counter on a terminal. There is no progress bar, because the total is known only at the end."""
     done, terminal = 0, sys.stderr.isatty()
 
     def count(more: int) -> None:

@@ -2,9 +2,9 @@
 
 Never:  comparing stores or versions (tests/bench).
 
-A closed loop begins an operation when another one has ended, so it asks less of a slow store, and shows how much it can
-do. An open loop begins them when they are due, as users do. Latencies then count from when an operation was due: one
-that had to wait behind a stall took as long as its user waited.
+A closed loop starts an operation when another ends, so it asks less of a slow store and measures capacity. An open loop
+starts operations when they are due, as users do. Latency then counts from the due time, so it includes the time that an
+operation spent waiting behind a stall.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ KEYS_MAX: Final = 1_000
 DATA_BYTES_MAX: Final = 4_000_000
 """Bytes of all values of a load together; with large values there are fewer keys."""
 ZIPF: Final = 0.99
-"""How much more often the first keys are asked for, as YCSB has it: the n-th one 1 / n^ZIPF times as often."""
+"""Skew of key popularity, as in YCSB: the n-th key is chosen 1 / n^ZIPF times as often as the first."""
 OUTSTANDING_MAX: Final = 10_000
 RATE_MAX: Final = 100_000
 VALUE_BYTES_MAX: Final = 1_000_000
 SECONDS_MAX: Final = 3600.0
 P99_COUNT_MIN: Final = 100
-"""Operations behind a p99: of fewer it is the slowest one, or a guess."""
+"""Minimum number of operations for a p99. With fewer it would be the maximum, or a guess."""
 COLUMNS: Final = ("load", "operation", "per_s", "p50_ms", "p99_ms", "max_ms", "failed")
 WORKLOADS: Final = {"put": 0.0, "get": 1.0, "ycsb-a": 0.5}
-"""By name the share of reads."""
+"""The fraction of reads, by workload name."""
 
 
 class Call(NamedTuple):
@@ -53,21 +53,21 @@ class Call(NamedTuple):
     key: str
     value_bytes: int = 0
     due_s: float | None = None
-    """When, in seconds after the first one; None: as soon as there is room."""
+    """Due time in seconds after the first call; None: as soon as a slot is free."""
 
 
 class Played(NamedTuple):
-    """What came of the calls."""
+    """The results of `play`."""
 
     latencies_ms: dict[str, list[float]]
-    """By operation, of those that were answered."""
+    """Latencies of the successful calls, by operation."""
     failed: Counter[str]
-    """By operation."""
+    """Number of failed calls, by operation."""
     took_s: float
 
 
 def load(reads: float, keys: Sequence[str], value_bytes: int, rate: float | None) -> Iterator[Call]:
-    """Calls without an end, so many a second or, with None, as soon as there is room."""
+    """Yields calls endlessly, due at `rate` per second or, with None, as soon as a slot is free."""
     dice = random.Random(1)
     weights = list(itertools.accumulate(1 / number**ZIPF for number in range(1, len(keys) + 1)))
     for number in itertools.count():
@@ -77,8 +77,8 @@ def load(reads: float, keys: Sequence[str], value_bytes: int, rate: float | None
 
 
 def recorded(path: Path, prefix: str) -> list[Call]:
-    """The operations of a run on single keys, when they were due, on keys of their own. Raises `RunError`, ImportError,
-    and says how many others there are."""
+    """Returns a run's single-key operations, with their due times and prefixed keys. Prints how many other operations
+    it skips. Raises `RunError`, ImportError."""
     recorded_ops = analysis.load_run(path).ops
     ops = recorded_ops[recorded_ops["op"].isin(("put", "get", "append", "delete")) & recorded_ops["key"].notna()]
     if ops.empty:
@@ -96,7 +96,7 @@ def recorded(path: Path, prefix: str) -> list[Call]:
 
 
 def play(store: kv.Client, calls: Iterable[Call], outstanding_max: int, seconds: float) -> Played:
-    """Make these calls for so long, at most so many at a time. Raises what one failed with before any was answered."""
+    """Makes calls for `seconds`, at most `outstanding_max` in flight. Raises the first failure if none succeeded."""
     begin: dict[str, Callable[[Call], Future[Any]]] = {
         "put": lambda call: store.submit_put(call.key, "x" * call.value_bytes),
         "get": lambda call: store.submit_get(call.key),
@@ -126,7 +126,7 @@ def play(store: kv.Client, calls: Iterable[Call], outstanding_max: int, seconds:
         due = DUE_NS.set(None if call.due_s is None else round(due_s * 1e9))
         try:
             future = begin[call.operation](call)
-        except kv.KVError as refusal:  # as one that was answered so
+        except kv.KVError as refusal:  # counts like a call that failed later
             future = Future()
             future.set_exception(refusal)
         finally:

@@ -1,7 +1,7 @@
 """`raft-kv`, the same as `python -m raft_actors.kv`: the store and its members from a shell.
 
-Data on stdout, talk on stderr, exit code not 0 where something failed or there is no quorum. A change of the members is
-talked about while it lasts; the members as they then are go to stdout.
+Data goes to stdout, messages to stderr. The exit code is nonzero after a failure or without a quorum. A membership
+change reports its progress on stderr, then prints the resulting members on stdout.
 
 Never:  what a command does in the store (kv), how data looks (render.py), options that all have (options.py).
 """
@@ -65,7 +65,7 @@ DOCTOR_COLUMNS: Final[Mapping[str, Sequence[str]]] = {
 
 
 class _Commands(Commands):
-    """Turns refusals of the store and reports of Ray into one sentence; a fault of ours keeps its traceback."""
+    """Turns errors of the store and of Ray into one sentence. A bug in this code keeps its traceback."""
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
@@ -80,7 +80,7 @@ class _Commands(Commands):
 
 
 class _Program(Questions, _Commands):
-    """The exit code is decided last, when each failure is a sentence."""
+    """Decides the exit code last, after `_Commands` has turned each failure into a sentence."""
 
 
 @click.group(cls=_Program, context_settings={"help_option_names": ["-h", "--help"]})
@@ -94,7 +94,7 @@ def cli(**_: Any) -> None:
 
 
 def main() -> None:
-    # What the library logs in this process is talk: whether a group was created or resumed, for example.
+    # The library's log messages go to stderr: for example, whether a group was created or resumed.
     logger = logging.getLogger("raft_actors")
     logger.addHandler(logging.StreamHandler())
     logger.setLevel(logging.INFO)
@@ -182,20 +182,20 @@ def restart_member(common: Common, member_ids: Sequence[int]) -> None:
 
 
 def _restart(common: Common, member_id: int) -> MemberStatus:
-    """Ends the member's process, which Ray starts again; returns its status before."""
+    """Ends the member's process, which Ray restarts. Returns the member's previous status."""
     before = _member(common.name, member_id)
     try:
         peer = ray.get_actor(peer_name(common.name, MemberId(member_id)), namespace=NAMESPACE)
         ray.get(peer.restart.remote(), timeout=common.timeout_s)
     except ray.exceptions.RayActorError:
-        pass  # its process ended, as it shall
+        pass  # the process ended, as intended
     except ValueError:
         raise click.ClickException(f"member {member_id} has no actor now: the keeper is about to make it") from None
     return before
 
 
 def _restarted(common: Common, before: MemberStatus) -> MemberStatus:
-    """Returns the member's status once it has another process that is up, or when the time is over."""
+    """Returns the member's status once its new process is up, or on timeout."""
     deadline_s = time.monotonic() + (common.timeout or RESTART_TIMEOUT_S)
     while True:
         after = _member(common.name, before.id)
@@ -297,7 +297,7 @@ def move_leader(common: Common, member_id: int | None) -> None:
 
 
 def losses(voters: int) -> str:
-    """How many of the members may be lost, and what an even number is worth."""
+    """Returns a sentence on how many voters the store can lose, with a hint if their number is even."""
     as_with = f", as with {voters - 1}: an odd number is worth more" if voters % 2 == 0 else ""
     return f"{voters} members vote; the store can lose {voters - majority(voters) or 'none'} of them{as_with}"
 
@@ -305,7 +305,7 @@ def losses(voters: int) -> str:
 def _change(
     common: Common, change: Callable[..., Any], member_id: int | None, timeout_s: float = TIMEOUT_S, **how: Any
 ) -> Any:
-    """Make a change, within `timeout_s` unless the user says otherwise, and show the members as they are then."""
+    """Makes a membership change and prints the resulting members. The user's --timeout overrides `timeout_s`."""
     with common.connected():
         members = kv.membership(common.name)
         done = change(members, member_id, timeout_s=common.timeout or timeout_s, **how)
@@ -316,7 +316,7 @@ def _change(
 
 
 def _rows(common: Common, members: Members) -> list[dict[str, Any]]:
-    """The leader's rows, with what the members say of themselves."""
+    """Returns the leader's list of members, merged with each member's own status."""
     known = {
         own.id: {"node": own.node, "state": own.state, "error": own.error} for own in kv.status(common.name).members
     }

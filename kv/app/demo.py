@@ -1,9 +1,9 @@
-"""`raft-kv demo`: the main job. Real data, a leader killed, everything restarted, and nothing lost.
+"""`raft-kv demo`: loads real data, kills the leader, restarts everything, and checks that nothing was lost.
 
 Never:  what clients do and what a fault is (demo_setup.py), how the run's numbers are made (analysis).
 
-Talks on stderr; what was measured and found goes to stdout. The exit code is 0 only if every acknowledged write was
-there, exactly once.
+Progress goes to stderr, measurements and findings to stdout. The exit code is 0 only if every acknowledged write was
+found exactly once.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class LiveView:
         self.live = live_screen(sys.stderr)
 
     def show(self, status: kv.Status) -> None:
-        """The state of things, unless it was shown a moment ago."""
+        """Shows the status and the operations, unless the last update was only a moment ago."""
         now_s, before_s = time.monotonic(), self._shown_s
         if now_s - before_s < (LINE_INTERVAL_S if self.live is None else TABLE_INTERVAL_S):
             return
@@ -92,7 +92,7 @@ def in_words(status: kv.Status) -> str:
 
 
 def operations(calls: Sequence[Call], begin_s: float, end_s: float) -> list[dict[str, Any]]:
-    """A row for each kind: all by outcome, and how many were acknowledged a second in this time, and how fast."""
+    """Returns a row per operation: totals by outcome, and the acknowledged rate and median latency in this period."""
     rows = []
     for op in sorted({call.op.value for call in calls}):
         outcomes = Counter(call.outcome.value for call in calls if call.op.value == op)
@@ -120,7 +120,7 @@ FAULTS_SHOWN: Final = 20
 NEW_LEADER_S: Final = 30.0
 ASK_S: Final = 10.0
 CHECK_S: Final = 10.0
-"""For the search of an order; the numbers of the writes decide most runs without it."""
+"""Time budget of the linearizability search. The write numbers decide most runs without a search."""
 VERDICTS: Final = {
     Judgement.OK: "linearizable: all that clients were told has one order",
     Judgement.ILLEGAL: "NOT LINEARIZABLE: what clients were told has no order",
@@ -139,7 +139,7 @@ def run_demo(
     record_dir: str,
     seed: int,
 ) -> int:
-    """The whole job, as the options of the command say; 0 if nothing was lost, else 1. Raises `RaftActorsError`s,
+    """Runs the demo with the command's options. Returns 0 if nothing was lost, else 1. Raises `RaftActorsError`s, and
     `NoRay` for a wrong address."""
     record_dir = str(Path(record_dir).expanduser().absolute())
     words = library_words(keys)
@@ -193,7 +193,7 @@ def _load(store: kv.Client, words: Mapping[str, int]) -> None:
 
 
 def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: float) -> None:
-    """Clients at work for so long, and half way the end of the leader's process."""
+    """Runs the clients for `seconds`, and kills the leader's process halfway through."""
     view = LiveView(clients)
     with (
         Watch(name) as watch,
@@ -230,7 +230,7 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
 
 
 def _raise_failure(at_work: Sequence[Future[None]], within_s: float) -> None:
-    """Wait that long, unless a client fails: then raise why."""
+    """Waits `within_s` seconds, but raises a client's exception as soon as one fails."""
     for work in wait(at_work, within_s, FIRST_EXCEPTION).done:
         work.result()
 
@@ -251,8 +251,8 @@ def _kill(name: str, watch: Watch) -> Killed:
 
 
 def show_run(path: str) -> bool:
-    """The run's numbers, and the page on it; one sentence where the analysis is not installed. False: what clients were
-    told has no order."""
+    """Prints the run's numbers and writes its report; prints one sentence instead if the analysis is not installed.
+    Returns False if the history is not linearizable."""
     try:
         analysis.close_run(path)
         run = analysis.load_run(path)
@@ -278,7 +278,7 @@ def show_run(path: str) -> bool:
 def show_verdict(
     words: Mapping[str, int], clients: Sequence[DemoClient], faults: Sequence[str], data_dir: str | None
 ) -> int:
-    """Say what was lost, or that nothing was; the exit code."""
+    """Prints what was lost, or that nothing was. Returns the exit code."""
     for fault in faults[:FAULTS_SHOWN]:
         click.echo(f"FAULT {fault}")
     if faults:

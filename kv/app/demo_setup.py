@@ -1,7 +1,7 @@
-"""What the demo works with: a Ray, a directory, a store that leaves nothing behind, real data; members from outside,
-and clients that note what they were told.
+"""The parts of the demo: a Ray cluster, a directory, a store that leaves nothing behind, real data, helpers that watch
+and kill members, and clients that record their calls.
 
-Never:  what happens when, terminals (demo.py); whether what was told makes sense (analysis/linearizability.py).
+Never:  the sequence of steps, terminals (demo.py); checking the recorded history (analysis/linearizability.py).
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ from raft_actors.kv.app.ray_connection import connect_to_ray
 OBJECT_STORE_BYTES: Final = 100_000_000
 """Nothing here goes through the object store; Ray's own default is a third of the memory."""
 RAY_CPUS: Final = 2
-"""Ray keeps a process ready for each; our actors ask for none of them."""
+"""Ray keeps a worker process ready for each CPU; our actors request no CPUs."""
 TEMPORARY: Final = "/var/tmp"
-"""Unlike /tmp a place for data that outlives a restart, so it is no tmpfs, which a store refuses."""
+"""Unlike /tmp, /var/tmp survives a reboot, so it is not a tmpfs, which a store would refuse."""
 
 
 @contextmanager
 def ray_running(address: str | None) -> Iterator[None]:
-    """The Ray that this process is connected to already, else the one at `address`, else one of our own meanwhile.
+    """Uses this process's Ray connection, else connects to `address`, else starts a local Ray for the block.
 
     Raises `NoRay` when no Ray answers at `address`.
     """
@@ -73,7 +73,7 @@ def ray_running(address: str | None) -> Iterator[None]:
 
 
 def fresh_directory(purpose: str) -> Path:
-    """A new directory of one's own on a real disk: under $TMPDIR, or /var/tmp."""
+    """Creates a private directory on a real disk: under $TMPDIR, or /var/tmp."""
     return Path(tempfile.mkdtemp(prefix=f"raft-kv-{purpose}-", dir=os.environ.get("TMPDIR", TEMPORARY)))
 
 
@@ -84,11 +84,11 @@ def fresh_name(purpose: str) -> str:
 
 @contextmanager
 def ended_afterwards(name: str) -> Iterator[None]:
-    """Whatever happens, no process of the store `name` remains: its actors would outlive this process otherwise."""
+    """Shuts the store `name` down however the block ends. Its actors would otherwise outlive this process."""
     try:
         yield
     finally:
-        with suppress(UnknownGroup, PeerFailed):  # ended properly before, or with failures that were told before
+        with suppress(UnknownGroup, PeerFailed):  # already shut down, or its failures were already reported
             kv.shutdown(name)
 
 
@@ -96,19 +96,19 @@ def ended_afterwards(name: str) -> Iterator[None]:
 
 
 WORD: Final = re.compile(r"\b[^\W\d]\w*")
-"""A word: a name in a program, but no number."""
+"""Matches a word: an identifier, but not a number."""
 NOT_STANDARD: Final = frozenset({"site-packages", "dist-packages", "__pycache__"})
 
 
 def library_words(count_max: int, root: Path | None = None) -> dict[str, int]:
-    """`path:word` -> how often the word stands in that .py file: the first `count_max` of all these keys, sorted.
+    """Maps `path:word` to how often the word occurs in that .py file, for the first `count_max` keys in sorted order.
 
-    `root`: where the library lies; the running interpreter's by default. There may be fewer than `count_max`. Bytes
-    that are no UTF-8 become replacement characters: the library's own tests hold such files.
+    `root` is the library's directory, by default the running interpreter's. There may be fewer than `count_max` keys.
+    Invalid UTF-8 becomes replacement characters: the library's own tests contain such files.
     """
     root = root or Path(sysconfig.get_path("stdlib"))
-    # A path ends in ".py", so no `path:` begins another one, and files in this order give their keys in order: the
-    # files behind the last key wanted need not be read.
+    # A path ends in ".py", so no `path:` is a prefix of another, and files in this order yield sorted keys. The files
+    # after the last wanted key need not be read.
     paths = sorted((path.relative_to(root).as_posix() for path in _sources(root)), key=lambda path: f"{path}:")
     return dict(islice(chain.from_iterable(_words_of(root, path) for path in paths), count_max))
 
@@ -131,11 +131,11 @@ KILL_TIMEOUT_S: Final = 30.0
 
 
 class NotInTime(RaftActorsError, TimeoutError):
-    """The members did not become what was waited for; says what that was, and how they are."""
+    """The members did not reach a state in time. The message names that state and their actual states."""
 
 
 class Watch:
-    """The latest status of a store, asked in a thread of its own: a dead member may take seconds to answer."""
+    """Polls a store's status on a separate thread, because a call to a dead member may take seconds."""
 
     def __init__(self, name: str) -> None:
         """Asks once before it returns. Raises `UnknownGroup`."""
@@ -156,13 +156,13 @@ class Watch:
 
     @property
     def latest(self) -> kv.Status:
-        """The newest status. Raises what asking raised."""
+        """The newest status. Raises the polling thread's exception, if it failed."""
         if self._failure is not None:
             raise self._failure
         return self._latest
 
     def wait_for(self, is_so: Callable[[kv.Status], bool], what: str, timeout_s: float) -> kv.Status:
-        """The latest status once it `is_so`. Raises `NotInTime`, which says `what` was waited for."""
+        """Returns the latest status once it satisfies `is_so`. Raises `NotInTime`, naming `what`, on timeout."""
         deadline_s = time.monotonic() + timeout_s
         with self._changed:
             while not is_so(self.latest):
@@ -190,14 +190,14 @@ class Watch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Killed:
-    """A leader's process that is no more."""
+    """A leader's process that was killed."""
 
     member: int
     pid: int
     term: int
-    """The one it led."""
+    """The term in which the member led."""
     at_ns: int
-    """When, on `time.monotonic_ns` of this process."""
+    """Time of the kill, by this process's `time.monotonic_ns`."""
 
     def is_replaced(self, status: kv.Status) -> bool:
         """Whether a later term has a leader."""
@@ -205,7 +205,7 @@ class Killed:
 
 
 def kill_leader(status: kv.Status) -> Killed:
-    """SIGKILL the process of the leader's peer, at once if it is on this node, else by a task on its own.
+    """Sends SIGKILL to the leader's peer process: directly if it is on this node, else from a task on its node.
 
     Raises `NotInTime` when there is no leader, ProcessLookupError when its process has just ended by itself.
     """
@@ -225,7 +225,7 @@ def kill_leader(status: kv.Status) -> Killed:
 
 
 KEYS: Final = 64
-"""Keys that all clients put to, and as many that they append to: few enough to be shared, and lists stay short."""
+"""Number of keys for puts, and again for appends: few enough to be shared, enough to keep the lists short."""
 
 LOAD_BATCH: Final = 1000
 
@@ -233,13 +233,13 @@ READ_BATCH: Final = 2000
 """Keys in one call; 2,000 paths and counts are some 100 KB."""
 
 PATIENCE_S: Final = 30.0
-"""For loading and reading back, where nothing is to end as unknown because the machine is busy."""
+"""Timeout for loading and reading back: long, so that a busy machine causes no unknown outcomes."""
 
 REFUSED_PAUSE_S: Final = 0.05
 
 
 def load(store: kv.Client, words: Mapping[str, int]) -> Iterator[int]:
-    """Put all words; yields how many more are acknowledged now. Raises `KVError`."""
+    """Puts all words, and yields the size of each acknowledged batch. Raises `KVError`."""
     remaining = iter(words.items())
     while batch := dict(islice(remaining, LOAD_BATCH)):
         store.put_many(batch, timeout_s=PATIENCE_S)
@@ -307,7 +307,7 @@ class DemoClient:
 
 
 def seen(found: kv.Versioned[Any] | None) -> Found:
-    """An answer as the judge of histories takes it."""
+    """Converts the result of a get for the linearizability checker."""
     if found is None:
         return Found(value=UNSEEN, version=0)
     return Found(value=tuple(found.value) if type(found.value) is list else found.value, version=found.version)

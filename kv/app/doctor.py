@@ -35,7 +35,7 @@ LIBRARIES: Final = ("ray", "msgpack")
 
 FSYNC_COUNT: Final = 9
 FSYNC_BYTES: Final = 150
-"""A record of a small put."""
+"""About the size of a small put's log record."""
 CALL_COUNT: Final = 5
 CALL_TIMEOUT_S: Final = 3.0
 LOOK_TIMEOUT_S: Final = 20.0
@@ -44,8 +44,8 @@ OPTIONS_TIMEOUT_S: Final = 5.0
 
 @dataclass(slots=True, kw_only=True)
 class Findings:
-    """All that was found. Rows are dicts. `troubles` are sentences about what does not work, `risks` about what works
-    and may cost the owner dearly; without both all is well."""
+    """The doctor's findings. Rows are dicts. `troubles` are sentences about what does not work, `risks` about what
+    works but is dangerous. All is well if both are empty."""
 
     group: str
     runs: bool = False
@@ -58,7 +58,7 @@ class Findings:
     risks: list[str] = field(default_factory=list)
 
     def verdict(self) -> str:
-        """The last line: never better than what stands above it."""
+        """Returns the summary line, which is never more optimistic than the findings."""
         if self.troubles:
             return f"troubles found: {len(self.troubles)}"
         store = (
@@ -144,7 +144,7 @@ def node_troubles(node: RayNode, row: dict[str, Any], trouble: str | None) -> li
 
 
 def look_here(data_dir: str | None) -> dict[str, Any]:
-    """Runs on a node: versions, and what a sync costs where the data lies."""
+    """Runs on a node. Returns its versions and the fsync latency at its data root."""
     row: dict[str, Any] = {"python": platform.python_version(), "raft_actors": __version__}
     row.update({name: importlib.metadata.version(name) for name in LIBRARIES})
     row["metrics"] = "served" if MetricsExport.is_read() else "needs ray[default]"
@@ -240,7 +240,7 @@ def security_rows(environment: Mapping[str, str], home: Path) -> list[dict[str, 
 
 
 def security_risks(environment: Mapping[str, str], home: Path) -> list[str]:
-    """What others could do because of how this process, which is connected, talks to Ray; sentences that say what to
+    """Returns the security risks of this process's established connection to Ray, each as a sentence that says what to
     do."""
     if not sends_token(environment):
         return [

@@ -1,14 +1,14 @@
-"""The files that `raft-kv load` takes, those that `raft-kv dump` writes among them.
+"""Reads the input files of `raft-kv load`, and produces the lines of `raft-kv dump`.
 
 Never:  the store, files by name, terminals (load.py, backup.py), how a value is written (render.py).
 
-What is in a file is said by its format and by the caller, never guessed. CSV has no mark of its own, so the first lines
-are looked at before any of them counts. A first line that names the columns decides them and the delimiter. Without one
-the lines are data, a key and a value each, separated by a comma; if all of them would be that with another delimiter,
-too, or if the first looks like names, the caller has to say which.
+The format and the caller determine how a file is read; nothing is guessed. CSV has no signature, so its first lines are
+inspected before any is used. A header decides the columns and the delimiter. Without a header each line is a key and a
+value, separated by a comma. If another delimiter fits all these lines too, or the first line looks like a header, the
+caller has to choose.
 
-A dump begins with a line that says what it is and ends with one that says that it is whole. docs/FORMATS.md has the
-form, which depends on no other: it is the way across a change of them.
+A dump's first line identifies it, and its last line shows that it is complete. docs/FORMATS.md describes the format,
+which depends on no other format and so carries data across a change of the others.
 """
 
 from __future__ import annotations
@@ -34,37 +34,37 @@ INPUT_FORMATS: Final = ("csv", "jsonl", "text")
 SUFFIXES: Final = {".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".txt": "text"}
 
 LINE_BYTES_MAX: Final = 8 * BATCH_BYTES_LARGEST
-"""The longest line of the largest store: JSON needs up to 7 bytes for one of a value (`false, `)."""
+"""Fits the longest line of the largest store: JSON needs up to 7 bytes per byte of a value (`false, `)."""
 DELIMITERS: Final = (",", ";", "\t", "|")
-"""Which a CSV file may have without its caller saying so, if its first line names the columns."""
+"""Delimiters that are detected automatically in a CSV file with a header."""
 COLUMNS: Final = ("key", "value")
 USUAL_NAMES: Final = frozenset({"code", "id", "k", "key", "name", "v", "val", "value"})
-"""Two of these on the first line are names of columns sooner than a key and its value, and could be either."""
+"""A first line made of two of these is ambiguous: probably a header, but possibly a key and its value."""
 FIRST_LINES: Final = 20
 FIRST_BYTES_MAX: Final = 1024 * 1024
-"""How much of a file is looked at before its first line counts: so many lines, and none behind so many bytes."""
+"""Limits of the lookahead at the start of a file, in lines and in bytes."""
 BLANK: Final = " \t\r\n"
-"""Python's own `strip` and `split` take a no-break space for a blank, too, and more."""
+"""White space, spelled out because Python's `strip` and `split` also match no-break spaces and more."""
 TEXT_LINE: Final = re.compile(r"[ \t]*([^ \t]+)[ \t]+([^ \t].*)", re.DOTALL)
 
 Pairs: TypeAlias = Iterator[tuple[str, object]]
 
 
 class BadLine(RaftActorsError, ValueError):
-    """A line that is not what its format says; names file and line."""
+    """A line that does not match its format. The message names the file and the line."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Item:
-    """One key and its value, or an item of a queue, and where they stand."""
+    """A key and its value, or a queue item, with its location in the file."""
 
     place: str
     """File and line."""
     key: str
-    """Or `QueueName`."""
+    """The key, or a `QueueName` for a queue item."""
     value: object
     size_bytes: int
-    """Bytes that were read for it."""
+    """Bytes of the file that were read for this item."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,9 +72,9 @@ class Layout:
     """The caller's description of a file. All but the first field are for CSV, and `values_are_json` for text, too."""
 
     input_format: str | None
-    """None: only a dump says itself what it is. It does so whatever stands here."""
+    """None if unknown; then only a dump is accepted. A dump identifies itself and overrides this field."""
     delimiter: str | None = None
-    """None: as the first line's names are separated, else a comma."""
+    """None: the header's delimiter, or a comma if there is no header."""
     columns: tuple[str, str] | None = None
     """Names of the columns of keys and values in the first line. None: `key` and `value`, if they are there."""
     first_is_data: bool = False
@@ -87,14 +87,14 @@ def input_format_of(file_name: str) -> str | None:
 
 
 class FormatUnknown(RaftActorsError, ValueError):
-    """Neither the caller nor the file says what is in it."""
+    """Neither the caller nor the file names the file's format."""
 
 
 class InputFile:
     """The keys and values of one file, each read when it is asked for."""
 
     def __init__(self, source: BinaryIO, layout: Layout, file_name: str) -> None:
-        """Look at the first lines. Raises `FormatUnknown`, and `BadLine` where they could mean two things."""
+        """Inspects the first lines. Raises `FormatUnknown`, and `BadLine` if they are ambiguous."""
         self._lines = _Lines(source)
         self._file_name = file_name
         input_format = "dump" if next(iter(self._lines.ahead()), "").startswith(f'{{"{MARK}"') else layout.input_format
@@ -105,19 +105,19 @@ class InputFile:
         with self._blaming(1):
             understood, self._pairs = _READERS[input_format](self._lines, layout)
         self.understood = understood
-        """In a few words what the first lines were taken for."""
+        """A short description of how the first lines were interpreted."""
         self.count = 0
-        """Keys with a value that were read so far, each as often as it came."""
+        """Key-value pairs read so far, including repeated keys."""
         self.keys: set[str] = set()
-        """Those keys, each once: no more than a store has to hold in its memory anyway."""
+        """The distinct keys read so far: no more than a store has to hold in memory anyway."""
         self.queued_count = 0
         """Items of queues that were read so far."""
 
     def __iter__(self) -> Iterator[Item]:
-        """All of them, once. Raises `BadLine` where the first bad one is reached."""
+        """Yields the items; the file can be iterated only once. Raises `BadLine` at the first bad line."""
         lines, before_bytes = self._lines, 0
         while True:
-            # A quoted field may span lines: what is wrong with it began on its first one.
+            # A quoted field may span lines, so an error names the record's first line.
             with self._blaming(lines.number + 1 if self._is_csv else None):
                 found = next(self._pairs, None)
                 if found is None:
@@ -159,7 +159,7 @@ def _why(failure: Exception) -> str:
 
 
 class _Lines:
-    """The text lines of a binary file, each bounded, counted from 1. Raises ValueError for one that is too long or no
+    """The text lines of a binary file, numbered from 1. Raises ValueError for a line that is too long or not valid
     UTF-8."""
 
     def __init__(self, source: BinaryIO) -> None:
@@ -185,7 +185,7 @@ class _Lines:
         return text
 
     def ahead(self) -> list[str]:
-        """The first lines, which stay to be read. What is wrong with one of them is said when it is."""
+        """Returns the first lines without consuming them. A bad line raises only when it is consumed."""
         while (
             len(self._ahead) < FIRST_LINES and sum(map(len, self._ahead)) < FIRST_BYTES_MAX and (data := self._read())
         ):
@@ -221,7 +221,7 @@ def _read_csv(lines: _Lines, layout: Layout) -> tuple[str, Pairs]:
 def _header(line: str, layout: Layout) -> tuple[str | None, list[str] | None]:
     """Returns the delimiter and the names of the columns, if this first line names them.
 
-    Raises ValueError where it does not name those that it has to, and where it looks as if it named others.
+    Raises ValueError if the line lacks the requested columns, or looks like a header with other names.
     """
     for delimiter in [layout.delimiter] if layout.delimiter else DELIMITERS:
         names = _fields([line], delimiter)[0]
@@ -249,7 +249,7 @@ def _require_sure(first: Sequence[str], delimiter: str) -> None:
 
 
 def _fields(lines: Sequence[str], delimiter: str) -> list[list[str]]:
-    """The fields of lines that may belong to another delimiter: a line that cannot be read with this one has none."""
+    """Splits lines by a delimiter that may be the wrong one. Returns one empty record if they do not parse."""
     try:
         return list(csv.reader(lines, delimiter=delimiter))
     except csv.Error:
@@ -325,7 +325,7 @@ END: Final = {MARK: "end"}
 
 
 def dump_lines(store: SavedStore) -> Iterator[str]:
-    """The lines, each with its end. Raises `BackupRefused`, and `ValueUnreadable`, which names the key."""
+    """Yields the dump's lines, with newlines. Raises `BackupRefused`, and `ValueUnreadable`, which names the key."""
     limits = store.limits
     header = {
         MARK: VERSION,

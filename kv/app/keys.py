@@ -1,4 +1,4 @@
-"""The commands of `raft-kv` on what is in a store: keys and values, and who has which locks and items of queues.
+"""The `raft-kv` commands for a store's contents: keys and values, locks and queues, and their holders.
 
 Never:  the life of a store (cli.py), how a value is written (render.py), files (load.py).
 """
@@ -64,7 +64,7 @@ stale_option = click.option("--stale", is_flag=True, help="From any member, as o
 
 
 class WordsQuestion(WordsCommand, Question):
-    """About a key or a lock, which may begin with a dash; the exit code is its answer."""
+    """A command that answers with its exit code, about a key or lock whose name may begin with a dash."""
 
 
 @click.command(cls=WordsQuestion)
@@ -92,7 +92,7 @@ def get(common: Common, key: str, versioned: bool, raw: bool, stale: bool, allow
         raise No(f"no key {key!r} in store {common.name!r}")
     if raw and isinstance(text, str):
         text = text.encode("utf-8")
-    click.echo(text, nl=isinstance(text, str), color=True)  # as it is: it may go into a file
+    click.echo(text, nl=isinstance(text, str), color=True)  # unaltered: it may go into a file
 
 
 @click.command(cls=WordsCommand)
@@ -176,7 +176,7 @@ def scan(
 def _pages(read: Callable[..., dict[str, Any]], start_after: str | None, limit: int | None) -> Iterator[dict[str, Any]]:
     """Yields all pages, or those up to the limit, and then says whether there is more."""
     left = sys.maxsize if limit is None else limit
-    while page := read(start_after=start_after, limit=min(left, SCAN_LIMIT_MAX)):  # a short one need not be the last
+    while page := read(start_after=start_after, limit=min(left, SCAN_LIMIT_MAX)):  # a short page need not be the last
         yield page
         start_after = next(reversed(page))
         left -= len(page)

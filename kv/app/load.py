@@ -1,9 +1,9 @@
-"""`raft-kv load`: a file into the store.
+"""`raft-kv load`: loads a file into the store.
 
 Never:  what a file looks like (input_files.py).
 
-A put is the same put when it is done again, so a load that stopped can be repeated once its cause is gone. Items of
-queues are not: they come last in a dump, and those that were put into their queue are there twice then.
+Puts are idempotent, so a load that stopped can be repeated once the cause is fixed. Queue items are not: they come last
+in a dump, and a repeated load duplicates those that were already enqueued.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from raft_actors.kv.errors import KVError, StoreRefusal
 
 BATCH_COUNT_MAX: Final = 500
 BATCH_BYTES_MAX: Final = 1024 * 1024
-"""Keys and bytes in one put_many. Larger ones save no more calls, and hold up what others write."""
+"""Maximum keys and bytes in one put_many. Larger batches gain nothing, and delay other writers."""
 OPEN_MAX: Final = 4
-"""Batches under way at a time: the next ones are on their way while the first is being written."""
+"""Maximum batches in flight: the next batches travel while the first is being written."""
 
 
 class LoadStopped(RaftActorsError):
@@ -50,7 +50,7 @@ class LoadStopped(RaftActorsError):
 
 
 class _Pipeline:
-    """A batch being filled, those under way, oldest first, and how those before them ended."""
+    """The batch being filled, the batches in flight (oldest first), and the outcomes of the finished batches."""
 
     def __init__(self, store: Client, timeout_s: float | None, written: Callable[[int], None]) -> None:
         self._store = store
@@ -60,13 +60,13 @@ class _Pipeline:
         self._batch_bytes = 0
         self._open: deque[tuple[dict[str, Item], Future[dict[str, int]]]] = deque()
         self._queued: list[Item] = []
-        """They belong to the same queue."""
+        """Queue items not yet sent, all for the same queue."""
         self.counts = {"written": 0, "unknown": 0, "not_written": 0}
         self.failure: str | None = None
-        """The first one, with its place."""
+        """The first failure, with its file and line."""
 
     def put(self, item: Item) -> None:
-        """Take one more. A key is never in two batches that are under way: of its lines, the last one shall win."""
+        """Adds an item. A key is never in two batches in flight, so that its last line wins."""
         if isinstance(item.key, QueueName):
             size_bytes = sum(before.size_bytes for before in self._queued) + item.size_bytes
             is_other = bool(self._queued) and self._queued[0].key != item.key
@@ -83,14 +83,14 @@ class _Pipeline:
         self._batch_bytes += item.size_bytes
 
     def finish(self) -> None:
-        """Send what was taken and wait for all: each ends by its timeout. First keys: an item may need them."""
+        """Sends the rest and waits for each batch to end or time out. Keys go first: a queue item may need them."""
         self._send()
         while self._open:
             self._finish_oldest()
         self._enqueue()
 
     def give_up(self) -> None:
-        """Wait for none: how they end is not known."""
+        """Counts the batches in flight as unknown, without waiting for them."""
         self.counts["unknown"] += sum(len(batch) for batch, _ in self._open)
 
     def _send(self) -> None:
@@ -108,7 +108,7 @@ class _Pipeline:
         self._open.append((batch, future))
 
     def _enqueue(self) -> None:
-        """One batch after the other: items keep their order."""
+        """Sends the pending queue items and waits for the answer, so that items keep their order."""
         items, self._queued = self._queued, []
         if not items or self.failure is not None:
             return
@@ -125,7 +125,7 @@ class _Pipeline:
     def _finish_oldest(self) -> None:
         batch, future = self._open[0]
         failure = future.exception()
-        self._open.popleft()  # now that it has ended: Ctrl-C may come while it is waited for
+        self._open.popleft()  # only now: Ctrl-C during the wait must find the batch in flight
         items = list(batch.values())
         match failure:
             case None:
@@ -138,7 +138,7 @@ class _Pipeline:
                 raise failure
 
     def _one_by_one(self, batch: Mapping[str, Item]) -> None:
-        """The store took nothing of the batch because of one of its lines: find out which."""
+        """Retries a refused batch item by item, to find the line that caused the refusal."""
         for item in batch.values():
             if self.failure is not None:
                 return
@@ -164,10 +164,10 @@ class _Pipeline:
 def put_all(
     store: Client, items: Iterable[Item], *, timeout_s: float | None = None, written: Callable[[int], None]
 ) -> int:
-    """Put all items, many at a time, in their order for each key; how many there were.
+    """Puts all items in pipelined batches, keeping their order per key. Returns the number written.
 
-    `written` is told how many bytes of the file were acknowledged. Raises `LoadStopped` at the first bad line, the
-    first put without success and at Ctrl-C, after what was under way ended (at Ctrl-C at once).
+    Calls `written` with the number of newly acknowledged bytes of the file. Raises `LoadStopped` at the first bad line
+    or failed put, after the batches in flight have ended, and immediately on Ctrl-C.
     """
     pipeline = _Pipeline(store, timeout_s, written)
     bad: BadLine | None = None
@@ -261,7 +261,7 @@ def load(
         if dry_run:
             items = iter(reading)
             shown = [{"key": item.key, "value": noted(item.value)} for item in islice(items, SHOWN_MAX)]
-            deque(items, maxlen=0)  # to its end, for what is wrong there
+            deque(items, maxlen=0)  # read to the end, to find bad lines
             text = "".join(pages_text([shown], common.format, ("key", "value"), CELL_CHARACTERS_MAX))
         else:
             with common.store() as store, _progress(source, name) as advance:
@@ -285,10 +285,10 @@ def _opened(file: str) -> AbstractContextManager[BinaryIO]:
 
 @contextmanager
 def _progress(source: BinaryIO, name: str) -> Iterator[Callable[[int], None]]:
-    """A bar over the file's bytes, where their number is known: not in a pipe."""
+    """Shows a progress bar over the file's bytes, unless the size is unknown, as for a pipe."""
     try:
         size_bytes = os.fstat(source.fileno()).st_size
-    except OSError:  # no file of the system's
+    except OSError:  # the stream has no file descriptor
         size_bytes = 0
     if not size_bytes:
         yield lambda _: None

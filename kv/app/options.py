@@ -1,4 +1,4 @@
-"""Common parts of the commands of `raft-kv`: four options, taken before and after the command; those of a start; talk.
+"""Shared parts of `raft-kv` commands: four options valid before or after the command, start options, stderr messages.
 
 Never:  how a Ray is reached (ray_connection.py), what a command does (cli.py).
 """
@@ -28,7 +28,7 @@ from raft_actors.names import check_group
 TIMEOUT_S: Final = 5.0
 TIMEOUT_S_MAX: Final = 86_400.0
 SENTENCE_MAX: Final = 500
-"""Characters; longer than any first sentence."""
+"""Maximum characters of a command's short help; longer than any first sentence."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,14 +47,14 @@ class Common:
         return TIMEOUT_S if self.timeout is None else self.timeout
 
     def show(self, rows: Sequence[Mapping[str, Any]], columns: Sequence[str]) -> None:
-        """Print them, as `--format` says; a table has these columns."""
+        """Prints the rows in the `--format` chosen. A table shows only `columns`."""
         click.echo(rows_text(rows, self.format, columns))
 
     @contextmanager
     def connected(self) -> Iterator[None]:
-        """This process is a driver on the cluster, or was one already. Raises `NoRay`, and `InvalidName` before.
+        """Connects to Ray for the block, unless already connected. Raises `InvalidName` (checked first), `NoRay`.
 
-        Meanwhile stdout is stderr: Ray prints its warnings to a driver's stdout. Data is printed afterwards.
+        Redirects stdout to stderr meanwhile, because Ray prints warnings to a driver's stdout. Print data afterwards.
         """
         check_group(self.name)
         with redirect_stdout(sys.stderr):
@@ -103,7 +103,7 @@ def stdin() -> BinaryIO:
 
 
 class Talk:
-    """Says how far something is that takes a while, with the time since it began."""
+    """Prints progress messages to stderr, each with the elapsed time."""
 
     def __init__(self) -> None:
         self._began_s = time.monotonic()
@@ -122,10 +122,10 @@ def first_line(failure: BaseException) -> str:
 
 
 class WordsCommand(click.Command):
-    """A command that takes words of users, which may begin with a dash: `put balance -100`.
+    """A command whose arguments may begin with a dash: `put balance -100`.
 
-    All options have long names, so a single dash begins none. Two of them are taken for an option that was mistyped,
-    unless the word stands behind `--`. `-h` asks for help where it stands alone.
+    All options have long names, so a single dash never starts an option. An unknown word with two dashes counts as a
+    mistyped option, unless it follows `--`. `-h` shows the help only if it is the sole argument.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -144,7 +144,7 @@ class WordsCommand(click.Command):
 
 
 def _remember(context: click.Context, parameter: click.Parameter, value: Any) -> Any:
-    """One dict per invocation: a command's context shares its group's, and is filled later."""
+    """Stores the value in a dict that group and command share. The command's options are stored later, so they win."""
     if value is not None:
         context.ensure_object(dict)[parameter.name] = value
     return value
@@ -186,17 +186,17 @@ def _options(expose_value: bool) -> tuple[Callable[[Any], Any], ...]:
 
 
 def _all(options: Sequence[Callable[[Any], Any]], function: Callable[..., Any]) -> Callable[..., Any]:
-    """The function with these options, as if they stood above it in this order."""
+    """Applies the options to the function, like decorators written in this order."""
     return functools.reduce(lambda made, option: option(made), reversed(options), function)
 
 
 def root_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The options as the group of commands takes them; they are among its context's parameters."""
+    """Adds the common options to the root group, where they appear in the context's parameters."""
     return _all(_options(expose_value=True), function)
 
 
 def command_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The options of `root_options` for one command; its function gets a `Common` first."""
+    """Adds the common options to a command. Its function receives a `Common` as the first argument."""
 
     @click.pass_context
     @functools.wraps(function)
@@ -213,7 +213,7 @@ START_TIMEOUT_S: Final = 60.0
 
 
 def start_options(members_default: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """The options; the command's function gets them by name, for `start_arguments`."""
+    """Returns a decorator that adds the start options. The command receives them by name, for `start_arguments`."""
     options = (
         click.option("--members", type=click.IntRange(1, MEMBERS_MAX), help=f"How many. [default: {members_default}]"),
         click.option(

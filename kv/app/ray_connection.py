@@ -1,8 +1,8 @@
-"""Connects a command to a running Ray. Ray is asked first what it wants, so that a refusal takes a moment.
+"""Connects a command to a running Ray cluster. Probes the cluster first, so that a refusal is reported quickly.
 
 Never:  starting a Ray, sending a token that `ray.init` would not send.
 
-`ray.init` alone tries each refusal again for half a minute and longer, and begins with pages of its own.
+`ray.init` alone retries each refusal for half a minute or more, and prints pages of its own output first.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from raft_actors.names import NAMESPACE
 PROBE_S: Final = 5.0
 """How long a Ray head may take to accept a connection, and to greet."""
 HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
-"""How a client of gRPC begins (RFC 9113, 3.4): the preface, and settings without a change."""
+"""The first bytes that a gRPC client sends (RFC 9113, 3.4): the preface and an empty SETTINGS frame."""
 FRAME_HEADER_BYTES: Final = 9
 SETTINGS: Final = 4
 """Type of the frame with which every server of HTTP/2 begins, at offset 3."""
@@ -83,7 +83,7 @@ def token_source(environment: Mapping[str, str], home: Path) -> str | Path | Non
 
 
 def sends_token(environment: Mapping[str, str]) -> bool:
-    """Whether Ray sends a token from here. Where $RAY_AUTH_MODE does not say so its version decides: since 2.61 yes."""
+    """Whether Ray sends a token from here. Without $RAY_AUTH_MODE, Ray's version decides: yes since 2.61."""
     if mode := environment.get("RAY_AUTH_MODE"):
         return mode.lower() == "token"
     return bool(get_authentication_mode() == AuthenticationMode.TOKEN)
@@ -93,7 +93,7 @@ def sends_token(environment: Mapping[str, str]) -> bool:
 
 
 def _on_this_machine() -> str:
-    """The address of the Ray here. Raises `NoRay` where none runs, also where the last one left its address behind."""
+    """Returns the local Ray's address. Raises `NoRay` if none runs, even if an earlier Ray left its address behind."""
     try:
         found = str(canonicalize_bootstrap_address("auto"))
         socket.create_connection(_host_and_port(found), timeout=PROBE_S).close()
@@ -103,7 +103,7 @@ def _on_this_machine() -> str:
 
 
 def _greet(address: str, said: str) -> None:
-    """Raises `NoRay` unless gRPC is spoken there, with TLS only if this process does."""
+    """Raises `NoRay` unless the address speaks gRPC, with the same TLS setting as this process."""
     tls = os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
     try:
         with socket.create_connection(_host_and_port(address), timeout=PROBE_S) as connection:
@@ -126,13 +126,13 @@ def _greets_plainly(connection: socket.socket) -> bool:
         connection.sendall(HTTP2_PREFACE)
         with connection.makefile("rb") as answers:
             frame = answers.read(FRAME_HEADER_BYTES)
-    except OSError:  # it waits for other words, or hung up
+    except OSError:  # the server expects another protocol, or hung up
         return False
     return len(frame) == FRAME_HEADER_BYTES and frame[3] == SETTINGS
 
 
 def _ask(address: str, said: str, *, ray_sends: bool) -> None:
-    """Raises `NoRay` unless the head there answers this process, with the token that it has or has not.
+    """Raises `NoRay` unless the head at `address` accepts this process with its current token, or lack of one.
 
     ray_sends: `ray.init` will send a token that it finds, without being told to.
     """
@@ -183,7 +183,7 @@ def _is_here(host: str) -> bool:
 
 @contextmanager
 def _ray_is_silent() -> Iterator[None]:
-    """Ray's own code writes to the process's stderr, past Python: what it says there is said better here."""
+    """Discards what Ray's native code writes to stderr, bypassing Python. This module reports those errors better."""
     sys.stderr.flush()
     before = os.dup(2)
     with tempfile.TemporaryFile() as unread:

@@ -1,10 +1,10 @@
-"""How data looks as text: as a table for people, as JSON or YAML for programs; and stored values read from JSON.
+"""Renders data as tables for people and as JSON or YAML for programs, and parses stored values from JSON.
 
 Never:  printing, where data comes from, the store's own bytes (kv/values.py): the JSON form outlives them.
 
-Stored values come back exactly. JSON says None, bool, int, finite floats, str, list and dict. For what it has no word,
-an object with one name stands, which begins with `kv:`. docs/FORMATS.md has the table; a name keeps its meaning for
-ever.
+Stored values round-trip exactly. JSON covers None, bool, int, finite floats, str, list and dict. Any other value
+becomes an object with a single name that begins with `kv:`. docs/FORMATS.md has the table; the meaning of a name never
+changes.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from raft_actors.kv.encoded import Encoded, ValueKind
 
 PREFIX: Final = "kv:"
 BYTES: Final = "kv:bytes"
-"""Base64."""
+"""Tags bytes, written as Base64."""
 TUPLE: Final = "kv:tuple"
-"""The list of its elements."""
+"""Tags a tuple, written as a list."""
 FLOAT: Final = "kv:float"
 """`inf`, `-inf`, `nan`, or the 8 bytes of another NaN in hexadecimal digits."""
 DICT: Final = "kv:dict"
-"""The list of its pairs: a dict that would look like one of these."""
+"""Tags a dict that would itself look like a tagged value, written as a list of pairs."""
 PICKLE: Final = "kv:pickle"
 """Base64 of a pickle, which is not opened."""
 REPR: Final = "kv:repr"
-"""How Python shows what an opened pickle held. For people: it is no value any more."""
+"""Tags the `repr` of an unpickled object. It is for people only, and cannot be read back."""
 
 _FLOAT_NAMES: Final = {struct.pack(">d", float(name)): name for name in ("inf", "-inf", "nan")}
 _FLOATS: Final = {name: data for data, name in _FLOAT_NAMES.items()}
@@ -46,7 +46,7 @@ _NOT_ASCII_TEXT: Final = re.compile(r"[^ -~\n]")
 
 
 def noted(value: Any) -> Any:
-    """The value in what JSON and YAML know. Only what came out of a pickle may be described instead (`REPR`)."""
+    """Converts a stored value to JSON and YAML types. Only an unpickled object may become a description (`REPR`)."""
     kind = type(value)
     if value is None or kind in (str, int, bool):
         return value
@@ -70,16 +70,16 @@ def noted(value: Any) -> Any:
 
 
 def json_text(document: Any, indent: int | None = None) -> str:
-    """JSON in which all that is not printable, but the line ends between its parts, is escaped."""
+    """Returns JSON with all unprintable characters escaped, except the newlines of the layout."""
     text = (_ENCODER if indent is None else json.JSONEncoder(ensure_ascii=False, indent=indent)).encode(document)
     return text if text.isprintable() else _NOT_ASCII_TEXT.sub(_escaped, text)
 
 
 def read_json(text: str, *, pickles: bool = False) -> Any:
-    """The value that this text says. A pickle becomes a closed `Encoded`, where `pickles` permits any.
+    """Parses a stored value from JSON. A pickle is accepted only with `pickles`, and becomes an unopened `Encoded`.
 
-    Raises ValueError for what is no JSON or says a value in no way that `noted` does, and where a name stands twice in
-    an object; RecursionError for what is nested too deeply.
+    Raises ValueError for invalid JSON, for a notation that `noted` does not produce, and for a duplicate name in an
+    object. Raises RecursionError if the nesting is too deep.
     """
     return (_WITH_PICKLES if pickles else _WITHOUT_PICKLES).decode(text)
 
@@ -128,7 +128,7 @@ _READERS: Final[Mapping[str, tuple[type, Callable[[Any], Any]]]] = {
     DICT: (list, _of_pairs),
     PICKLE: (str, lambda body: Encoded(bytes((ValueKind.OPAQUE,)) + _of_base64(body))),
 }
-"""By name: the type that must stand behind it, and the function that reads it."""
+"""Maps each tag to the type that its body must have and the function that parses the body."""
 _NOT_HERE: Final = {
     PICKLE: "a pickle is taken from a whole `raft-kv dump` only, for it runs its writer's code when it is opened",
     REPR: "this describes what a pickle held, and is no value: `raft-kv dump` keeps the pickle",
@@ -173,13 +173,13 @@ CELL_CHARACTERS_MAX: Final = 80
 
 
 def plain(value: Any) -> Any:
-    """Makes our own data values that JSON and YAML know: a tuple a list, NaN "nan", anything else its repr."""
+    """Converts our own data to JSON and YAML types: a tuple to a list, NaN to "nan", an unknown type to its repr."""
     match value:
         case None | bool():
             return value
         case float():
             return float(value) if math.isfinite(value) else repr(float(value))
-        case int() | str():  # of a class of their own, too: numpy's, for example
+        case int() | str():  # subclasses too: numpy's, for example
             return int(value) if isinstance(value, int) else str(value)
         case list() | tuple():
             return [plain(element) for element in value]
@@ -197,7 +197,7 @@ def document_text(document: Any, output: str) -> str:
 
 
 def value_text(value: Any, output: str) -> str | bytes:
-    """One stored value alone. As a "table": a str and bytes as they are, so that they can go into a file, else JSON."""
+    """Renders one stored value. "table" leaves str and bytes unchanged, for writing to a file; the rest is JSON."""
     if output != "table":
         return document_text(noted(value), output)
     return value if isinstance(value, str | bytes) else json_text(noted(value))
@@ -209,23 +209,23 @@ def row_text(row: Mapping[str, Any], output: str) -> str:
 
 
 def rows_text(rows: Sequence[Mapping[str, Any]], output: str, columns: Sequence[str]) -> str:
-    """Rows. A table shows `columns`; the other formats have all that the rows do."""
+    """Renders rows. A table shows only `columns`; the other formats show every field."""
     return "".join(pages_text([rows], output, columns)).removesuffix("\n")
 
 
 def pages_text(
     pages: Iterable[Sequence[Mapping[str, Any]]], output: str, columns: Sequence[str], characters_max: int | None = None
 ) -> Iterator[str]:
-    """Like `rows_text`, for rows that come page by page: one text with its line ends, in parts.
+    """Like `rows_text`, for rows that arrive in pages. Yields the text in parts, newlines included.
 
-    So no more than a page has to be in memory. The columns of a table may widen from one to the next; its cells are cut
-    at `characters_max`.
+    Only one page has to be in memory. A table's columns may widen from page to page, and its cells are truncated to
+    `characters_max`.
     """
     if output != "table":
         yield from _list_text(pages, output)
         return
     lines, widths = [list(columns)], [0] * len(columns)
-    for rows in chain(pages, [()]):  # a table without rows has its first line, too
+    for rows in chain(pages, [()]):  # an empty table still has its header
         lines += [[cell(row.get(column), characters_max) for column in columns] for row in rows]
         widths = [max(width, *map(len, texts), 0) for width, *texts in zip(widths, *lines, strict=True)]
         padded = ("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
@@ -249,7 +249,7 @@ def _list_text(pages: Iterable[Sequence[Mapping[str, Any]]], output: str) -> Ite
 
 
 def cell(value: Any, characters_max: int | None = None) -> str:
-    """One value in a table: on one line, without control characters, which would be the terminal's to obey."""
+    """Renders a table cell on one line. Escapes control characters, which the terminal would interpret."""
     if value is None:
         return "-"
     text = value if isinstance(value, str) else json_text(plain(value))

@@ -27,17 +27,17 @@ try:
     from rich.table import Table
 
     HAS_RICH = True
-except ImportError:  # an extra: lines say the same
+except ImportError:  # optional: without rich the output is plain lines
     HAS_RICH = False
 
 QUANTILES: Final = {0.5: 1, 0.99: 100}
-"""Each with how many requests have to be behind it: of fewer a p99 is a guess."""
+"""The quantiles shown, each with the number of requests that it needs: with fewer, a p99 is a guess."""
 STATE_FROM: Final = 9
-"""Place in a headline from which on it has the numbers of the state machine."""
+"""Index in a headline at which the state machine's gauges begin."""
 WORDS: Final = ("node", "state", "role")
 """Columns that may take several lines."""
 HEAD_EVERY: Final = 20
-"""Lines between two heads, where there is no terminal."""
+"""Lines between two header lines, if stdout is not a terminal."""
 
 
 class Look(NamedTuple):
@@ -48,12 +48,12 @@ class Look(NamedTuple):
 
     @classmethod
     def at(cls, group: str) -> Self:
-        """Ask them now. Raises `UnknownGroup`."""
+        """Polls all members now. Raises `UnknownGroup`."""
         return cls(time.monotonic(), member_rows(group))
 
 
 def headline(before: Look, now: Look) -> dict[str, Any]:
-    """The store as a whole, and what it has done between the two looks."""
+    """Returns the state of the whole store, and its rates and latencies between the two polls."""
     running = [row.peer for row in now.rows if row.peer is not None and row.peer["state"] == "running"]
     leaders = [peer for peer in running if peer.get("role") == "leader"]
     leader = max(leaders, key=lambda peer: peer["term"], default=None)
@@ -100,7 +100,7 @@ def _member(row: MemberAnswers, before: Mapping[str, Any] | None, seconds: float
 
 
 def _done(before: Look, now: Look, kind: str) -> tuple[list[int], int]:
-    """Requests by bucket (`BOUNDS_S`) and operations that all members answered between the two looks."""
+    """Returns the requests per bucket (`BOUNDS_S`) and the operations that all members answered between two polls."""
     earlier = {row.member_id: row.server for row in before.rows}
     counts, operations = [0] * (len(BOUNDS_S) + 1), 0
     for row in now.rows:
@@ -114,8 +114,8 @@ def _done(before: Look, now: Look, kind: str) -> tuple[list[int], int]:
 
 
 def quantile(counts: Sequence[int], share: float) -> float | None:
-    """Seconds that this share of the requests did not exceed, evenly spread within a bucket, as Prometheus takes it;
-    None of nothing."""
+    """Returns the latency quantile `share` in seconds, interpolated linearly within its bucket as Prometheus does.
+    Returns None if there were no requests."""
     sought = share * sum(counts)
     if not sought:
         return None
@@ -136,7 +136,7 @@ def top(common: Common, interval: float, count: int | None) -> None:
 
     Where stdout is no terminal there is a line each time, with `--format json` an object.
     """
-    stdout = sys.stdout  # Ray prints there, too, and is sent elsewhere
+    stdout = sys.stdout  # saved, because `connected` redirects stdout to keep Ray's output off it
     live = live_screen(stdout) if common.format == "table" else None
     with common.connected(), suppress(KeyboardInterrupt):
         before = Look.at(common.name)
@@ -157,7 +157,7 @@ def top(common: Common, interval: float, count: int | None) -> None:
 
 
 def live_screen(file: IO[str]) -> Live | None:
-    """A part of a terminal that is drawn anew; None where there is no terminal, or `rich` is not installed."""
+    """Returns a live-updating terminal display; None if `file` is not a terminal or `rich` is not installed."""
     live = Live(console=Console(file=file), auto_refresh=False) if HAS_RICH else None
     return live if live is not None and live.console.is_terminal else None
 

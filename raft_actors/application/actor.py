@@ -1,6 +1,6 @@
 """The co-located application as a Ray actor: any state machine, behind an asyncio loop (docs/adr/0005).
 
-Never:  what is applied, who waits, what happens once (host.py and its parts), Raft.
+Never:  what is applied, waiting callers, sessions (host.py and its parts), Raft.
 
 One event loop owns the host, so nothing here needs a lock, and a thousand waiting clients cost no thread. Ray runs the
 constructor without a loop, also after a restart, so the actor calls itself to begin (`run`).
@@ -66,17 +66,17 @@ ATTACH_RETRY_S: Final = (0.05, 1.0)
 """First and longest wait between attempts to attach."""
 BEGIN_AGAIN_S: Final = 1.0
 BEGIN_TIMES: Final = 600
-"""How often, and how many times at most, an application that did not begin is told to."""
+"""Interval and limit for retrying `run` on an application that has not started."""
 RESTORE_RETRY_S: Final = (0.1, 60.0)
-"""First and longest wait between attempts to go on from a snapshot."""
+"""First and longest wait between attempts to restore a snapshot."""
 EXPIRE_S: Final = 0.05
 """How late the deadline of a caller may be noticed."""
 IDLE_S: Final = 0.5
-"""Between two looks at what only time shows, while no caller waits."""
+"""Seconds between two periodic checks (`_look`) while no caller waits."""
 FREED_LOOK_S: Final = 1.0
-"""Between two looks at how much memory was freed."""
+"""Seconds between two checks of how much memory was freed."""
 LEADER_TRIMS_AFTER_S: Final = 10.0
-"""How much later than its followers a leader gives freed memory back: they do not all stand still at a time."""
+"""The leader returns freed memory this much later than its followers, so that they do not all stall at once."""
 
 NO_STATE: Final = Unknown(why="this member has no state yet; ask another member")
 
@@ -95,9 +95,9 @@ class ServerRow(TypedDict):
     """Messages that could not be decoded."""
     state_bytes: int
     requests: dict[str, dict[str, Any]]
-    """By kind, as of `RequestTimes.row`."""
+    """One `RequestTimes.row` per kind of request."""
     gauges: dict[str, int]
-    """What the state machine tells of its state."""
+    """Metrics that the state machine reports."""
     stall_ms_max: float
     pid: int
     node_id: str
@@ -134,10 +134,10 @@ class ApplicationActor:
         self._running = False
         self._look_timer: asyncio.TimerHandle | None = None
         self._spoilt = False
-        """Whether applying failed: what this state is, is unknown. When the peer runs again, the machine has been
-        mended; so this process ends then, and the next one begins without a state, and with the new code."""
+        """Whether applying failed, leaving the state unknown. The peer runs again only after the machine is fixed; this
+        process then exits, and its successor starts without state and with the new code."""
         self._is_disowned = False
-        """Whether the peer has failed: perhaps this state is why, and it learns nothing new."""
+        """Whether the peer has failed. This state may be the cause, and receives no more entries."""
         self._snapshots = SnapshotTransfer(group, member_id)
         self._restore_wait_s = RESTORE_RETRY_S[0]
         self._stalls = StallGauge()
@@ -145,35 +145,35 @@ class ApplicationActor:
         self._clients = ClientListener(self.client_methods())
         context = ray.get_runtime_context()
         self._listener_address = listener_address(context.get_session_name(), group, member_id)
-        me = context.current_actor  # Ray loses a call to oneself now and then while it restarts an actor
+        me = context.current_actor  # Ray sometimes loses an actor's call to itself during a restart
         call_until(lambda: self._running, me.run.remote, every_s=BEGIN_AGAIN_S, times=BEGIN_TIMES)
 
     def __repr__(self) -> str:
         return f"Application({self._group}/{self._member_id})"
 
-    # -- what a machine may want in its log, beside its callers' commands ---------------------------------------------
+    # -- hooks for subclasses -----------------------------------------------------------------------------------------
 
     @staticmethod
     def first_command() -> bytes | None:
-        """What the log of a group goes on with that was founded from an earlier state (ADR 16); None: nothing."""
+        """The first command in the log of a group founded from an earlier state (ADR 16), or None."""
         return None
 
     def preface(self) -> bytes | None:
-        """What has to be applied before the next command is, as the state is now; None: nothing."""
+        """A command that the current state needs applied before the next client command, or None."""
         return None
 
     def client_methods(self) -> Mapping[IpcKind, Method]:
-        """What clients on this node may call by a socket; those elsewhere call the same methods through Ray."""
+        """The methods that clients on this node call by socket. Other clients call the same methods through Ray."""
         return {IpcKind.SUBMIT: self.submit, IpcKind.QUERY: self.query}
 
     def gauges(self) -> dict[str, int]:
-        """What people want to see of the state over time, by name; few, and quickly told."""
+        """Metrics of the state, by name. They should be few and cheap to compute."""
         return {}
 
-    # -- life ---------------------------------------------------------------------------------------------------------
+    # -- lifecycle ----------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Begin: attach to the peer, and again whenever it is gone. A second call does nothing."""
+        """Start: attach to the peer, and reattach whenever the link is lost. A second call does nothing."""
         if not self._running:
             self._running = True
             self._look_in(IDLE_S)
@@ -191,14 +191,14 @@ class ApplicationActor:
                 if link is not None and await self._attach(link):
                     wait_s = ATTACH_RETRY_S[0]
                     await link.gone.wait()
-            except Exception as bug:  # a member without its application, and nobody would know why
+            except Exception as bug:  # else the member would lose its application without a trace
                 self._error = f"{type(bug).__name__}: {bug}"
                 LOG.exception("group=%s member=%s attaches again", self._group, self._member_id)
             await asyncio.sleep(wait_s)
             wait_s = min(wait_s * 2, ATTACH_RETRY_S[1])
 
     async def _attach(self, link: PeerLink) -> bool:
-        """Ask until the peer is ready; False when it is gone or silent."""
+        """Retry attaching until the peer is ready. Returns False if the peer is gone or silent."""
         wait_s = ATTACH_RETRY_S[0]
         while not link.gone.is_set():
             self._epoch = Epoch(os.urandom(16))
@@ -233,16 +233,16 @@ class ApplicationActor:
         return False
 
     async def _restore(self, restore: Restore) -> bool:
-        """Go on from the peer's snapshot, whatever the state was before. False: not now; ask again."""
+        """Replace the state with the peer's snapshot. Returns False on failure; the caller then retries."""
         if self._host is not None:
             self._host.detach()
             self._deliver()
             self._host = None
-        collect_all()  # the state before, and what a restore that failed has left: two at a time are enough
+        collect_all()  # free the old state and any failed restore: two states at a time are enough
         self._error = f"it reads the peer's snapshot of index {restore.index}"
         try:
             host = await self._snapshots.restore(restore, partial(self._new_host, restore.settings))
-        except Exception as failure:  # the file is gone or damaged, the machine cannot read it: the peer names another
+        except Exception as failure:  # the file is gone, damaged or unreadable: the peer will name another
             self._error = f"{type(failure).__name__}: {failure}"
             LOG.warning("group=%s member=%s cannot restore: %s", self._group, self._member_id, self._error)
             await asyncio.sleep(self._restore_wait_s)  # each attempt reads the whole state
@@ -259,7 +259,7 @@ class ApplicationActor:
         return ApplicationHost(machine, decoded.sessions, self._host_limits, self._ended)
 
     def _look_in(self, wait_s: float) -> None:
-        """Have `_look` called after this time, unless it comes sooner anyway."""
+        """Schedule `_look` in `wait_s` seconds, unless it is already due sooner."""
         loop = asyncio.get_running_loop()
         if self._look_timer is not None:
             if self._look_timer.when() <= loop.time() + wait_s:
@@ -269,7 +269,7 @@ class ApplicationActor:
         self._look_timer = loop.call_at(due_s, self._look, due_s)
 
     def _look(self, due_s: float) -> None:
-        """Notice what only time shows: deadlines of callers above all."""
+        """Run the periodic checks, above all for callers' deadlines."""
         self._look_timer = None
         self._look_in(EXPIRE_S if self._waits else IDLE_S)
         self._stalls.look(due_s)
@@ -280,7 +280,7 @@ class ApplicationActor:
             self._deliver()
 
     async def _give_memory_back_for_ever(self) -> None:
-        """All members apply the same, so much is freed at all of them at once."""
+        """Return freed memory to the system. All members free it at the same entries, so the leader waits."""
         freed = FreedMemory()
         while True:
             await asyncio.sleep(FREED_LOOK_S)
@@ -297,13 +297,13 @@ class ApplicationActor:
     # -- the peer (peer_link.Application) -----------------------------------------------------------------------------
 
     def peer_attached(self, answer: peer_protocol.AttachAnswer) -> None:
-        """Take up the new epoch at once: entries may stand right behind this answer."""
+        """Adopt the new epoch at once: entries may directly follow this answer."""
         if self._spoilt and not isinstance(answer, peer_protocol.NotReady):
             end_process()
         if isinstance(answer, Attached):
             try:
                 self._take_up(answer)
-            except Exception as failure:  # the machine cannot be made, for example of another version
+            except Exception as failure:  # creating the machine failed, for example on a version mismatch
                 self._error = f"{type(failure).__name__}: {failure}"
                 LOG.exception("group=%s member=%s cannot attach", self._group, self._member_id)
                 answer = peer_protocol.NotReady(why=self._error)
@@ -336,7 +336,7 @@ class ApplicationActor:
             self._error, self._spoilt = str(stopped), True
             LOG.error("group=%s member=%s %s", self._group, self._member_id, stopped)
             return host.stopped or peer_protocol.Stopped(index=LogIndex(0), why="unknown")
-        except Exception as bug:  # ours, not the machine's: nobody knows what was applied, so this member stops too
+        except Exception as bug:  # our bug, not the machine's: the state is unknown, so this member stops too
             self._error, self._spoilt = f"{type(bug).__name__}: {bug}", True
             LOG.exception("group=%s member=%s cannot apply", self._group, self._member_id)
             return peer_protocol.Stopped(index=request.first_index, why=type(bug).__name__)
@@ -357,26 +357,26 @@ class ApplicationActor:
         self._spawn(self._snapshots.give(self._host, asked, link))
 
     def peer_gone(self) -> None:
-        """The co-located peer is gone: all who wait for it are told."""
+        """Answer all callers that wait for the co-located peer, which is gone."""
         self._link = None
         self._snapshots.peer_gone()
-        self._error = self._error or "its peer is gone"  # what went wrong before says more
+        self._error = self._error or "its peer is gone"  # an earlier error is more informative
         if self._attach_answer is not None and not self._attach_answer.done():
             self._attach_answer.set_result(peer_protocol.NotReady(why=self._error))
         if self._host is not None and self._host.stopped is None and self._host.epoch is not None:
             self._host.detach()
             self._deliver()
 
-    # -- clients, whose bytes come in pieces where they come through Ray (connection.py) -------------------------------
+    # -- clients; through Ray, their bytes arrive in pieces (connection.py) --------------------------------------------
 
     async def client_address(self) -> str:
-        """Where processes of this node connect (client_listener.py); "": nowhere."""
+        """Returns the socket address for clients on this node (client_listener.py), or "" if there is none."""
         return await self._clients.address()
 
     async def submit(self, *data: bytes) -> bytes:
         """One attempt at one batch of commands; answered when all of them have their result.
 
-        Bytes that are no batch are answered `Unreadable`: at once for a wrong head or length, else by `apply`.
+        A malformed batch is answered `Unreadable`: at once for a wrong head or length, otherwise by `apply`.
         """
         try:
             attempt, timeout_ms = decode_submit(b"".join(data))
@@ -399,7 +399,7 @@ class ApplicationActor:
         return ANSWER.encode(answer)
 
     async def query(self, *data: bytes) -> bytes:
-        """Queries (`client_protocol.Query`): linearizable, or from whatever this member has. One answer for all."""
+        """Answer a `client_protocol.Query`, linearizable or stale, with one answer for all its requests."""
         try:
             request = decode_query(b"".join(data))
         except Malformed as malformed:
@@ -428,7 +428,7 @@ class ApplicationActor:
         return QUERY_ANSWER.encode(answer)
 
     def _count_malformed(self, malformed: Malformed) -> None:
-        """The first one of a kind of mistake tells enough; the count stands in `status`."""
+        """Count a malformed call for `status`. Only the first is logged."""
         self._malformed_count += 1
         if self._malformed_count == 1:
             LOG.warning("group=%s member=%s a malformed call: %s", self._group, self._member_id, malformed)
@@ -436,13 +436,13 @@ class ApplicationActor:
     def _ask_read_index(self) -> asyncio.Future[peer_protocol.ReadAnswer | None]:
         future: asyncio.Future[peer_protocol.ReadAnswer | None] = asyncio.get_running_loop().create_future()
         if self._link is None or self._host is None or self._host.epoch is None:
-            future.set_result(peer_protocol.NotLeader(leader=None))  # not attached: nobody would answer
+            future.set_result(peer_protocol.NotLeader(leader=None))  # not attached: no peer would answer
         else:
             self._link.read(partial(settle, future))
         return future
 
     async def status(self) -> ServerRow:
-        """How far this application is, for `kv.status` and `doctor`."""
+        """Returns this application's progress, for `kv.status` and `doctor`."""
         host = self._host
         return {
             "member_id": int(self._member_id),
@@ -469,7 +469,7 @@ class ApplicationActor:
         return ticket, future
 
     def _deliver(self) -> None:
-        """Hand the answers that the host has collected to those who wait."""
+        """Deliver the host's collected answers to the waiting callers."""
         if self._host is None:
             return
         for answers in self._host.take_answers():
@@ -477,14 +477,14 @@ class ApplicationActor:
                 self._waits.end(ticket, answer)
 
     def _go_on(self) -> None:
-        """Propose what there is room for now, and answer who has waited."""
+        """Propose as much as there is room for, then deliver answers."""
         host, link = self._host, self._link
         while host is not None and link is not None and (proposal := host.next_proposal(self.preface())) is not None:
             link.propose(proposal)
         self._deliver()
 
     def _spawn(self, coroutine: Any) -> asyncio.Task[Any]:
-        """A task that is kept until it ends; a bug in it is logged, never lost."""
+        """Start a task and keep a reference until it ends. Its exception is logged, never lost."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._task_ended)

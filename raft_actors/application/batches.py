@@ -1,10 +1,9 @@
 """A client's batch of commands, the log entry that holds the batches of many clients, and what becomes of each.
 
-Never:  which outcome it is (sessions.py), who waits for it (proposals.py), when a client sends it again (the client's
-        business).
+Never:  deciding the outcome (sessions.py), waiting callers (proposals.py), retries (the client's business).
 
-A client cuts a batch once. Once a copy of it has left the process, its bytes and its sequence stay together for ever
-(schedule 14): a retry is the same bytes. So a server, a log and a disk pass it on as it is, and `apply` opens it once.
+A client cuts a batch once. After the first copy is sent, its bytes and its sequence stay together for ever (schedule
+14): a retry is the same bytes. So server, log and disk pass it on unchanged, and `apply` decodes it once.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ ClientId = NewType("ClientId", bytes)
 
 CLIENT_ID_BYTES: Final = 16
 NO_SESSION: Final = ClientId(bytes(CLIENT_ID_BYTES))
-"""Names no client: the commands are applied as often as the batch stands in the log (Ruaft's `start(command)`)."""
+"""Marks a batch without a session: every copy of it in the log is applied (Ruaft's `start(command)`)."""
 
 BATCH_VERSION: Final = 2
 """First byte of a batch. It is part of what is replicated: what one member can read, all must be able to read."""
@@ -30,11 +29,11 @@ BATCH_VERSION: Final = 2
 _HEAD: Final = Struct("<B16sqqq")
 """Version, client id, sequence, acked_below, opens (-1: none). The commands follow, as pieces."""
 _FRAME: Final = Struct("<II")
-"""Before each batch of an entry: its length and its CRC32."""
+"""The prefix of each batch in an entry: its length and its CRC32."""
 FRAME_BYTES: Final = _FRAME.size
 
 BATCH_OVERHEAD_BYTES: Final = FRAME_BYTES + _HEAD.size + 5
-"""What a batch takes in an entry beside its commands, each of which takes up to `PIECE_OVERHEAD_BYTES` more."""
+"""Fixed overhead of a batch in an entry. Each command adds up to `PIECE_OVERHEAD_BYTES` more."""
 
 
 class Batch(NamedTuple):
@@ -42,13 +41,13 @@ class Batch(NamedTuple):
 
     client_id: ClientId
     sequence: int
-    """The batch's number in its session; drawn rising, may arrive in any order."""
+    """The batch's number in its session. Numbers rise, but batches may arrive in any order."""
     acked_below: int
-    """When the batch was cut, the client waited for no sequence below this: it was answered, or given up as unknown."""
+    """All sequences below this were answered, or given up as unknown, when the batch was cut."""
     opens: int | None
     """An applied index that the client learned at first contact; in each batch that is cut before the first answer."""
     commands: list[bytes]
-    """Empty: the batch only brings `acked_below`."""
+    """Empty if the batch only carries `acked_below`."""
 
 
 def encode_batch(batch: Batch) -> bytes:
@@ -64,8 +63,8 @@ def raw_batch(commands: Sequence[bytes]) -> bytes:
 
 
 def read_head(data: bytes) -> tuple[ClientId, int, int]:
-    """What a server needs to know of a batch that it passes on: client, sequence, and how many commands it has. Raises
-    `Malformed` for a wrong head or length; the commands stay unopened."""
+    """Returns a batch's client, sequence and command count, without decoding the commands: all that a server needs to
+    pass it on. Raises `Malformed` for a wrong head or length."""
     client_id, sequence, _, _ = _read_numbers(data)
     return client_id, sequence, count_pieces(data, _HEAD.size)
 
@@ -89,8 +88,8 @@ def _read_numbers(data: bytes) -> tuple[ClientId, int, int, int]:
 
 
 def join_batches(batches: Iterable[bytes]) -> bytes:
-    """The payload of one log entry (core's `Command.data`). The one who joins them frames each: a batch cannot say
-    where the next one begins (schedule 17)."""
+    """Returns the payload of one log entry (core's `Command.data`). Each batch is framed here, so that no batch can
+    dictate where the next begins (schedule 17)."""
     parts: list[bytes] = []
     for batch in batches:
         parts += (_FRAME.pack(len(batch), crc32(batch)), batch)
@@ -98,9 +97,9 @@ def join_batches(batches: Iterable[bytes]) -> bytes:
 
 
 def split_batches(payload: bytes) -> list[Batch | None]:
-    """The batches of one log entry; None for one that cannot be read. Every member finds the same.
+    """Returns the batches of one log entry, with None for an unreadable batch. Every member gets the same result.
 
-    A broken frame hides what stands behind it: then the last element is None.
+    A broken frame hides everything after it; the last element is then None.
     """
     batches: list[Batch | None] = []
     at = 0
@@ -117,7 +116,7 @@ def split_batches(payload: bytes) -> list[Batch | None]:
 
 
 def _read_framed(data: bytes, checksum: int) -> Batch | None:
-    if len(data) < _HEAD.size:  # an entry of zeros has a million such frames, and to raise for each would take long
+    if len(data) < _HEAD.size:  # an entry of zeros has a million such frames; raising for each would be slow
         return None
     try:
         return decode_batch(data) if crc32(data) == checksum else None
@@ -144,7 +143,7 @@ class SessionExpired:
 
 @dataclass(frozen=True, slots=True)
 class Fenced:
-    """Not applied this time: the client has said that it no longer waits for this sequence. It may have been before."""
+    """Not applied this time: the client no longer waits for this sequence. An earlier copy may have been applied."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,12 +153,12 @@ class WindowExceeded:
 
 @dataclass(frozen=True, slots=True)
 class Unreadable:
-    """Not applied: the bytes are no batch of this version."""
+    """Not applied: the bytes are not a batch of this version."""
 
 
 @dataclass(frozen=True, slots=True)
 class SequenceTaken:
-    """Not applied: other commands were applied under this sequence. Only a client with a bug is told so."""
+    """Not applied: other commands were applied under this sequence. This means a bug in the client."""
 
 
 Outcome: TypeAlias = Computed | SessionExpired | Fenced | WindowExceeded | Unreadable | SequenceTaken

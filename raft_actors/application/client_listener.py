@@ -2,8 +2,8 @@
 
 Never:  what a call does (actor.py), the client's side (raft_actors/client/server_link.py).
 
-A call through Ray costs the processors of a node ten times what a frame costs. The name of the socket is random, and
-told through Ray alone: a client that has it has asked the very process that listens, and none that Ray has replaced.
+A Ray call costs ten times the CPU time of a frame. The socket's name is random and available only through Ray, so a
+client that knows it has asked the very process that listens, not a process that Ray has replaced.
 """
 
 from __future__ import annotations
@@ -25,31 +25,31 @@ LOG: Final = logging.getLogger("raft_actors.application")
 Method: TypeAlias = Callable[[bytes], Awaitable[bytes]]
 
 CONNECTIONS_MAX: Final = 1024
-"""Processes of one node that are served so; all others call through Ray."""
+"""Client processes served by socket; any further clients call through Ray."""
 CALLS_MAX: Final = 64
-"""Calls of a connection at a time. Clients make fewer; what comes beyond waits in the socket."""
+"""Concurrent calls per connection. Clients make fewer; any excess waits in the socket."""
 BACKLOG: Final = 128
 RETRY_S: Final = 1.0
-"""Between attempts to listen, and to accept where there is no descriptor left."""
+"""Seconds before a retry when listening fails, or when accepting runs out of descriptors."""
 
 
 class ClientListener:
     """Listens for as long as the process lives. Used on one event loop."""
 
     def __init__(self, methods: Mapping[IpcKind, Method]) -> None:
-        """`methods`: what a frame of this kind calls."""
+        """`methods`: the handler for each kind of frame."""
         self._methods = methods
         self._connections: set[ClientConnection] = set()
         self._address = ""
         self._has_tried = asyncio.Event()
 
     async def address(self) -> str:
-        """Where to connect, for a process on this node; "": nowhere, call through Ray."""
+        """Returns the socket address for clients on this node, or "" if they must call through Ray."""
         await self._has_tried.wait()
         return self._address
 
     async def listen_for_ever(self) -> None:
-        """Accept connections; again after whatever goes wrong."""
+        """Accept connections, and listen again after any `OSError`."""
         while True:
             try:
                 with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
@@ -82,10 +82,10 @@ class ClientListener:
 
 
 class ClientConnection(asyncio.Protocol):
-    """One process and its calls: each is a task, and is answered under its number."""
+    """The connection of one client process. Each call runs as a task, and its answer carries its number."""
 
     def __init__(self, methods: Mapping[IpcKind, Method], connections: set[ClientConnection]) -> None:
-        """`connections`: it stands in there for as long as it is open."""
+        """`connections` holds this connection while it is open."""
         self._methods = methods
         self._connections = connections
         self._reader = FrameReader()
@@ -96,7 +96,7 @@ class ClientConnection(asyncio.Protocol):
     # -- asyncio.Protocol ---------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by name
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         self._connections.add(self)
 
     def data_received(self, data: bytes) -> None:
@@ -109,16 +109,16 @@ class ClientConnection(asyncio.Protocol):
         self._read_or_pause()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """asyncio: the client's process ended, or closed. What it has called goes on, as with a call through Ray."""
+        """asyncio: the client exited or closed the socket. Its calls continue, as they would through Ray."""
         self._connections.discard(self)
 
     def pause_writing(self) -> None:
-        """asyncio: the client takes no answers at the moment."""
+        """asyncio: the client has stopped reading answers."""
         self._takes_answers = False
         self._read_or_pause()
 
     def resume_writing(self) -> None:
-        """asyncio: it does again."""
+        """asyncio: the client reads answers again."""
         self._takes_answers = True
         self._read_or_pause()
 
@@ -138,7 +138,7 @@ class ClientConnection(asyncio.Protocol):
             answer = encode_frame(IpcKind.ANSWER, frame.number, await method(frame.payload))
         except Exception:
             LOG.exception("%s of a client failed", frame.kind.name)
-        finally:  # also of a method that was cancelled
+        finally:  # answer even if the method was cancelled
             if not self._transport.is_closing():
                 self._transport.write(answer)
 
@@ -148,7 +148,7 @@ class ClientConnection(asyncio.Protocol):
             self._read_or_pause()
 
     def _read_or_pause(self) -> None:
-        """Read on only while there are few calls, and their answers are taken."""
+        """Read only while fewer than `CALLS_MAX` calls run and the client reads its answers."""
         with contextlib.suppress(RuntimeError):  # it is closed, or was not paused
             if self._takes_answers and len(self._calls) < CALLS_MAX:
                 self._transport.resume_reading()

@@ -35,7 +35,7 @@ _QUERY: Final = Struct("<BI?")
 """Version, timeout in ms, linearizable. The requests follow, as pieces."""
 
 AttemptKey: TypeAlias = tuple[ClientId, int, int]
-"""Client, sequence, attempt: tells an attempt from all others. It is never used for a second try, at any server."""
+"""Client, sequence and attempt number: identifies an attempt. No retry reuses it, at any server."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,26 +43,26 @@ class Attempt:
     """Client to server: apply this batch, once. Answered by one `Answer`."""
 
     key: AttemptKey
-    """Its number rises with every try of this batch. It travels beside the batch, whose bytes stay as they are. A
-    second copy of the same number is the network's, and a server does not propose it (schedules 2 and 14)."""
+    """The attempt number rises with every retry, and travels outside the batch, whose bytes never change. A second copy
+    with the same number is a network duplicate, which a server does not propose (schedules 2 and 14)."""
     batch: bytes
     """The commands, encoded by `batches.encode_batch`."""
     command_count: int
     is_urgent: bool = False
-    """It goes ahead of others, and has room where they have none (schedule 25)."""
+    """Whether the attempt goes ahead of others and may use reserved capacity (schedule 25)."""
 
     @property
     def size_bytes(self) -> int:
-        """In a log entry."""
+        """The batch's size in a log entry."""
         return FRAME_BYTES + len(self.batch)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
-    """Applied, once. `index` and `term` are those of the entry that gave this answer (a retry's, if one was first)."""
+    """The batch was applied once. `index` and `term` name the entry that gave this answer, which may be a retry's."""
 
     results: bytes
-    """One for each command, as pieces."""
+    """One result per command, as pieces."""
     index: LogIndex
     term: Term
 
@@ -76,7 +76,7 @@ class TooLarge:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unknown:
-    """It may have happened, or may yet. For queries: no answer in time."""
+    """The batch may have been applied, or may still be. For queries: no answer came in time."""
 
     why: str
 
@@ -87,13 +87,13 @@ class Query:
 
     timeout_ms: int
     linearizable: bool
-    """False: from whatever state this member has, old as it may be."""
+    """False: read this member's state, however stale."""
     requests: list[bytes]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueryFailed:
-    """The machine raised for the request at this place; asking again will not help. `why` holds no values."""
+    """The machine raised for the request at this position; a retry will not help. `why` holds no user values."""
 
     place: int
     why: str
@@ -101,14 +101,14 @@ class QueryFailed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueryDone:
-    """The machine's answers, in order. They may be fewer than the requests, where they are large: ask for the rest
-    again."""
+    """The machine's answers, in order. If they are large, they may cover only the first requests, and the client sends
+    the rest again."""
 
     results: bytes
     """Answers as pieces; an empty one where the machine raised."""
     failed: tuple[QueryFailed, ...]
     applied_index: LogIndex
-    """How far the state had come (also what a client may open a session with)."""
+    """The applied index of the state that answered. A client may open a session with it."""
 
 
 Answer: TypeAlias = (
@@ -131,14 +131,13 @@ QUERY_ANSWER: Final[Codec[QueryAnswer]] = Codec(QueryAnswer, version=PROTOCOL_VE
 
 
 def encode_submit(batch: bytes, *, timeout_ms: int, attempt: int, is_urgent: bool = False) -> bytes:
-    """The one argument of a server's `submit`. `timeout_ms`: how long the client listens; afterwards an answer is of no
-    use. `attempt`: the number in its key."""
+    """Encode the argument of a server's `submit`. `timeout_ms`: how long the client waits for the answer. `attempt`:
+    the attempt number in the `AttemptKey`."""
     return _SUBMIT.pack(PROTOCOL_VERSION, timeout_ms, attempt, is_urgent) + batch
 
 
 def decode_submit(data: bytes) -> tuple[Attempt, int]:
-    """The attempt, and how long its client listens in ms. Raises `Malformed`, also for a batch with a wrong head
-    or length."""
+    """Returns the attempt and its timeout in ms. Raises `Malformed`, also for a batch with a wrong head or length."""
     _check(data, _SUBMIT)
     _, timeout_ms, attempt, is_urgent = _SUBMIT.unpack_from(data)
     batch = data[_SUBMIT.size :]
@@ -155,7 +154,7 @@ def encode_query(query: Query) -> bytes:
 
 
 def decode_query(data: bytes) -> Query:
-    """The reverse. Raises `Malformed`."""
+    """The reverse of `encode_query`. Raises `Malformed`."""
     _check(data, _QUERY)
     _, timeout_ms, linearizable = _QUERY.unpack_from(data)
     return Query(timeout_ms=timeout_ms, linearizable=linearizable, requests=split_pieces(data, _QUERY.size))

@@ -1,4 +1,4 @@
-"""Keys in order, and a view of them and of what they hold at one moment (docs/adr/0011).
+"""Sorted keys, and a point-in-time view of them and their values (docs/adr/0011).
 
 Never:  what they mean (sessions.py, kv/keyspace.py).
 """
@@ -15,7 +15,7 @@ from typing import Final, Generic, TypeVar
 V = TypeVar("V")
 
 BLOCK_KEYS_MAX: Final = 1024
-"""A block that grows beyond is cut in two. Anything from 256 to 4,096 takes 2 to 4 us a change at a million keys."""
+"""A larger block is split in two. With any size from 256 to 4,096, a change takes 2 to 4 us at a million keys."""
 
 
 class SortedKeys:
@@ -29,9 +29,9 @@ class SortedKeys:
         """Start from keys that are strictly ascending already."""
         step = BLOCK_KEYS_MAX // 2
         self._blocks = [list(ascending[at : at + step]) for at in range(0, len(ascending), step)] or [[]]
-        """All but the first hold something."""
+        """Only the first block may be empty."""
         self._bounds = [b"", *(block[0] for block in self._blocks[1:])]
-        """One for each block: its keys are not below, those of the blocks before it are."""
+        """The inclusive lower bound of each block. All keys of earlier blocks are below it."""
 
     def __iter__(self) -> Iterator[bytes]:
         for block in self._blocks:
@@ -59,7 +59,7 @@ class SortedKeys:
             del self._blocks[number], self._bounds[number]
 
     def block_from(self, key: bytes) -> list[bytes]:
-        """The next keys not below `key`, ascending, at most a block of them; none when there are none. A copy."""
+        """Returns a copy of up to one block of keys from `key` on, ascending; empty only if there are no such keys."""
         number = bisect_right(self._bounds, key) - 1
         for block in self._blocks[number : number + 2]:
             behind = block[bisect_left(block, key) :]
@@ -68,7 +68,7 @@ class SortedKeys:
         return []
 
     def walk_from(self, key: bytes) -> Iterator[bytes]:
-        """All keys not below `key`, ascending. The set must not change while one walks."""
+        """Yields all keys from `key` on, ascending. The set must not change during the iteration."""
         number = bisect_right(self._bounds, key) - 1
         for block in self._blocks[number : number + 1]:
             yield from block[bisect_left(block, key) :]
@@ -91,19 +91,19 @@ class Frozen(Generic[V]):
     """
 
     def __init__(self, keys: SortedKeys, find: Callable[[bytes], V | None], until: bytes | None = None) -> None:
-        """The owner's own keys, and the present value of one; None: it is missing. Values are never changed. `until`:
-        no key was above this one, and what is there now is of no interest."""
+        """`keys`: the owner's live keys. `find`: returns a key's current value, or None; values are never mutated.
+        `until`: an upper bound of the keys when frozen; later keys above it are ignored."""
         self._keys = keys
         self._find = find
         self._until = until
         self._passed: bytes | None = None
-        """The last key that was read; all below it were."""
+        """The last key read. All lower keys have been read too."""
         self._kept: dict[bytes, V | None] = {}
         self._changed: list[bytes] = []
-        """A heap of those keys in `_kept` that were there."""
+        """A heap of the keys in `_kept` that existed when the view was frozen."""
 
     def before_change(self, key: bytes) -> None:
-        """Its owner is about to write or remove this key."""
+        """Keep the key's old value if the view still needs it. The owner calls this before each write or removal."""
         if key in self._kept or (self._passed is not None and key <= self._passed):
             return
         if self._until is not None and key > self._until:
@@ -113,11 +113,11 @@ class Frozen(Generic[V]):
             heapq.heappush(self._changed, key)
 
     def items(self) -> Iterator[tuple[bytes, V]]:
-        """All keys and values of that moment, ascending. Anything may change between two of them."""
+        """Yields the frozen keys and values, ascending. The owner may change anything between two items."""
         return chain.from_iterable(self._runs())
 
     def _runs(self) -> Iterator[list[tuple[bytes, V]]]:
-        """Up to a block of them at a time, each read in one go: that costs a quarter of reading key by key."""
+        """Yields the items block by block, which costs a quarter of reading key by key."""
         keys = self._block_from(b"")
         while keys:
             self._passed = keys[-1]
@@ -130,7 +130,7 @@ class Frozen(Generic[V]):
         return block if self._until is None else block[: bisect_right(block, self._until)]
 
     def _read(self, keys: list[bytes]) -> list[tuple[bytes, V]]:
-        """These keys, which are there now, and those up to the last of them that are not any more."""
+        """Returns the frozen items up to the last of these live keys, including items that were removed since."""
         kept = self._kept
         unchanged = [key for key in keys if key not in kept] if kept else keys
         found = [(key, stored) for key in unchanged if (stored := self._find(key)) is not None]
@@ -138,7 +138,7 @@ class Frozen(Generic[V]):
         return sorted(found + changed, key=itemgetter(0)) if changed else found
 
     def _changed_until(self, last: bytes | None) -> list[tuple[bytes, V]]:
-        """Those up to this key that were changed or removed, as they were. None: all that are left."""
+        """Pop the old values of the changed or removed keys up to `last`. None pops all that remain."""
         found = []
         while self._changed and (last is None or self._changed[0] <= last):
             key = heapq.heappop(self._changed)

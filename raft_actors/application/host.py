@@ -1,4 +1,4 @@
-"""The application beside a peer, whatever its state machine: applies what is committed, and answers who waits.
+"""The application beside a peer, whatever its state machine: applies what is committed, and answers callers.
 
 Never:  threads, clocks, Ray. A shell carries bytes to and from it, resolves futures with `take_answers`, and calls
         `expire` now and then.
@@ -66,7 +66,7 @@ class StateChain:
         self._checkpoints: OrderedDict[LogIndex, bytes] = OrderedDict()
 
     def restore(self, value: bytes) -> None:
-        """Go on from a snapshot's. What was compared before is not ours any more."""
+        """Continue from a snapshot's chain, and drop the earlier checkpoints."""
         self.value = value
         self._checkpoints.clear()
 
@@ -91,11 +91,11 @@ class StateChain:
 
 
 STATE_FORMAT: Final = "raft-actors state 2"
-"""First field of a snapshot; another one is refused."""
+"""First field of a snapshot; any other value is refused."""
 
 ANSWER_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Results of one call with queries, but for the last of them: a thousand large values at once would hold up everyone
-who asks this member."""
+"""Limit on the results of one query call, which only the last result may exceed. A thousand large values at once would
+delay all other callers of this member."""
 
 NOTHING_AGREED: Final = Checkpoint(index=LogIndex(0), chain=bytes(CHAIN_BYTES))
 """How a snapshot says that no point was agreed."""
@@ -123,8 +123,8 @@ class ApplicationHost:
         limits: HostLimits | None = None,
         ended: EndedAttempts | None = None,
     ) -> None:
-        """`machine` and `sessions` as the genesis record says; `limits` are this process's own, and so are the attempts
-        that `ended` at a host before this one."""
+        """`machine` and `sessions` follow the genesis record. `limits` are local to this process, and so is `ended`,
+        which holds the attempts that ended at earlier hosts."""
         limits = limits or HostLimits()
         self._machine = machine
         self._batch_machine = BatchMachine(machine)
@@ -133,14 +133,14 @@ class ApplicationHost:
         self._proposals = Proposals(limits, EndedAttempts(limits.attempts_remembered_max) if ended is None else ended)
         self._reads = Reads(limits)
         self.epoch: Epoch | None = None
-        """Under which the host is attached; None: it is not."""
+        """The epoch of the current attachment; None while detached."""
         self.applied_index = LogIndex(0)
         """The last entry applied; 0 before the first."""
         self._applied_term = Term(0)
         self.stopped: Stopped | None = None
-        """Why this host applies nothing any more, as the peer is told; None: it does."""
+        """Why this host has stopped applying, as reported to the peer; None while it runs."""
         self.provenance: Provenance | None = None
-        """Provenance of the snapshot that this state went on from; None: every entry was applied here."""
+        """Provenance of the snapshot that this state was restored from; None: every entry was applied here."""
 
     @property
     def applied(self) -> EntryId:
@@ -153,7 +153,7 @@ class ApplicationHost:
 
     @property
     def state_bytes(self) -> int:
-        """Size of the machine's state, as it says itself; 0 where it says none."""
+        """Size of the state as the machine reports it; 0 if it reports none."""
         size_bytes = getattr(self._machine, "size_bytes", 0)
         return size_bytes if isinstance(size_bytes, int) else 0  # a user's machine may mean something else by it
 
@@ -167,7 +167,7 @@ class ApplicationHost:
         return self._chain.checkpoints(LogIndex(0), self.applied_index)
 
     def take_answers(self) -> tuple[list[tuple[Ticket, Answer]], list[tuple[Ticket, QueryAnswer]]]:
-        """What ended since the last call: answers of attempts, answers of queries."""
+        """Returns the answers collected since the last call: those for attempts, and those for queries."""
         return self._proposals.take_answers(), self._reads.take_answers()
 
     # -- the peer -----------------------------------------------------------------------------------------------------
@@ -175,8 +175,8 @@ class ApplicationHost:
     def attach(self, epoch: Epoch) -> None:
         """The peer accepted `epoch` and sends entries from `applied_index + 1`. Raises `ApplicationStopped`.
 
-        What was handed to the peer before ends unknown. If the peer says that the state cannot go on, the shell makes
-        a new host instead, and detaches this one.
+        Earlier proposals end as unknown. If the peer cannot continue from this state, the shell detaches this host and
+        creates a new one instead.
         """
         self._raise_if_stopped()
         assert epoch != self.epoch, "an epoch is drawn anew for every attachment"
@@ -184,14 +184,14 @@ class ApplicationHost:
         self._proposals.attach()
 
     def detach(self) -> None:
-        """The peer is gone. Everyone who waits is answered, and so is everyone who comes, until the next `attach`."""
+        """The peer is gone: answer all waiting callers, and refuse new attempts until the next `attach`."""
         self._end_epoch(PEER_GONE)
 
     def apply(self, request: Apply) -> ApplyAnswer:
-        """Apply the entries that are not applied yet, if they follow on what is, under the present epoch.
+        """Apply the new entries, provided that they leave no gap and belong to the current epoch.
 
-        Raises `ApplicationStopped` when the machine does, and on every later call: how much of the failed
-        command the state holds is unknown.
+        Raises `ApplicationStopped` if the machine raises, and on every later call: the failed command may be partly
+        applied.
         """
         self._raise_if_stopped()
         if request.epoch != self.epoch:
@@ -218,25 +218,25 @@ class ApplicationHost:
     # -- snapshots ----------------------------------------------------------------------------------------------------
 
     def snapshot(self, provenance: Provenance) -> Iterator[bytes]:
-        """The state after `applied`, as it is at this call, in pieces; what is applied meanwhile does not show in them.
+        """Returns the current state, up to `applied`, in pieces. Entries applied after this call do not affect them.
 
         Provenance, sessions, state chain and the machine's own snapshot: docs/FORMATS.md. Raises `ApplicationStopped`.
         """
         self._raise_if_stopped()
         agreed = provenance.agreed
-        if agreed is None or agreed.index > self.applied_index:  # of a state before this one, which was further on
+        if agreed is None or agreed.index > self.applied_index:  # agreed for a previous state that was further ahead
             agreed = NOTHING_AGREED
         fields: list[int | bytes | str] = [STATE_FORMAT, self.applied_index, self._applied_term, self._chain.value]
         fields += [provenance.computed_by, agreed.index, agreed.chain]
         machine = self._pieces()
-        # A machine that is a generator looks at its state when its first piece is asked for: that has to be now.
+        # A generator reads the machine's state only when its first piece is requested, so request that now.
         first = itertools.islice(machine, 1)
         return itertools.chain(pack_fields(itertools.chain(fields, self._sessions.fields())), tuple(first), machine)
 
     def restore(self, chunks: Iterable[memoryview]) -> None:
-        """Go on from a snapshot. For a host that has applied nothing yet.
+        """Restore a snapshot into a host that has applied nothing yet.
 
-        Raises `Malformed`, or what the machine raises for its part; this host is of no use then.
+        Raises `Malformed`, or any exception from the machine's `restore`; the host is then unusable.
         """
         assert self.applied_index == 0, "a host that has applied something is not restored, another one is made"
         assert self.epoch is None, "a host is restored before it is attached"
@@ -264,7 +264,7 @@ class ApplicationHost:
         self._proposals.submit(ticket, attempt, deadline_ms)
 
     def next_proposal(self, preface: bytes | None = None) -> Proposal | None:
-        """What to propose to the peer next; None: nothing now. To be asked again whenever one may have ended.
+        """Returns the next proposal for the peer, or None. Call it again whenever a proposal may have ended.
 
         `preface`: a command for the machine that has to be applied right before those of the callers.
         """
@@ -282,7 +282,7 @@ class ApplicationHost:
         self._reads.read(ticket, requests, index, self.applied_index, deadline_ms, self._query)
 
     def expire(self, now_ms: int) -> None:
-        """Answer everyone whose deadline has come. To be called a few times a second; nearly free when nothing ends."""
+        """Answer the callers whose deadline has passed. Call it a few times a second; it is cheap if none expire."""
         self._proposals.expire(now_ms)
         self._reads.expire(now_ms)
 
@@ -310,7 +310,7 @@ class ApplicationHost:
             yield from map(_bytes, self._machine.snapshot())
 
     def _query(self, requests: Sequence[bytes]) -> QueryDone:
-        """The machine's answers to the first of them: as many as `ANSWER_BYTES_MAX` allows, and one at least."""
+        """Answer the first requests: as many as `ANSWER_BYTES_MAX` allows, and at least one."""
         results: list[bytes] = []
         failed: list[QueryFailed] = []
         size_bytes = 0
@@ -332,7 +332,7 @@ class ApplicationHost:
         return due_ms if is_time else None
 
     def _run(self, index: LogIndex, commands: list[bytes]) -> bytes:
-        """Sessions' `Run`."""
+        """Apply the commands to the machine and return their results (`sessions.Run`)."""
         try:
             results = self._batch_machine.apply_batch(commands)
             if len(results) != len(commands):
@@ -344,7 +344,7 @@ class ApplicationHost:
             raise self._stop(index, failure) from failure
 
     def _stop(self, index: LogIndex, failure: BaseException) -> ApplicationStopped:
-        """The machine raised, and may have made a part of the change."""
+        """Stop this host: the machine raised, and may have applied part of the change."""
         self.stopped = Stopped(index=index, why=_place_of(failure))
         self._end_epoch(STOPPED)
         return self._stop_error(self.stopped)
@@ -380,13 +380,13 @@ def _read_provenance(reader: FieldReader, applied_index: int) -> Provenance:
 
 
 def _bytes(result: object) -> bytes:
-    """What the machine gave, if it kept its promise to give bytes; a mutable buffer could change after hashing."""
+    """Check that the machine returned `bytes`; a mutable buffer could change after hashing."""
     if type(result) is not bytes:
         raise TypeError(f"a state machine answers in bytes, not {type(result).__name__}")
     return result
 
 
 def _place_of(failure: BaseException) -> str:
-    """Which exception and where, without its text: that may hold values."""
+    """Returns the exception's type and location, without its message, which may contain user values."""
     where = traceback.extract_tb(failure.__traceback__)[-1]
     return f"{type(failure).__name__} in {where.name} ({where.filename}:{where.lineno})"

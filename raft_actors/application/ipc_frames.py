@@ -15,7 +15,7 @@ from raft_actors.application.packing import Malformed
 PAYLOAD_BYTES_MAX: Final = 64 * 1024 * 1024
 """Longest payload that is read; the largest apply call and proposal are far below."""
 ANSWER_BYTES_MAX: Final = 2**32 - 1
-"""Longest answer to a client: a thousand large values may be in it. It is as much as a head can say."""
+"""Longest answer to a client, which may hold a thousand large values: the most that the length field allows."""
 
 _HEAD: Final = Struct("<IBQ")
 """Length of the payload, kind, number."""
@@ -35,11 +35,11 @@ class IpcKind(IntEnum):
     TERM_LOST = 9
     ASK_SLICE = 10
     SLICE = 11
-    """Number: the job. Payload: length of the encoded slice, that, and its bytes."""
+    """Number: the job. Payload: the length of the encoded `Slice`, the `Slice`, and its data."""
     SLICE_REFUSED = 12
     PROPOSE_URGENTLY = 13
     SUBMIT = 14
-    """From here on between a client and a server; payloads as of the server's methods."""
+    """This and the following kinds pass between client and server, with the payloads of the server's methods."""
     QUERY = 15
     WATCH = 16
     ANSWER = 17
@@ -73,7 +73,7 @@ class FrameReader:
         self._held = bytearray()
 
     def feed(self, data: bytes) -> Iterator[IpcFrame]:
-        """The frames that are complete now. Raises `Malformed`; the stream is of no use after that."""
+        """Yields the frames that are now complete. Raises `Malformed`, after which the stream is unusable."""
         self._held += data
         at = 0
         while len(self._held) - at >= _HEAD.size:

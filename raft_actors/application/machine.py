@@ -1,22 +1,21 @@
-"""What a user's state machine is to us: four methods, and how one is made.
+"""The interface of a user's state machine: its four methods, and how it is created.
 
 Never:  sessions, epochs, waiting (the host does all that for every machine alike).
 
-The promises. `apply` is a function of the state and the command alone: no clock, no random numbers, no iteration over
+The contract. `apply` is a function of the state and the command alone: no clock, no random numbers, no iteration over
 sets, no knob of this process. It checks before it changes anything; a refusal is a result, in bytes, like any other. If
-it raises all the same, this replica stops, because how much of the change it made is unknown.
+it raises anyway, this replica stops, because how much of the change it made is unknown.
 
-A machine may have more, each by itself:
+A machine may also define any of these:
 
-- `apply_batch(commands)`: several commands at once, of the entry that `begin_entry` named last. Its results are those
-  of `apply` for one after the other; it is there to be quicker.
+- `apply_batch(commands)`: a faster way to apply several commands of the entry that `begin_entry` named last. Its
+  results must equal those of calling `apply` on each command in order.
 - `begin_entry(index, stamp_ms)`: called before the commands of each log entry, and for entries without commands too.
-  `stamp_ms` is log time: it never falls, is the same on all members, and is no wall time.
-- `next_due_ms`: a property, the log time at which it next wants an entry, whatever is in it; None: it waits for
-  nothing.
+  `stamp_ms` is log time: it never decreases, is the same on all members, and is not wall time.
+- `next_due_ms`: a property, the log time at which the machine next needs an entry of any kind, or None.
 
-A machine may have a property `size_bytes` besides: about how much memory its state takes. When that has shrunk by much,
-its process gives the memory back to the system.
+An optional property `size_bytes` estimates the memory that the state takes. When it has shrunk substantially, the
+process returns the freed memory to the system.
 """
 
 from __future__ import annotations
@@ -32,24 +31,24 @@ class StateMachine(Protocol):
     """A replicated state machine (Raft §2). Used by one thread at a time."""
 
     def apply(self, index: int, command: bytes) -> bytes:
-        """Change the state by one command, of the log entry at `index` (several commands may share one index)."""
+        """Apply one command of the log entry at `index` and return its result. Several commands may share an index."""
 
     def query(self, request: bytes) -> bytes:
-        """Answer from the state without changing it. An exception answers this one query and stops nothing."""
+        """Answer from the state without changing it. An exception fails only this query."""
 
     def snapshot(self) -> Iterator[bytes]:
-        """The whole state as it is when the first piece is asked for, in pieces of any size.
+        """Yield the whole state, as it is when the first piece is requested, in pieces of any size.
 
-        The first one is asked for at once; what `apply` does between two of them must not show in those that follow.
-        A piece that takes long to make holds up everybody who asks this member meanwhile.
+        The host requests the first piece at once. `apply` may run between two pieces, and its changes must not appear
+        in later pieces. A piece that is slow to produce delays all callers of this member.
         """
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
-        """Replace the state by the one that `snapshot` gave; its bytes come cut in other places."""
+        """Replace the state with the output of `snapshot`. The bytes are the same, but the chunk boundaries differ."""
 
 
 class BatchMachine:
-    """A state machine as the host applies a log entry to it: with the methods that it lacks."""
+    """Wraps a state machine for the host, with defaults for `begin_entry` and `apply_batch`."""
 
     def __init__(self, machine: StateMachine) -> None:
         self._apply = machine.apply
@@ -73,8 +72,8 @@ class BatchMachine:
 
 @contextmanager
 def contained() -> Iterator[None]:
-    """Around a machine's code: `sys.exit()` in it is a failure like any other. It would end the process, and then those
-    of the other members, because clients ask the next one."""
+    """Turn `sys.exit()` in a machine's code into an ordinary failure. Otherwise it would end this process, and then
+    those of the other members, as clients retry there."""
     try:
         yield
     except (SystemExit, KeyboardInterrupt) as ending:
@@ -86,10 +85,10 @@ MachineSource: TypeAlias = type[StateMachine] | Callable[[bytes], StateMachine]
 
 
 def create_machine(source: MachineSource, settings: bytes) -> StateMachine:
-    """A fresh machine. `settings` are replicated (core's `Genesis.settings`), so all members make the same one.
+    """Create a machine. `settings` are replicated (core's `Genesis.settings`), so all members create equal machines.
 
-    A factory that does not know the settings' version refuses by raising. Raises `ConfigError` when what comes out
-    lacks one of the four methods.
+    A factory must raise if it does not know the settings' version. Raises `ConfigError` if the machine lacks one of the
+    four methods.
     """
     with contained():
         machine: StateMachine = source() if isinstance(source, type) else source(settings)

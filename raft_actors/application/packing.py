@@ -1,4 +1,4 @@
-"""Bytes and back, with a check of every field. Never pickle.
+"""Encoding and decoding, with a check of every field. Never pickle.
 
 Never:  which messages exist (peer_protocol.py, client_protocol.py), what a state's fields mean (sessions.py, host.py,
         kv/machine.py), files and checksums (raft_actors/storage).
@@ -46,11 +46,11 @@ TEXT_CHARS_MAX: Final = 4_096
 
 
 SHORT_BYTES_MAX: Final = 1_024
-"""So short a message cannot announce more than some megabytes, however it nests its lists."""
+"""A message this short can announce only a few megabytes, however it nests its lists."""
 
 
 class Malformed(RefusedError, ValueError):
-    """These bytes are no message of this version: drop and count them, and check that both sides run the same code."""
+    """The bytes are not a message of this version: drop and count them, and check that both sides run the same code."""
 
 
 _Pack: TypeAlias = Callable[[Any], Any]
@@ -61,8 +61,8 @@ _Pair: TypeAlias = tuple[_Pack, _Unpack]
 def require_whole(data: bytes, start: int = 0) -> None:
     """Raise ValueError unless `data` holds, from `start` on, every element that its msgpack announces.
 
-    msgpack makes room for a list when it reads the list's length. A list in a list in a list, 5 bytes each, so asks for
-    a hundred megabytes with some kilobytes. This looks at all of it first and makes nothing.
+    msgpack allocates a list as soon as it reads the length. A few kilobytes of nested lists, 5 bytes each, can thus
+    demand a hundred megabytes. This check scans all the data first without building objects.
     """
     if len(data) <= SHORT_BYTES_MAX or (b"\xdd" not in data and b"\xdc" not in data):
         return  # a list of more than 15 elements begins with one of these
@@ -135,7 +135,7 @@ def _as_is(value: Any) -> Any:
 
 
 def _plain(kind: type, expected: str, fits: Callable[[Any], bool] | None = None) -> _Unpack:
-    """Takes values of this very type alone, if they fit."""
+    """Returns an unpacker that accepts only values of exactly this type that satisfy `fits`."""
 
     def unpack(value: Any) -> Any:
         if type(value) is not kind or (fits is not None and not fits(value)):
@@ -224,7 +224,7 @@ def _pair_for_union(kinds: Sequence[Any]) -> _Pair:
 
 
 def _shape(value: Any) -> str:
-    """What a value is, without what it says: values of users do not belong in texts."""
+    """Describe a value's type and length, but not its content: user values do not belong in error messages."""
     return f"{type(value).__name__} of {len(value)}" if isinstance(value, bytes | str | list) else type(value).__name__
 
 
@@ -232,7 +232,7 @@ def _shape(value: Any) -> str:
 
 
 PIECE_OVERHEAD_BYTES: Final = 5
-"""What a piece takes beside itself, at most."""
+"""Largest encoding overhead of one piece."""
 _ONLY_BYTES: Final = frozenset({bytes})
 
 
@@ -243,15 +243,15 @@ def join_pieces(pieces: Sequence[bytes]) -> bytes:
 
 
 def count_pieces(data: bytes, start: int = 0) -> int:
-    """How many pieces fill `data` from `start` to its end. It follows their lengths and makes none of them, so it does
-    not see whether they are byte strings. Raises `Malformed`."""
+    """Count the pieces that fill `data` from `start` to its end. The pieces are skipped, not decoded, so their type is
+    not checked. Raises `Malformed`."""
     unpacker = msgpack.Unpacker(max_buffer_size=len(data) + PIECE_OVERHEAD_BYTES)
     try:
         unpacker.feed(memoryview(data)[start:])
         unpacker.skip()
         if unpacker.tell() != len(data) - start:
             raise msgpack.ExtraData(None, None)
-        unpacker.feed(data[start : start + PIECE_OVERHEAD_BYTES])  # the head once more: `skip` tells nothing of it
+        unpacker.feed(data[start : start + PIECE_OVERHEAD_BYTES])  # reread the head: `skip` returns no count
         count: int = unpacker.read_array_header()
     except (ValueError, msgpack.UnpackException) as failure:
         raise Malformed(f"{len(data) - start} bytes are no pieces: {type(failure).__name__}") from failure
@@ -261,10 +261,10 @@ def count_pieces(data: bytes, start: int = 0) -> int:
 
 
 def split_pieces(data: bytes, start: int = 0) -> list[bytes]:
-    """The pieces that fill `data` from `start` to its end, each with memory of its own. Raises `Malformed`.
+    """Returns copies of the pieces that fill `data` from `start` to its end. Raises `Malformed`.
 
-    It gives up at a second list and at the first map or extension: every member opens a batch of the log, again at each
-    restart, so other things than pieces must not cost much more than pieces do.
+    Decoding stops at a second list, or at the first map or extension. Every member decodes each batch in the log, and
+    again at each restart, so malformed data must not cost much more than valid data.
     """
     lists: list[list[Any]] = []
 
@@ -302,13 +302,13 @@ F = TypeVar("F", int, bytes, str)
 
 
 PIECE_FIELDS: Final = 64
-"""A piece for each field would take three times as long, from here to the slices of a snapshot."""
+"""Fields per piece. With one piece per field, producing a snapshot's slices would take three times as long."""
 LONG_BYTES: Final = 4_096
-"""A field from this length on ends its piece: pieces stay short."""
+"""A field at least this long ends its piece, which keeps pieces short."""
 
 
 def pack_fields(fields: Iterable[int | bytes | str]) -> Iterator[bytes]:
-    """Some fields in each piece; never containers, so a reader allocates nothing that the bytes do not hold."""
+    """Pack the fields, several per piece. There are no containers, so a reader allocates only what the bytes hold."""
     packer = msgpack.Packer(autoreset=False)
     count = 0
     for field in fields:
@@ -333,7 +333,7 @@ class FieldReader:
         self._unpacker = msgpack.Unpacker(max_array_len=0, max_map_len=0, max_ext_len=0)
 
     def read(self, kind: type[F]) -> F:
-        """The next field. Raises `Malformed` for one of another type, and at the end."""
+        """Returns the next field. Raises `Malformed` if it has another type, or if the stream has ended."""
         value = self._next()
         if type(value) is not kind:
             raise Malformed(f"a {type(value).__name__} where a {kind.__name__} belongs")
@@ -347,12 +347,12 @@ class FieldReader:
         return count
 
     def require_end(self) -> None:
-        """Nothing follows. Raises `Malformed`."""
+        """Raises `Malformed` if any bytes remain."""
         if any(map(len, self.rest())):
             raise Malformed("bytes behind its end")
 
     def rest(self) -> Iterator[memoryview]:
-        """The stream behind the fields that were read, which may not be read any more."""
+        """Yields the rest of the stream. No more fields may be read afterwards."""
         behind = self._chunk[self._unpacker.tell() - self._begin :]
         if behind:
             yield behind

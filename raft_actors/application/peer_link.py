@@ -2,9 +2,9 @@
 
 Never:  what is said (peer_protocol.py), what follows from it (actor.py).
 
-Ray tells the end of an actor after 1.3 to 1.9 s; the kernel tells us at once. The end of the socket would not do: a
-peer that lives cuts off an application that lags. So we watch the process itself, by a descriptor of its own (pidfd),
-and nothing is told where there is none: in another pid namespace, or on a kernel before 5.3.
+Ray reports an actor's death after 1.3 to 1.9 s; the kernel reports it at once. A closed socket proves nothing, because
+a live peer disconnects a lagging application. So we watch the process itself through a pidfd. Nothing is reported where
+that is unavailable: in another pid namespace, or on a kernel before 5.3.
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ from raft_actors.process import keep_from_forks, pid_behind, same_user
 
 
 class Application(Protocol):
-    """The application behind the link. All of it is called on the loop."""
+    """The application's callbacks for the link. All run on the event loop."""
 
     def peer_attached(self, answer: peer_protocol.AttachAnswer) -> None:
         """The peer's answer to an attach; entries may follow at once."""
 
     def peer_applies(self, request: peer_protocol.Apply) -> peer_protocol.ApplyAnswer:
-        """Committed entries."""
+        """Apply committed entries."""
 
     def peer_refuses(self, number: int, refusal: peer_protocol.ProposeRefusal) -> None:
-        """It did not append the proposal of this number."""
+        """The peer did not append the proposal with this number."""
 
     def peer_lost_term(self, news: peer_protocol.TermLost) -> None:
         """The peer no longer leads."""
 
     def peer_asks_slice(self, asked: peer_protocol.AskSlice, link: PeerLink) -> None:
-        """It wants the next bytes of the state."""
+        """The peer requests the next slice of the state."""
 
     def peer_gone(self) -> None:
         """The connection ended."""
@@ -58,7 +58,7 @@ class PeerLink(asyncio.Protocol):
     """One connection to the peer."""
 
     def __init__(self, application: Application, pid: int) -> None:
-        """`pid`: of the peer's process."""
+        """`pid` identifies the peer's process."""
         self._application = application
         self.pid = pid
         self._reader = FrameReader()
@@ -69,7 +69,7 @@ class PeerLink(asyncio.Protocol):
     @classmethod
     async def connect(cls, address: str, application: Application) -> PeerLink | None:
         """A connection to the peer at `address`, or None when no process of our user listens there."""
-        # Connected here, not by the loop: uvloop, which Ray takes where it is installed, knows no abstract addresses.
+        # Connect here, not through the loop: uvloop, which Ray uses if installed, lacks abstract addresses.
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         keep_from_forks(connection)
         connection.setblocking(False)
@@ -95,15 +95,15 @@ class PeerLink(asyncio.Protocol):
         self._write(kind, proposal.number, proposal.data)
 
     def read(self, ended: Callable[[peer_protocol.ReadAnswer | None], None]) -> None:
-        """Ask from which index on a state is new enough. `ended` is called once; with None when that is not known."""
+        """Request a read index. `ended` is called once, with the answer or with None if there is none."""
         self._write(IpcKind.READ, self._reads.begin(ended), peer_protocol.READ.encode(peer_protocol.Read()))
 
     def slice(self, job: int, slice_: Slice, data: bytes) -> None:
-        """Bytes of the state, where the object store has no room for them."""
+        """Send a slice of the state over the socket instead of through the object store."""
         self._write(IpcKind.SLICE, job, encode_slice(slice_, data))
 
     def refuse_slice(self, refused: peer_protocol.SliceRefused) -> None:
-        """There will be no bytes."""
+        """Tell the peer that the requested slice will not come."""
         self._write(IpcKind.SLICE_REFUSED, 0, peer_protocol.SLICE_REFUSED.encode(refused))
 
     def close(self) -> None:
@@ -113,7 +113,7 @@ class PeerLink(asyncio.Protocol):
     # -- asyncio.Protocol ---------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by name
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -125,7 +125,7 @@ class PeerLink(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """asyncio: the peer's process ended, or one side closed."""
         self.gone.set()
-        self._application.peer_gone()  # first, so that what ends below is not tried again here
+        self._application.peer_gone()  # first, so that the reads that fail below are not retried on this link
         self._reads.end_all()
 
     # -- inside -------------------------------------------------------------------------------------------------------
@@ -142,7 +142,7 @@ class PeerLink(asyncio.Protocol):
                 answer = self._application.peer_applies(peer_protocol.decode_apply(frame.payload))
                 self._write(IpcKind.APPLY_ANSWER, frame.number, peer_protocol.APPLY_ANSWER.encode(answer))
                 if isinstance(answer, peer_protocol.WrongEpoch):
-                    self.close()  # the two do not agree on who is attached: begin again
+                    self.close()  # the two sides disagree on the epoch: reconnect
             case IpcKind.TERM_LOST:
                 self._application.peer_lost_term(peer_protocol.TERM_LOST.decode(frame.payload))
             case IpcKind.ASK_SLICE:
@@ -157,7 +157,7 @@ class PeerLink(asyncio.Protocol):
 
 
 REFRESH_S: Final = 60.0
-"""How often new members are looked for, beside each time that the peer was attached to."""
+"""Seconds between two lookups of the other members. Each attachment also triggers a lookup."""
 
 
 class PeerEnd:
@@ -173,9 +173,9 @@ class PeerEnd:
         """Descriptor of the process that is watched."""
 
     def watch(self, pid: int, attached: Attached) -> None:
-        """This process is the peer that has just answered `attached`; when it ends, the others are told once.
+        """Watch the process of the peer that has just answered `attached`. When it ends, notify the other peers once.
 
-        The pid may be another process's by now: then the peer has ended before, and what is told is still true.
+        If the pid has been reused by now, the peer has already ended, so the notice is still true.
         """
         self._forget()
         self._look.set()
@@ -186,13 +186,13 @@ class PeerEnd:
         except ProcessLookupError:
             self._tell(encode_ended(ended))
         except OSError:
-            return  # the silence of the peer will tell
+            return  # the other peers will notice the silence instead
         else:
             asyncio.get_running_loop().add_reader(self._process, self._tell, encode_ended(ended))
 
     async def know_others_for_ever(self) -> None:
         while True:
-            with contextlib.suppress(RayError):  # Ray's head is away: those that we know will do
+            with contextlib.suppress(RayError):  # Ray's head is down: keep the cached handles
                 self._others = await asyncio.to_thread(self._find_others)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(REFRESH_S):
@@ -202,7 +202,7 @@ class PeerEnd:
     def _tell(self, ended: bytes) -> None:
         self._forget()
         for peer in self._others:
-            with contextlib.suppress(RayError):  # it is gone itself
+            with contextlib.suppress(RayError):  # that peer is gone too
                 peer.peer_ended.remote(ended)
 
     def _forget(self) -> None:

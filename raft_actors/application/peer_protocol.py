@@ -4,11 +4,11 @@ Never:  frames (ipc_frames.py), what follows from them (host.py on the applicati
         other).
 
 The application attaches with an epoch that it drew; from then on the peer sends it committed entries, at most two
-calls at a time. Both sides may doubt a call and send it again: entries are numbered, so nothing is applied twice.
+calls at a time. Either side may retry a call: entries are numbered, so nothing is applied twice.
 
 Every write crosses between the two processes twice. A call through Ray costs nearly a millisecond of processor time in
 all, a frame on a Unix socket some tens of microseconds (docs/adr/0008); and a socket ends the moment its process does,
-where Ray hides a death for more than a second.
+where Ray takes more than a second to report a crash.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ class Checkpoint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Provenance:
-    """Origin of a state (schedule 8): a copy of a state says nothing about whether it was computed well."""
+    """Origin of a state (schedule 8): a copy of a state is no evidence that it was computed correctly."""
 
     computed_by: DirectoryId
-    """The member whose application did, up to the snapshot that this one goes on from."""
+    """The member whose application computed the state, up to the snapshot that it was restored from."""
     agreed: Checkpoint | None
-    """The last point at which a majority had computed the same, as far as that member knew."""
+    """The last checkpoint on which a majority agreed, as far as that member knew."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,11 +64,11 @@ class Attach:
     cluster_id: ClusterId | None
     """The cluster whose state the application has; None: an application without state."""
     applied_index: LogIndex
-    """Up to where it has applied; 0 without state."""
+    """The last index that the application has applied; 0 without state."""
     checkpoints: tuple[Checkpoint, ...]
-    """The chains it still has; a peer that restarted has lost its own note of them."""
+    """The checkpoints that the application still has; a restarted peer has lost its own copy."""
     provenance: Provenance | None
-    """Provenance of the snapshot that it went on from; None: it has applied every entry itself."""
+    """Provenance of the snapshot that the application restored; None: it has applied every entry itself."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,22 +79,22 @@ class Attached:
     settings: bytes
     """Core's `Genesis.settings`; see settings.py."""
     first_index: LogIndex
-    """`applied_index + 1` when the state can go on; otherwise the application begins anew, at 1."""
+    """`applied_index + 1` if the application can keep its state; otherwise 1, and it starts over."""
     directory_id: DirectoryId
     start_count: int
-    """With `directory_id` the peer's incarnation: another one means that answers of the one before are lost."""
+    """This and `directory_id` form the peer's incarnation. Answers owed by an earlier incarnation are lost."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restore:
-    """Not attached: the log does not reach back to your state. Go on from this snapshot (slices.py), attach again."""
+    """Not attached: the log does not reach back to your state. Restore this snapshot (slices.py), then attach again."""
 
     cluster_id: ClusterId
     settings: bytes
     """Settings of the cluster, as in `Attached`."""
     term: Term
     index: LogIndex
-    """With `term` the last entry that the snapshot covers."""
+    """This and `term` identify the last entry that the snapshot covers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,7 +103,7 @@ class NotReady:
 
     why: str
     has_failed: bool = False
-    """It stopped for good, and perhaps because of this very state: no client is to be told anything of it."""
+    """Whether the peer has stopped for good. This state may be the cause, so clients must not read it."""
 
 
 # -- apply ------------------------------------------------------------------------------------------------------------
@@ -117,8 +117,8 @@ class Apply:
     first_index: LogIndex
     entries: tuple[Entry, ...]
     proposals: Mapping[LogIndex, int] = field(default_factory=dict)
-    """By index the number under which this application proposed the entry, to a peer that led until it was committed.
-    The others are not known to be this application's."""
+    """Proposal numbers by index, for entries that this application proposed to a peer that led until they committed.
+    Other entries are not known to be this application's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,14 +128,14 @@ class Applied:
     applied_index: LogIndex
     chain: bytes
     checkpoints: tuple[Checkpoint, ...]
-    """Those that lie in the request, once more if the request was a repetition."""
+    """The checkpoints within the request's entries, reported again if the request is a retry."""
     next_due_ms: int | None = None
-    """The log time at which the state machine next wants an entry, whatever is in it; None: it waits for nothing."""
+    """The log time at which the state machine next needs an entry of any kind, or None."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gap:
-    """Nothing applied: the request begins too far on. Send from `applied_index + 1`, or end the epoch if you cannot."""
+    """Nothing applied: entries are missing. Send from `applied_index + 1`, or end the epoch if you cannot."""
 
     applied_index: LogIndex
 
@@ -159,7 +159,7 @@ class TermLost:
 
     epoch: Epoch
     proposals: tuple[int, ...]
-    """Their numbers. Apply calls behind this message do not name them any more."""
+    """The proposals' numbers. Later apply calls no longer name them."""
 
 
 # -- snapshots --------------------------------------------------------------------------------------------------------
@@ -167,17 +167,17 @@ class TermLost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AskSlice:
-    """Peer to application: the bytes of your state from `offset` on (slices.py); at 0: as it is now.
+    """Peer to application: send your state from `offset` on (slices.py). Offset 0 snapshots the current state.
 
-    Answered by a slice or by `SliceRefused`, each with this `job`; the bytes of a slice come through the object store,
-    or behind the slice itself where that has no room.
+    Answered by a slice or by `SliceRefused`, each with this `job`. A slice's data comes through the object store or, if
+    that is full, in the slice's own frame.
     """
 
     job: int
     offset: int
     bytes_max: int
     by_reference: bool
-    """False: not through the object store, where they were lost."""
+    """False: bypass the object store, which has lost a slice."""
     provenance: Provenance
     """To be written into the snapshot."""
 
@@ -198,9 +198,9 @@ class SliceRefused:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Started:
-    """It is in the leader's log at (index, term); whether it stays there, the committed entries tell.
+    """The proposal is in the leader's log at (index, term). Only the committed entries show whether it stays there.
 
-    The peer's own callers hear this (Ruaft's `start`), its application does not.
+    The peer's direct callers get this answer (Ruaft's `start`); its application does not.
     """
 
     index: LogIndex
@@ -216,7 +216,7 @@ class NotLeader:
 
 @dataclass(frozen=True, slots=True)
 class Overloaded:
-    """Definite, nothing was appended or read: too much waits already."""
+    """Definite, nothing was appended or read: too many requests are already waiting."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,9 +259,9 @@ _PROPOSAL: Final = Struct("<QQ")  # index, number; one for each proposal, before
 def encode_apply(
     epoch: Epoch, first_index: LogIndex, entries: Sequence[Entry], proposals: Mapping[LogIndex, int]
 ) -> list[bytes]:
-    """An apply call in pieces, to be joined with their frame. The entries stand there as on disks and wires.
+    """Encode an apply call as pieces for one frame. Entries have the same encoding as on disk and between peers.
 
-    `proposals`: the application's own among the entries, their numbers by index.
+    `proposals`: proposal numbers by index, for the entries that this application proposed.
     """
     head = _APPLY_HEAD.pack(EXCHANGE_VERSION, epoch, first_index, len(entries), len(proposals))
     numbers = [_PROPOSAL.pack(index, number) for index, number in proposals.items()]
@@ -269,7 +269,7 @@ def encode_apply(
 
 
 def decode_apply(data: bytes) -> Apply:
-    """What `encode_apply` gave, joined. Raises `Malformed`."""
+    """Decode the joined pieces from `encode_apply`. Raises `Malformed`."""
     if len(data) < _APPLY_HEAD.size or data[0] != EXCHANGE_VERSION:
         raise Malformed(f"{len(data)} bytes are no apply call of version {EXCHANGE_VERSION}")
     _, epoch, first_index, entry_count, proposal_count = _APPLY_HEAD.unpack_from(data)
@@ -294,7 +294,7 @@ def encode_slice(slice_: Slice, data: bytes) -> bytes:
 
 
 def decode_slice(payload: bytes) -> tuple[Slice, memoryview]:
-    """The reverse. Raises `Malformed`."""
+    """The reverse of `encode_slice`. Raises `Malformed`."""
     if len(payload) < _LENGTH.size:
         raise Malformed("a slice without a head")
     behind = _LENGTH.size + _LENGTH.unpack_from(payload)[0]
@@ -304,8 +304,8 @@ def decode_slice(payload: bytes) -> tuple[Slice, memoryview]:
 def listener_address(session: str, group: str, member_id: MemberId) -> str:
     """Name of the peer's socket, in Linux' abstract namespace: it is gone with its process, and leaves no file.
 
-    `session` tells apart the Ray clusters of one machine. Anybody on the machine may connect, so both sides ask the
-    kernel who the other one is (`SO_PEERCRED`).
+    `session` distinguishes the Ray clusters on one machine. Any local process can connect, so each side asks the kernel
+    for the other's identity (`SO_PEERCRED`).
     """
     name = blake2b(f"{session}/{group}/{member_id}".encode(), digest_size=16).hexdigest()
     return f"\0raft-actors-{name}"

@@ -3,10 +3,10 @@
 Never:  what an entry does (host.py, sessions.py), queries (reads.py), clocks. `now_ms` and deadlines are one monotonic
         clock of the caller.
 
-An attempt's life. It is queued; `next_proposal` puts it into an entry with others, and numbers that. The peer answers
-a proposal only to refuse it; else the entry brings the number back when it is applied here, and the attempt ends with
-what became of this copy of its batch. It ends as unknown when the peer no longer leads, when the peer changes, or when
-the deadline passes. Why that is enough, and why the batch's own key is not: docs/adr/0018.
+An attempt is queued, until `next_proposal` puts it into a numbered proposal with others. The peer answers a proposal
+only to refuse it. Otherwise the number comes back when the entry is applied here, and the attempt ends with the outcome
+of this copy of its batch. It ends as unknown when the peer loses leadership, when the peer changes, or when the
+deadline passes. docs/adr/0018 explains why that is enough, and why the batch's own key is not.
 
 Each attempt is proposed at most once, whatever the network does to the request: after "definitely not", a late copy of
 it must not prove that answer wrong.
@@ -40,12 +40,12 @@ PEER_CHANGED: Final = Unknown(why="the peer was replaced or restarted after the 
 
 
 URGENT_SHARE: Final = 16
-"""A sixteenth of all room for what waits is kept for urgent attempts."""
+"""A sixteenth of the waiting capacity is reserved for urgent attempts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Proposal:
-    """One entry for the log. The shell hands both to the peer."""
+    """One entry for the log. The shell passes its number and data to the peer."""
 
     number: int
     """Rises with every proposal of one `Proposals`."""
@@ -56,7 +56,7 @@ class Proposal:
 class EndedAttempts:
     """Attempts that were answered, so that a late copy of one is not proposed (schedules 2 and 14).
 
-    One for a process: a call may find a state machine where the copy before it found none, or another one.
+    All hosts of a process share one instance: the host may be created or replaced between two copies of a call.
     """
 
     def __init__(self, attempts_max: int) -> None:
@@ -70,7 +70,7 @@ class EndedAttempts:
         return key in self._keys
 
     def add(self, key: AttemptKey) -> None:
-        """Remember this one; beyond the limit the oldest is forgotten."""
+        """Remember this attempt, and forget the oldest if the limit is exceeded."""
         self._keys[key] = None
         if len(self._keys) > self._attempts_max:
             self._keys.popitem(last=False)
@@ -78,7 +78,7 @@ class EndedAttempts:
 
 @dataclass(slots=True, kw_only=True)
 class _Waiting:
-    """An attempt, and who waits for its answer."""
+    """An attempt and the callers that wait for its answer."""
 
     attempt: Attempt
     tickets: dict[Ticket, int] = field(default_factory=dict)
@@ -99,8 +99,7 @@ class Proposals:
         self._waiting: dict[AttemptKey, _Waiting] = {}
         self._queue: OrderedDict[AttemptKey, _Waiting] = OrderedDict()
         self._handed: dict[int, _Entry] = {}
-        """By the number of the proposal. An entry keeps its place when all of its callers have given up: the peer holds
-        it still."""
+        """Proposals in flight, by number. An entry stays even if all its callers give up: the peer still holds it."""
         self._proposal_count = 0
         self.waiting_count = 0
         """Tickets without an answer."""
@@ -110,7 +109,7 @@ class Proposals:
         self._attached = False
 
     def take_answers(self) -> list[tuple[Ticket, Answer]]:
-        """What ended since the last call, each ticket once."""
+        """Returns the answers collected since the last call, one per ticket."""
         answers, self._answers = self._answers, []
         return answers
 
@@ -119,7 +118,7 @@ class Proposals:
     def submit(self, ticket: Ticket, attempt: Attempt, deadline_ms: int) -> None:
         """Queue an attempt; or let a second copy of it wait with the first; or answer at once.
 
-        Other commands under the number of a waiting attempt are no copy: they would get the results of the first ones.
+        Other commands under the number of a waiting attempt are refused, or they would get that attempt's results.
         A refused attempt counts as ended: after a definite answer a late copy of it must not be proposed.
         """
         waiting = self._waiting.get(attempt.key)
@@ -177,10 +176,10 @@ class Proposals:
     # -- towards the peer ---------------------------------------------------------------------------------------------
 
     def next_proposal(self, preface: bytes | None) -> Proposal | None:
-        """The next log entry, oldest attempts first; None when nothing is queued or enough are under way.
+        """Returns the next log entry, oldest attempts first; None if nothing is queued or too many are in flight.
 
-        Urgent attempts stand before all others, and get an entry of their own, which the peer has more room for.
-        `preface`: a command of no client's that is to be applied right before theirs.
+        Urgent attempts go first and get their own entry, for which the peer has extra capacity. `preface`: a command
+        without a session, applied right before the clients' commands.
         """
         if not self._queue or len(self._handed) >= self._limits.proposals_in_flight_max:
             return None
@@ -228,17 +227,17 @@ class Proposals:
                     self._end(waiting, refusal)
 
     def term_lost(self, numbers: Sequence[int]) -> None:
-        """The peer appended these and no longer leads: the next leader may commit them, or not."""
+        """The peer appended these proposals and lost leadership. The next leader may or may not commit them."""
         for number in numbers:
             self._end_proposal(number, TERM_LOST)
 
     def attach(self) -> None:
-        """Another peer, or the same one started again: neither tells what became of earlier proposals."""
+        """Attach to a new or restarted peer. Earlier proposals end as unknown: it will not report their outcome."""
         self._end_handed_over(PEER_CHANGED)
         self._attached = True
 
     def detach(self, answer: Unknown) -> None:
-        """There is no peer: what was handed over ends with `answer`; what was not, and what comes, is not done."""
+        """The peer is gone: proposals in flight end with `answer`; queued and future attempts get `NotLeader`."""
         self._end_handed_over(answer)
         for waiting in self._queue.values():
             self._end(waiting, NotLeader(leader=None))
@@ -250,7 +249,7 @@ class Proposals:
             self._end_proposal(number, answer)
 
     def expire(self, now_ms: int) -> None:
-        """End every caller whose deadline has come: unknown, or definite when its attempt was never handed over."""
+        """Answer callers whose deadline has passed: as unknown, or definitely if the attempt was never proposed."""
         if self._earliest_deadline_ms is None or now_ms < self._earliest_deadline_ms:
             return
         for waiting in self._waiting.values():

@@ -1,4 +1,4 @@
-"""Linearizable reads: from which index on a state is new enough, and the queries that wait until it is there.
+"""Linearizable reads: requests for a read index, and the queries that wait until it is applied.
 
 Never:  which index that is (the peer's read index, dissertation §6.4), how a query is answered (passed in as `run`).
 """
@@ -33,10 +33,10 @@ class _Read:
 
 
 class Reads:
-    """The waiting calls with queries of one application. Answers collect until `take_answers`."""
+    """The waiting query calls of one application. Answers collect until `take_answers`."""
 
-    # `run` is passed with each call: kept here, it would hold its host, which holds this. Such a cycle keeps the whole
-    # state of a host that was replaced in memory until a full collection, and there is none (process.py).
+    # `run` is passed with each call, because storing it would form a reference cycle with the host. That would keep a
+    # replaced host's whole state in memory until a full collection, and none runs (process.py).
 
     def __init__(self, limits: HostLimits) -> None:
         self._waiting_max = limits.reads_waiting_max
@@ -49,7 +49,7 @@ class Reads:
         return len(self._heap)
 
     def take_answers(self) -> list[tuple[Ticket, QueryAnswer]]:
-        """What ended since the last call, each ticket once."""
+        """Returns the answers collected since the last call, one per ticket."""
         answers, self._answers = self._answers, []
         return answers
 
@@ -94,7 +94,7 @@ Known: TypeAlias = "asyncio.Future[ReadAnswer | None]"
 
 
 class ReadRounds:
-    """From which index on is a state new enough? An answer to a question asked before the read arrived would not do
+    """Shares read index requests among reads. A read may only use a request that was sent after the read arrived
     (dissertation §6.4)."""
 
     def __init__(self, question: Callable[[], Known]) -> None:
@@ -103,7 +103,7 @@ class ReadRounds:
         self._next: Known | None = None
 
     def ask(self) -> Known:
-        """The answer to a question that is asked from now on."""
+        """Returns the future of a read index request that is sent now or later."""
         if self._under_way is None:
             return self._begin()
         if self._next is None:
@@ -116,7 +116,7 @@ class ReadRounds:
         return known
 
     def _ended(self, _: Known) -> None:
-        """One question is answered: ask the next, if anybody came meanwhile."""
+        """Send the next request, if reads arrived while the previous request was in flight."""
         self._under_way = None
         waiting, self._next = self._next, None
         if waiting is not None:

@@ -13,14 +13,14 @@ The rules, and what goes wrong without each:
 4. Sessions are dropped at each entry, lowest (last used index, client_id) first, an order that does not depend on how
    a replica came to its state. Iteration over a set would (PYTHONHASHSEED).
 5. The window bounds what a session keeps: its commands, or a batch of 1,024 would count as one, and the bytes of its
-   results. A batch's own `acked_below` is taken before it is judged: it may be what makes room.
+   results. A batch's own `acked_below` takes effect before this check, because it may make room.
    A client that counts the commands from `acked_below` on when it cuts a batch never meets the first bound: of the
    batches applied and the one judged, let `z` be the one cut last. All of them that count lie between the `acked_below`
    that `z` brought and `z`, and the client counted these when it cut `z`.
-   It cannot foresee the bytes, nor does it know of smaller bounds in the genesis. So the batch that it waits for
-   longest is applied whatever is kept: no other one lets `acked_below` rise, and the session would stand still.
+   The client cannot foresee the bytes, and does not know of smaller bounds in the genesis. So its oldest unfinished
+   batch is applied even if the window is full: no other batch lets `acked_below` rise, and the session would stall.
 6. A batch without commands only acknowledges. It needs no room, keeps nothing, and reaches no machine.
-7. Other commands under a sequence that was applied are no retry. They are refused, or their client would take the
+7. Other commands under a sequence that was applied are not a retry. They are refused, or their client would take the
    results of the first ones for its own.
 """
 
@@ -64,25 +64,25 @@ class AppliedBatch(NamedTuple):
 
     sequence: int
     checksum: int
-    """CRC32 of its commands, by which a copy of it is told from another batch."""
+    """CRC32 of the commands, which distinguishes a retry from a different batch."""
     command_count: int
     results: bytes
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class Session:
-    """What is remembered of one client. Whatever numbers it draws, a batch costs three searches by halves, and moves 8
-    bytes in memory for each one that is kept behind it."""
+    """The replicated state of one client. Whatever sequences the client picks, a batch costs three binary searches, and
+    moves 8 bytes of memory for each kept batch with a higher sequence."""
 
     index: int
-    """Index of the entry with its last batch."""
+    """Index of the entry that holds the session's latest batch."""
     stamp_ms: int
     acked_below: int = 0
     applied: list[AppliedBatch] = field(default_factory=list)
-    """By rising sequence."""
+    """Sorted by sequence."""
     command_count: int = 0
     result_bytes: int = 0
-    """Both of all batches in `applied`."""
+    """This and `command_count` are totals over `applied`."""
 
     def find(self, sequence: int) -> AppliedBatch | None:
         place = bisect_left(self.applied, (sequence,))
@@ -114,23 +114,23 @@ class Sessions:
         """Limits from the genesis record."""
         self._sessions: dict[ClientId, Session] = {}
         self._order = SortedKeys()
-        """Keys of the sessions (`_key`): the session of the first one is dropped first."""
+        """Keys of the sessions (`_key`), in the order in which they are dropped."""
         self._counts: dict[int, int] = {}
-        """By index of an entry how many sessions were last used there."""
+        """Maps an entry's index to the number of sessions last used there."""
         self._last_index = 0
         """Index of the last entry that was applied."""
         self.dropped_to = NOTHING_DROPPED
         """Highest index at which any dropped session was last used; -1 before the first drop."""
         self._frozen: list[ReferenceType[Frozen[Session]]] = []
-        """Snapshots that are being read, and some that were."""
+        """Weak references to the snapshots that are being read; some may have finished."""
         self._frozen_index = 0
-        """Sessions that were last used up to here may be in one of them, and are not changed any more."""
+        """Sessions last used at or below this index may be in a snapshot, so they are copied before a change."""
 
     def apply_entry(self, index: int, stamp_ms: int, batches: Sequence[Batch | None], run: Run) -> list[Outcome]:
         """Apply the batches of the entry at `index` through `run`, each as the rules above say. One outcome per batch.
 
-        None stands for what could not be read. To be called for every entry, without batches too: time passes in all of
-        them. What `run` raises passes through and leaves the sessions unusable.
+        None stands for an unreadable batch. Call this for every entry, even without batches, because each advances log
+        time. An exception from `run` propagates and leaves the sessions unusable.
         """
         assert index > self._last_index, f"entry {index} applied after {self._last_index}: not in the order of the log"
         self._last_index = index
@@ -143,10 +143,10 @@ class Sessions:
     # -- snapshots ----------------------------------------------------------------------------------------------------
 
     def fields(self) -> Iterator[int | bytes]:
-        """All of it, flat, as it is at this call. Equal sessions give equal fields.
+        """Returns all sessions, as they are at this call, as a flat stream. Equal sessions give equal fields.
 
-        Nothing is copied here, so it takes no longer with more sessions. To be called between two entries; others may
-        be applied between two fields.
+        Nothing is copied here, so the call takes constant time. Call it between two entries; further entries may be
+        applied while the fields are read.
         """
         find, until = self._sessions.get, _key(self._last_index, _LAST_CLIENT)
         frozen: Frozen[Session] = Frozen(self._order, lambda key: find(_client_in(key)), until)
@@ -156,7 +156,7 @@ class Sessions:
 
     @classmethod
     def read(cls, limits: SessionLimits, reader: FieldReader, applied_index: int) -> Sessions:
-        """The reverse. Raises `Malformed` for what sessions with these limits cannot be after `applied_index`."""
+        """The reverse of `fields`. Raises `Malformed` for sessions that contradict `limits` or `applied_index`."""
         sessions = cls(limits)
         sessions.dropped_to = reader.read(int)
         if not NOTHING_DROPPED <= sessions.dropped_to <= applied_index:
@@ -248,7 +248,7 @@ class Sessions:
         self._counts[session.index] = self._counts.get(session.index, 0) + 1
 
     def _take(self, client_id: ClientId, session: Session) -> None:
-        """It leaves its place in the order. Who reads a snapshot keeps it as it is now."""
+        """Remove the session from the drop order. Snapshots that are being read keep its current state."""
         key = _key(session.index, client_id)
         if self._frozen:
             readers = [frozen for reference in self._frozen if (frozen := reference()) is not None]
@@ -261,8 +261,8 @@ class Sessions:
             del self._counts[session.index]
 
     def _drop(self, stamp_ms: int) -> None:
-        """Those that are idle, and what is too many. Both index and stamp rise along the log, so the sessions idle for
-        longest stand in front."""
+        """Drop idle sessions, and those beyond `sessions_max`. Index and stamp both rise along the log, so the sessions
+        idle for longest come first."""
         while self._sessions:
             client_id = _client_in(next(iter(self._order)))
             session = self._sessions[client_id]
@@ -278,7 +278,7 @@ _LAST_CLIENT: Final = ClientId(b"\xff" * CLIENT_ID_BYTES)
 
 
 def _key(index: int, client_id: ClientId) -> bytes:
-    """Sessions stand in the order of their last use, those of one entry in that of their clients."""
+    """Returns a key that sorts sessions by last use, then by client id."""
     return index.to_bytes(8, "big") + client_id
 
 
@@ -287,7 +287,7 @@ def _client_in(key: bytes) -> ClientId:
 
 
 def _fields(frozen: Frozen[Session], dropped_to: int, use_count: int) -> Iterator[int | bytes]:
-    """One step reads no more than the results of one session, or finds the sessions of one entry."""
+    """Yields the fields. Each step reads at most one session's results, or finds the sessions of one entry."""
     yield dropped_to
     yield use_count
     for _, group in groupby(frozen.items(), lambda item: item[1].index):

@@ -18,12 +18,11 @@ class SessionLimits:
     commands_max: int = 32_768
     """Commands of one session whose results are kept, and so how far a client may run ahead of what it acknowledged."""
     result_bytes_max: int = 8 * 1024 * 1024
-    """Bytes of one session's results, from which on no further ones are added but those that the client waits for
-    longest."""
+    """Bytes of results kept per session. At this limit, only the client's oldest unfinished batch is applied."""
     sessions_max: int = 100_000
-    """Sessions at a time; beyond it those unused for longest are dropped."""
+    """Sessions kept at a time; beyond this, the least recently used are dropped."""
     idle_ms_max: int = 3_600_000
-    """An hour of log-carried time without a command ends a session."""
+    """A session expires after this much log time without a command: an hour."""
 
     def __post_init__(self) -> None:
         require_positive(self)
@@ -35,7 +34,7 @@ class ApplicationSettings:
 
     sessions: SessionLimits
     machine: bytes
-    """For the machine's factory: its own limits and version; empty for a plain class."""
+    """The machine's own limits and version, passed to its factory; empty for a plain class."""
 
 
 _SETTINGS: Final[Codec[ApplicationSettings]] = Codec(ApplicationSettings, version=SETTINGS_VERSION)
@@ -47,8 +46,8 @@ def encode_settings(settings: ApplicationSettings) -> bytes:
 
 
 def decode_settings(data: bytes) -> ApplicationSettings:
-    """The reverse. Raises `Malformed`, also for another version: such an application must not attach; and `ConfigError`
-    for a limit of nothing."""
+    """The reverse of `encode_settings`. Raises `ConfigError` for a limit of 0, and `Malformed` for bad bytes or another
+    version, with which the application must not attach."""
     return _SETTINGS.decode(data)
 
 
@@ -64,8 +63,8 @@ class HostLimits:
     """Bounds of one `ApplicationHost`. Raises `ConfigError` unless all are above 0."""
 
     proposal_bytes_max: int = 9 * 1024 * 1024
-    """Largest log entry, with all of its batches; not above the peer's `RaftConfig.proposal_bytes_max`, or it refuses
-    it."""
+    """Largest log entry, with all its batches. Must not exceed `RaftConfig.proposal_bytes_max`, or the peer refuses the
+    entry."""
     proposal_commands_max: int = 4_096
     """Commands in one log entry, so that applying one never holds up the event loop for long. A batch that has more by
     itself gets an entry of its own."""

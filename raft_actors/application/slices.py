@@ -1,11 +1,11 @@
 """A state on its way between two processes: consecutive slices of one stream, each with its checksums.
 
-Never:  the bytes' way (the Ray object store, a socket), files (raft_actors/storage), what the state means.
+Never:  the transport (the Ray object store, a socket), files (raft_actors/storage), what the state means.
 
-Three ways have the same slices: from an application to the peer that writes its snapshot down, from that peer's file to
-a peer that lags, and from there to the application that goes on from it. The receiver asks, by offset, for one slice
-after the other. So it alone decides how much is under way, an answer that is lost is asked for again, and one
-that comes twice or late is told by its offset.
+Three transfers use the same slices: from an application to the peer that writes its snapshot, from that peer's file to
+a lagging peer, and from there to the application that restores it. The receiver requests one slice at a time, by
+offset. So it alone controls how much is in flight, retries when an answer is lost, and recognises a duplicate or late
+answer by its offset.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from raft_actors.core.types import DirectoryId, EntryId, LogIndex, Term
 INLINE_BYTES_MAX: Final = 64 * 1024
 """Longest slice that travels within a Ray call. A longer answer would need the object store, which may be full."""
 STEP_BYTES: Final = 256 * 1024
-"""What one step gathers of a state, or a little more: about a millisecond."""
+"""Bytes of state that one step gathers, or slightly more: about a millisecond of work."""
 STEP_PIECES: Final = 50
-"""Most pieces that one step gathers, for a state of small pieces, each of some keys."""
+"""Most pieces that one step gathers; this bounds the step when each piece holds only a few keys."""
 LARGE_BYTES: Final = 64 * 1024
-"""A piece of a state that is copied no more often than it must be."""
+"""A piece of at least this size is copied as rarely as possible."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,15 +35,15 @@ class Slice:
 
     term: Term
     index: LogIndex
-    """With `term` the last entry that the snapshot covers."""
+    """This and `term` identify the last entry that the snapshot covers."""
     offset: int
     """Position of the first byte in the whole state."""
     size: int
-    """In bytes; 0 only at the end."""
+    """Length in bytes; 0 only at the end."""
     checksums: tuple[int, ...]
     """CRC-32 of each 4 MiB, the last one shorter."""
     ends: bool
-    """Nothing follows."""
+    """Whether this is the last slice."""
 
     @property
     def last(self) -> EntryId:
@@ -56,26 +56,25 @@ class Slice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SliceRequest:
-    """To a peer: the bytes of your snapshot from `offset` on."""
+    """Asks a peer for the bytes of its snapshot from `offset` on."""
 
     cluster_id: bytes
     asker: DirectoryId
-    """The asker: a peer's directory, or 16 bytes that an application drew; a peer reads on where it was with each."""
+    """A peer's directory id, or an application's 16 random bytes. The serving peer keeps a read position per asker."""
     term: Term
     index: LogIndex
     offset: int
     bytes_max: int
     by_reference: bool
-    """Through the object store, if it has room; otherwise within the call, at most INLINE_BYTES_MAX."""
+    """True: use the object store if it has room. Otherwise at most INLINE_BYTES_MAX travel within the call."""
 
 
 INLINE_RUN: Final = 16
-"""Slices within the call, after one that was lost behind its reference, before another is asked for by reference; twice
-as many after each that is lost."""
+"""Slices to request inline after a lost reference, before trying a reference again. Doubles with each loss."""
 
 
 class SliceTransferMode:
-    """How the next slice is asked for: by reference, unless one was lost lately. A reference is a cache."""
+    """Chooses how to request the next slice: by reference, unless one was lost recently. A reference is a cache."""
 
     __slots__ = ("_left", "_run")
 
@@ -85,19 +84,19 @@ class SliceTransferMode:
 
     @property
     def by_reference(self) -> bool:
-        """Otherwise within the call, and at most INLINE_BYTES_MAX."""
+        """Whether to use the object store. Otherwise at most INLINE_BYTES_MAX travel within the call."""
         return self._left == 0
 
     def bytes_max(self, bytes_max: int) -> int:
-        """How much to ask for, where so much would be good."""
+        """Returns the size to request: `bytes_max`, capped for an inline slice."""
         return bytes_max if self.by_reference else min(bytes_max, INLINE_BYTES_MAX)
 
     def arrived(self) -> None:
-        """A slice came, this way or the other."""
+        """Record that a slice arrived, by reference or inline."""
         self._left = max(0, self._left - 1)
 
     def lost(self) -> None:
-        """It did not: ask for some within the call, then try a reference again."""
+        """Record a lost slice: request the next few inline, then try a reference again."""
         if self._left == 0:
             self._left, self._run = self._run, 2 * self._run
 
@@ -107,7 +106,7 @@ SLICE_REQUEST: Final[Codec[SliceRequest]] = Codec(SliceRequest, version=1)
 
 
 def describe(last: EntryId, offset: int, data: bytes | memoryview, *, ends: bool) -> Slice:
-    """What goes with these bytes."""
+    """Returns the `Slice` that describes `data`."""
     return Slice(
         term=last.term,
         index=last.index,
@@ -119,7 +118,7 @@ def describe(last: EntryId, offset: int, data: bytes | memoryview, *, ends: bool
 
 
 def checked(slice_: Slice, data: memoryview) -> Iterator[memoryview]:
-    """The bytes, 4 MiB at a time, each after a look at its checksum. Raises `Malformed`."""
+    """Yields the data 4 MiB at a time, verifying each checksum first. Raises `Malformed`."""
     if len(data) != slice_.size or len(slice_.checksums) != -(-slice_.size // CHUNK_BYTES_MAX):
         raise Malformed(f"{len(data)} bytes of a slice of {slice_.size} with {len(slice_.checksums)} checksums")
     for piece, checksum in zip(_cut(data), slice_.checksums, strict=True):
@@ -133,10 +132,10 @@ def _cut(data: memoryview) -> Iterator[memoryview]:
 
 
 class StateSlicer:
-    """One state that is being read from its machine. The slice given last is kept: it may be asked for again."""
+    """Cuts a state into slices while reading it from the machine. Keeps the latest slice for retries."""
 
     def __init__(self, last: EntryId, pieces: Iterator[bytes]) -> None:
-        """`last`: the entry after which the state is as `pieces` have it."""
+        """`last`: the last entry that the state in `pieces` covers."""
         self.last: Final = last
         self._pieces = pieces
         self._gathered: list[bytes | bytearray | memoryview] = []
@@ -150,7 +149,7 @@ class StateSlicer:
         return 0 if self._kept is None else self._kept[0].behind
 
     def gather(self, bytes_max: int) -> bool:
-        """One short step towards a slice of `bytes_max`. True when there is one. Raises what the machine raises."""
+        """Gather for one short step. Returns True once a slice of `bytes_max` is ready. Machine errors propagate."""
         before = self.gathered_bytes
         for _ in range(STEP_PIECES):
             if self._exhausted or self.gathered_bytes >= bytes_max:
@@ -178,7 +177,7 @@ class StateSlicer:
         self.gathered_bytes += len(piece)
 
     def take(self, bytes_max: int) -> tuple[Slice, bytes]:
-        """The slice that was gathered, of at most `bytes_max`; less, where gathering has not ended."""
+        """Returns the gathered slice: at most `bytes_max` bytes, and fewer if gathering is unfinished."""
         offset = self.offset
         rest = self._cut_off(bytes_max)
         data = b"".join(self._gathered)
@@ -187,7 +186,7 @@ class StateSlicer:
         return self._kept
 
     def _cut_off(self, bytes_max: int) -> list[bytes | bytearray | memoryview]:
-        """What was gathered beyond so many bytes, taken from the end. Nothing is copied."""
+        """Remove and return the gathered bytes beyond `bytes_max`, without copying."""
         rest: list[bytes | bytearray | memoryview] = []
         beyond = self.gathered_bytes - bytes_max
         while beyond > 0:
@@ -207,9 +206,9 @@ class StateSlicer:
         return self.take(bytes_max)
 
     def again(self, offset: int, bytes_max: int) -> tuple[Slice, bytes] | None:
-        """What begins at `offset` of the slice given last, or None where it does not lie there.
+        """Returns the latest slice from `offset` on, or None if `offset` lies outside it.
 
-        It may be asked for in smaller parts than it was given in: those travel another way.
+        A retry may request smaller parts than the original slice, because they use another transport.
         """
         if self._kept is None:
             return None

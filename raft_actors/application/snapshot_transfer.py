@@ -1,9 +1,9 @@
-"""Snapshots on the application's event loop: its state given to the peer slice by slice, and taken from there.
+"""Snapshots on the application's event loop: sends the state to the peer in slices, and restores it from the peer.
 
 Never:  what a slice is (slices.py), what a state holds (host.py).
 
-A reference is a cache, and may be lost at any time: its owner dies, the object is evicted, the store is full. So
-nothing here waits for one without a deadline, or relies on it: a receiver that gets none asks again, for less, without.
+A reference is a cache, and may be lost at any time: its owner dies, the object is evicted, the store is full. So every
+wait for a reference has a timeout, after which the receiver requests a smaller slice inline.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ from raft_actors.errors import SnapshotFailed, SnapshotGone
 from raft_actors.names import NAMESPACE, peer_name
 
 Bytes: TypeAlias = "bytes | list[Any]"
-"""Bytes of a slice, or one reference to them in a list, which Ray so hands over without waiting for it."""
+"""A slice's bytes, or a reference to them. The reference is in a list, so that Ray passes it on unresolved."""
 
 GET_TIMEOUT_S: Final = 5.0
-"""How long one slice may take to come."""
+"""Timeout for fetching one slice."""
 PATIENCE_S: Final = 20.0
-"""How long a state may make no progress on its way to an application."""
+"""A restore fails after this long without progress."""
 RETRY_S: Final = 0.2
 RESTORE_SLICE_BYTES: Final = 8 * 1024 * 1024
 
@@ -50,7 +50,7 @@ RESTORE_SLICE_BYTES: Final = 8 * 1024 * 1024
 def share(data: bytes) -> list[Any] | None:
     """A reference to the bytes, in a list; None where the object store has no room for them."""
     try:
-        return [ray.put(pickle.PickleBuffer(data))]  # read where it lies; plain bytes would be copied by each reader
+        return [ray.put(pickle.PickleBuffer(data))]  # zero-copy; each reader would copy plain bytes
     except RayError:
         return None
 
@@ -66,9 +66,9 @@ def shared(data: Bytes, timeout_s: float) -> memoryview | None:
 
 
 def read_snapshot(peer: Any, restore: Restore) -> Iterator[memoryview]:
-    """The state of a peer's snapshot, in pieces of at most 4 MiB. Blocks, so not for an event loop.
+    """Yields the state in a peer's snapshot, in pieces of at most 4 MiB. Blocks, so do not call it on an event loop.
 
-    Raises `SnapshotGone`, or `SnapshotFailed` where nothing came for PATIENCE_S.
+    Raises `SnapshotGone`, or `SnapshotFailed` if nothing arrives for PATIENCE_S.
     """
     asker = DirectoryId(os.urandom(16))
     offset, ends, way = 0, False, SliceTransferMode()
@@ -111,13 +111,13 @@ def _fetch(peer: Any, request: SliceRequest) -> tuple[Slice, memoryview] | None:
 
 
 STEP_S: Final = 0.001
-"""How long the loop serves no other call while a state is read."""
+"""How long reading a state may block the event loop at a time."""
 SLICE_S_MAX: Final = 1.0
-"""A slice that takes longer to gather is given as it is."""
+"""A slice that takes longer to gather is sent short."""
 LOOKUP_S_MAX: Final = 2.0
 """How long the peer's handle is waited for; without it slices go over the socket."""
 IDLE_S_MAX: Final = 30.0
-"""A state that the peer asks nothing more of for so long is let go."""
+"""A snapshot is released when the peer has requested no slice of it for this long."""
 
 
 @dataclass(slots=True)
@@ -127,12 +127,12 @@ class _Giving:
     job: int
     slicer: StateSlicer
     asked: AskSlice
-    """The newest question; asked again out of impatience, it may be for less, or within the call."""
+    """The latest request. A retry after a timeout may ask for fewer bytes, or for an inline slice."""
     gathering: bool = False
 
 
 class SnapshotTransfer:
-    """Gives and takes one state at a time. On the application's loop, but for reading and copying."""
+    """Sends or restores one state at a time. Runs on the application's loop, except for fetching and copying."""
 
     def __init__(self, group: str, member_id: MemberId) -> None:
         self._peer_name = peer_name(group, member_id)
@@ -142,21 +142,21 @@ class SnapshotTransfer:
         self._asked_s = 0.0
 
     def peer_gone(self) -> None:
-        """The next peer is another process, and asks anew."""
+        """Drop the transfer and the handle: the next peer is a new process, and starts over."""
         self._giving = self._peer = None
 
     @property
     def holds_state(self) -> bool:
-        """Whether a state as it was is kept for the peer: what was deleted since is still in memory."""
+        """Whether a snapshot is held for the peer, which keeps data that was deleted since in memory."""
         return self._giving is not None
 
     def expire(self) -> None:
-        """Let go of a state that the peer no longer asks for. To be called now and then."""
+        """Release a snapshot that the peer no longer asks for. Call this periodically."""
         if self._giving is not None and time.monotonic() - self._asked_s > IDLE_S_MAX:
             self._giving = None
 
     async def give(self, host: ApplicationHost | None, asked: AskSlice, link: PeerLink) -> None:
-        """Answer the peer. Whatever the machine raises while it is read is a refusal, and stops nothing."""
+        """Answer the peer's request for a slice. An exception from the machine only refuses this snapshot."""
         self._asked_s = time.monotonic()
         giving = self._giving
         if asked.offset == 0 and host is not None and (giving is None or giving.job != asked.job):
@@ -194,7 +194,7 @@ class SnapshotTransfer:
         link.refuse_slice(SliceRefused(job=job, why=f"the state cannot be read: {type(failure).__name__}"))
 
     async def _slice(self, giving: _Giving) -> tuple[Slice, bytes] | None:
-        """What was asked for; less where gathering it takes long, because the peer waits only so long."""
+        """Returns the requested slice, shortened if gathering is slow so that the peer does not time out."""
         slicer = giving.slicer
         found = slicer.again(giving.asked.offset, giving.asked.bytes_max)
         if found is None and giving.asked.offset == slicer.offset:
@@ -204,15 +204,15 @@ class SnapshotTransfer:
                 if now_s - begun_s > SLICE_S_MAX and slicer.gathered_bytes:
                     break
                 if now_s - step_s > STEP_S:
-                    await asyncio.sleep(now_s - step_s)  # half of the time is for those whom the loop serves
+                    await asyncio.sleep(now_s - step_s)  # leave half of the loop's time to its callers
                     step_s = time.monotonic()
                     if self._giving is not giving:
                         return None
-            found = await asyncio.to_thread(slicer.take, giving.asked.bytes_max)  # megabytes are copied and summed
+            found = await asyncio.to_thread(slicer.take, giving.asked.bytes_max)  # copies and checksums megabytes
         return found
 
     async def _send(self, asked: AskSlice, slice_: Slice, data: bytes, link: PeerLink) -> None:
-        """Through the object store; where it has no room, or is not asked for, over the socket."""
+        """Send the slice through the object store if the peer asked for that and there is room; else by socket."""
         if asked.by_reference and len(data) > INLINE_BYTES_MAX:
             peer = await self._find_peer()
             reference = None if peer is None else await asyncio.to_thread(share, data)
@@ -222,23 +222,23 @@ class SnapshotTransfer:
         link.slice(asked.job, slice_, data)
 
     async def restore(self, restore: Restore, make_host: Callable[[], ApplicationHost]) -> ApplicationHost:
-        """A new host in the state of the peer's snapshot. Raises what it cannot be read for; worth trying again."""
+        """Returns a new host restored from the peer's snapshot. Raises if reading fails; a retry may succeed."""
         peer = await self._find_peer()
         if peer is None:
             raise LookupError("the peer has no name in this Ray cluster yet")
         return await asyncio.to_thread(_restored, make_host, peer, restore)
 
     async def meet_peer(self) -> None:
-        """Look the peer up before anybody is served: the class behind its handle takes a tenth of a second to load."""
+        """Look up the peer before serving clients: its actor class takes a tenth of a second to load."""
         await self._find_peer()
 
     async def _find_peer(self) -> Any:
-        """Its handle, or None. Looked up in another thread, one at a time: that may hang while Ray's head is down."""
+        """Returns the peer's handle, or None. One lookup at a time runs in a thread: it may hang without Ray's head."""
         if self._peer is None:
             if self._lookup is None:
                 look_up = asyncio.to_thread(ray.get_actor, self._peer_name, namespace=NAMESPACE)
                 self._lookup = asyncio.ensure_future(look_up)
-            lookup = self._lookup  # others may wait for it, too, and forget it first
+            lookup = self._lookup  # another waiting task may clear `_lookup` first
             await asyncio.wait([lookup], timeout=LOOKUP_S_MAX)
             if not lookup.done():
                 return None

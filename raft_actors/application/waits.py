@@ -1,4 +1,4 @@
-"""Calls that wait for an answer, by the number under which it was asked for.
+"""Calls that wait for an answer, by request number.
 
 Never:  how a question travels, deadlines.
 """
@@ -13,9 +13,9 @@ T = TypeVar("T")
 
 
 class Waits(Generic[T]):
-    """Each callback is called once: with its answer, or with None at the end.
+    """Calls each callback once: with its answer, or with None after `end_all`.
 
-    Any thread may call, and none waits for another: each line that changes the table is one step of the interpreter.
+    Thread-safe without locks: each change to the table is atomic in the interpreter.
     """
 
     def __init__(self) -> None:
@@ -27,9 +27,9 @@ class Waits(Generic[T]):
         return len(self._ended)
 
     def begin(self, ended: Callable[[T | None], None]) -> int:
-        """The number to ask under. After `end_all`, `ended` has been called when this returns."""
+        """Register `ended` and return its request number. After `end_all`, calls `ended` before returning."""
         number = next(self._numbers)
-        self._ended[number] = ended  # before the look: `end_all` ends what stands there when it begins
+        self._ended[number] = ended  # before the check: `end_all` ends only the calls registered when it starts
         if self._is_over:
             self.end(number, None)
         return number
@@ -42,11 +42,11 @@ class Waits(Generic[T]):
         return ended is not None
 
     def end_all(self) -> None:
-        """Those who wait, and those who come later, get None."""
+        """End all current and future requests with None."""
         self._is_over = True
         for number in list(self._ended):
             self.end(number, None)
 
     def forget(self, number: int) -> None:
-        """Its callback is not called any more."""
+        """Drop this request without calling its callback."""
         self._ended.pop(number, None)

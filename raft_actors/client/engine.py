@@ -1,15 +1,15 @@
-"""From an operation to its outcome: batches, attempts, who leads, sessions. All decisions of a client.
+"""All decisions of a client, from an operation to its outcome: batches, attempts, finding the leader, sessions.
 
 Never:  threads, clocks, Ray, futures. `now_ms` is one monotonic clock of the caller; randomness is passed in.
 
-How it asks. Operations are cut into batches only while a server is known to lead; without one all members are asked at
-once by a read, which also tells the index that a session opens with. What waits meanwhile was never sent. A batch that
-was refused, failed or is silent for too long goes again, as it is, to the server that leads then. A late answer is
-still taken, whichever attempt it answers.
+Sending. Operations are cut into batches only while the leader is known. Otherwise the engine sends a read to all
+members at once, which also returns the index that a session opens with. New operations wait unsent meanwhile. A batch
+that is refused, fails or times out is retried, unchanged, at the current leader. A late answer is still accepted,
+whichever attempt it answers.
 
-How it ends. Done as soon as any attempt is. A batch is given up when its last deadline has passed: the outcome is
-unknown if any attempt has no definite answer, and it did not happen if all have one; application/client_protocol.py
-says which answers are definite. A command whose deadline passes earlier is unknown, for its batch goes on.
+Outcomes. A batch is done as soon as any attempt is, and is given up when its last deadline passes. Its outcome is then
+unknown if any attempt lacks a definite answer, and "not done" otherwise; application/client_protocol.py says which
+answers are definite. A command whose deadline passes earlier ends as unknown, because its batch continues.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ from raft_actors.core.types import MemberId, Term
 URGENT_SHARE: Final = 16
 """A sixteenth of the window is kept for urgent commands."""
 STALE_DEADLINES_MAX: Final = 50
-"""Deadlines of ended operations that may stay in the heap, beside as many as there are operations."""
+"""The heap may hold this many deadlines of ended operations, plus one per unfinished operation."""
 RETURN_SHARE: Final = 2
-"""Those who were answered together have half an answer's usual time to come back, before others leave without them."""
+"""Callers that were answered together get half the usual response time to join the next batch."""
 NUMBER_BITS: Final = 48
 """Bits of an operation's number, below its deadline in one int: the heap of deadlines holds no objects that Python's
 garbage collector has to look at."""
@@ -70,17 +70,17 @@ class ClientEngine:
     """The operations of one client. Used by one thread at a time."""
 
     def __init__(self, limits: ClientLimits, rng: random.Random, draw_client_id: Callable[[], ClientId]) -> None:
-        """`draw_client_id` gives an id that no client ever had, for each new session."""
+        """`draw_client_id` returns a globally unique id for each new session."""
         self._limits = limits
         self._draw_client_id = draw_client_id
         self._session = Session(draw_client_id())
         self._session_used_ms: int | None = None
         self._fence: PendingBatch | None = None
-        """An empty batch under way, which only tells the group what was given up."""
+        """An empty batch in flight, which only tells the group what was given up."""
         self._fence_from_ms = 0
-        """When one is sent, if no other batch has told the group before."""
+        """When to send a fence, unless another batch has told the group by then."""
         self._fence_until_ms = 0
-        """How long it is tried."""
+        """When to stop retrying the fence."""
         self._route = Route(limits, rng)
         self._timeouts = TimeoutEstimator(limits)
         self._pending = {kind: PendingOperations(kind, limits, rng) for kind in OperationKind}
@@ -90,14 +90,14 @@ class ClientEngine:
         self._numbers = count(1)
         self._ended: list[Ended] = []
         self._looked_ms = -1
-        """When `next_calls` was asked last."""
+        """When `next_calls` was last called."""
         self._seeks_leader = False
-        """Whether something waited for a leader then."""
+        """Whether any work was waiting for a leader at that time."""
 
     # -- the caller -----------------------------------------------------------------------------------------------
 
     def begin(self, operations: Iterable[Operation]) -> None:
-        """More operations, in this order. Each ends once, at its deadline at the latest."""
+        """Queue these operations in order. Each ends once, by its deadline at the latest."""
         for operation in operations:
             operation.number = number = next(self._numbers)
             self._operations[number] = operation
@@ -105,7 +105,7 @@ class ClientEngine:
             self._pending[operation.kind].waiting.append(operation)
 
     def withdraw(self, operations: Iterable[Operation]) -> None:
-        """End those of them that have not ended. Their callers have claimed them, so no batch holds them."""
+        """End these operations, if unfinished. Their callers have claimed them, so no batch holds them."""
         withdrawn = dict.fromkeys(operations)
         for pending in self._pending.values():
             pending.withdraw(withdrawn)
@@ -113,11 +113,11 @@ class ClientEngine:
             self._end([(operation, outcomes.withdrawn())], None)
 
     def know(self, members: Sequence[MemberId]) -> bool:
-        """These servers can be asked. True: one that is not among them was said to lead."""
+        """Set the known members. Returns True if a server named a leader that is not among them."""
         return self._route.know(members)
 
     def take_ended(self) -> list[Ended]:
-        """What ended since the last call, each operation once."""
+        """Returns the operations that ended since the last call, each once."""
         ended, self._ended = self._ended, []
         return ended
 
@@ -130,13 +130,13 @@ class ClientEngine:
         return list(self._operations.values())
 
     def tick(self, now_ms: int) -> None:
-        """Time has passed: end what is too late, and doubt the servers of calls that are silent."""
+        """End the operations whose deadline has passed, and suspect the servers of silent calls."""
         while self._deadlines and self._deadlines[0] >> NUMBER_BITS <= now_ms:
             number = heapq.heappop(self._deadlines) & ((1 << NUMBER_BITS) - 1)
             if (late := self._operations.get(number)) is not None:
                 self._deadline_passed(late, now_ms)
         if len(self._deadlines) > 2 * len(self._operations) + STALE_DEADLINES_MAX:
-            # Most have ended long before their deadline.
+            # Most operations end long before their deadline.
             self._deadlines = sorted(
                 [operation.deadline_ms << NUMBER_BITS | number for number, operation in self._operations.items()]
             )
@@ -151,10 +151,10 @@ class ClientEngine:
                     self._pending[call.kind].retry(call.batch)
 
     def next_tick_ms(self, now_ms: int) -> int | None:
-        """When to come back if nothing else happens; None: no need.
+        """Returns when `tick` is next due if nothing else happens; None: no tick is needed.
 
-        What waits goes out after an answer, or by time alone: when a pause ends or a probe may go to a server whose
-        calls are all overdue. A time that `next_calls` has seen already changes nothing any more.
+        Waiting operations are sent after an answer, or on a timer: when a backoff ends, or a probe may go to a server
+        whose calls are all overdue. Timers that `next_calls` has already seen are ignored.
         """
         times = [call.patient_until_ms for call in self._calls.values() if not call.silent]
         if self._deadlines:
@@ -174,7 +174,7 @@ class ClientEngine:
             self._pending[operation.kind].waiting.remove(operation)
             late = [operation]
         elif now_ms < batch.last_deadline_ms:
-            late = [operation]  # its batch goes on for the others
+            late = [operation]  # the batch continues for its other operations
         else:
             late = [each for each in batch.operations if each.number in self._operations]
         knows_leader = self._route.leader is not None
@@ -187,12 +187,12 @@ class ClientEngine:
     # -- calls ----------------------------------------------------------------------------------------------------
 
     def next_calls(self, now_ms: int) -> list[ServerCall]:
-        """What to send now. Each call is to be `answered` or `not_sent`, once; if neither comes, it counts as open."""
+        """Returns the calls to send now. Each stays open until the caller reports it by `answered` or `not_sent`."""
         self._looked_ms = now_ms
         begun: list[ServerCall] = []
         needs_session = self._has_commands or self._owes_fence(now_ms)
         if needs_session and not self._session_is_ready(now_ms):
-            self._route.leader = None  # one read tells both
+            self._route.leader = None  # one read finds both the leader and an applied index
         self._seeks_leader = self._route.leader is None and bool(needs_session or self._pending[OperationKind.READ])
         if self._seeks_leader:
             begun += self._ask_who_leads(now_ms, least_ms=0 if self._operations else self._limits.probe_ms)
@@ -208,9 +208,9 @@ class ClientEngine:
     def _session_is_ready(self, now_ms: int) -> bool:
         """Whether batches of commands can be cut. A session needs an applied index first, which costs one read.
 
-        The read is answered by the leader, so the index is fresh, and the first batch need not look for the leader:
-        were it refused and sent again, an expired session could not be told from a lost answer. So no read of a user
-        will do: it may have been long ago, at a member that was behind, or at another leader.
+        The leader answers that read, so the index is fresh and the first batch goes straight to the leader. If that
+        batch were refused and retried, an expired session could not be told from a lost answer. A user's read is no
+        substitute: it may be old, or answered by a lagging member or by another leader.
         """
         idle = self._session_used_ms is not None and now_ms - self._session_used_ms >= self._trusted_ms
         if idle and self._session.unfinished_count == 0:
@@ -220,16 +220,16 @@ class ClientEngine:
 
     @property
     def _trusted_ms(self) -> int:
-        """How long the group is sure to know the session without hearing of it."""
+        """How long the group is sure to keep the session while it is unused."""
         return self._limits.session_idle_ms if self._session.is_open else self._limits.session_doubt_ms
 
     def _owes_fence(self, now_ms: int) -> bool:
         return self._fence_from_ms <= now_ms < self._fence_until_ms and self._session.owes_fence
 
     def _ask_who_leads(self, now_ms: int, least_ms: int) -> list[ServerCall]:
-        """Ask all members at once, but for those that may still answer; then pause, for `least_ms` at least.
+        """Ask all members at once, except those whose answer is still awaited; then back off for `least_ms` or more.
 
-        A slow group has enough to do, and one that has not answered yet may be slow: its members are asked in turn.
+        If the group is slow, or has never answered and so may be slow, ask its members in turn to limit the load.
         """
         contact = self._pending[OperationKind.CONTACT]
         if not self._route.members or now_ms < contact.backoff.until_ms:
@@ -244,12 +244,12 @@ class ClientEngine:
         ]
         if not self._timeouts.is_quick:
             members = [] if awaited else members[:1]
-        if self._timeouts.is_quick or self._timeouts.usual_ms:  # else the next one is asked as soon as this one answers
+        if self._timeouts.is_quick or self._timeouts.usual_ms:  # else ask the next member once this one answers
             contact.backoff.grow(now_ms, max(least_ms, self._timeouts.usual_ms))
         return [self._call(OperationKind.CONTACT, member_id, None, now_ms) for member_id in members]
 
     def _next_call(self, pending: PendingOperations, now_ms: int) -> ServerCall | None:
-        """A call with one batch of what is to be sent; None: nothing can be sent now."""
+        """Returns a call that carries the next batch, or None if nothing can be sent now."""
         is_idle = not pending and (pending.kind is not OperationKind.COMMAND or not self._owes_fence(now_ms))
         if is_idle or now_ms < pending.backoff.until_ms:
             return None
@@ -265,11 +265,11 @@ class ClientEngine:
         return None
 
     def _next_batch(self, pending: PendingOperations, member_id: MemberId, now_ms: int) -> PendingBatch | None:
-        """What this server gets next: the oldest batch that goes again, or a new one. None: nothing, or not now.
+        """Returns this server's next batch: the oldest retry, or else a new batch. None: nothing to send now.
 
-        A call costs the members the same whatever it carries. So while the answer to one may come any moment, another
-        one begins only with as many operations; and behind an answer to several, those whom it let go on are waited for
-        a little: a busy client gathers more of them instead.
+        A call costs the members the same whatever it carries, so a busy client gathers operations. While an answer is
+        expected any moment, the next call waits until it has as many operations as the call in flight. After an answer
+        to several operations, it waits briefly for their callers to submit more.
         """
         room = self._limits.batch_count_max
         if pending.kind.is_command:
@@ -329,7 +329,7 @@ class ClientEngine:
         return call
 
     def _number(self, batch: PendingBatch, now_ms: int) -> None:
-        """The next attempt at a batch of commands, which gets its place in the session with the first one."""
+        """Number the next attempt at a batch of commands. The first attempt also assigns the batch's sequence."""
         if batch.session is None:
             cut = self._session.cut([operation.request for operation in batch.operations])
             batch.session, batch.sequence, batch.acked_below = self._session, cut.sequence, cut.acked_below
@@ -341,7 +341,7 @@ class ClientEngine:
     # -- answers --------------------------------------------------------------------------------------------------
 
     def not_sent(self, call_number: int, now_ms: int) -> None:
-        """The call could not begin: its attempt never left."""
+        """Record that the call could not begin, so its attempt was never sent."""
         call = self._over(call_number)
         if call is not None:
             self._route.silent(call.member_id, now_ms)
@@ -352,9 +352,9 @@ class ClientEngine:
                 self._go_on(call.batch, now_ms)
 
     def answered(self, call_number: int, data: bytes | None, now_ms: int) -> None:
-        """What the server said; None: the call failed, and the server may have obeyed or may yet.
+        """Handle a server's answer. None: the call failed, and the server may have executed it or may still do so.
 
-        Bytes that make no sense are no answer. A second answer to one call is ignored.
+        Malformed bytes count as a failed call. A second answer to the same call is ignored.
         """
         call = self._over(call_number)
         if call is None:
@@ -392,7 +392,7 @@ class ClientEngine:
                     pause_ms = max(self._limits.backoff_ms_min, now_ms - call.began_ms)
                     self._pending[OperationKind.CONTACT].backoff.shorten(now_ms + pause_ms)
             case _:
-                pass  # it cannot say who leads
+                pass  # this server cannot name the leader
 
     def _succeeded(
         self, call: ServerCall, batch: PendingBatch, answer: Done | QueryDone, results: Sequence[Result], now_ms: int
@@ -405,7 +405,7 @@ class ClientEngine:
         if batch.session is not None:
             batch.session.told(batch.acked_below)
         if batch.ended:
-            return  # perhaps long ago: the group may have dropped the session since
+            return  # it may have ended long ago, and the group may have dropped the session since
         if batch.session is not None:
             batch.session.answered()
         rest = batch.operations[len(results) :]
@@ -416,7 +416,7 @@ class ClientEngine:
             self._pending[call.kind].retry(self._new_batch(call.kind, rest))
 
     def _refused(self, call: ServerCall, batch: PendingBatch, answer: Answer | QueryAnswer | None, now_ms: int) -> None:
-        """What is known of the batch, its session and the leader after an attempt without success."""
+        """Update the batch, its session and the known leader after an unsuccessful attempt."""
         batch.overloaded = isinstance(answer, Overloaded | WindowExceeded)
         match answer:
             case NotLeader(leader=hint):
@@ -427,7 +427,7 @@ class ClientEngine:
             case Overloaded():
                 self._pending[call.kind].backoff.grow(now_ms, self._timeouts.usual_ms)
             case WindowExceeded():
-                # The group has taken what this batch acknowledges, and needs more. An empty batch brings it.
+                # The group applied this batch's `acked_below` but needs a higher value. An empty batch delivers it.
                 if batch.session is self._session:
                     self._session.told(batch.acked_below)
                     self._session.acknowledge()
@@ -449,11 +449,11 @@ class ClientEngine:
                 assert_never(answer)
 
     def _expired(self, batch: PendingBatch, applied_index: int) -> None:
-        """The group does not know the session any more; its id is never used again.
+        """Replace a session that the group has dropped; its id is never used again.
 
-        With exactly one attempt under the lost session, the batch was not applied and never will be: what opened the
-        session cannot open it again. It moves as a whole into the next one. With two, one may have been applied before
-        the session was dropped.
+        With exactly one attempt in the lost session, the batch was not applied and never will be: no late copy can
+        reopen the session. The whole batch moves to the next session. With more attempts, it may have been applied
+        before the session was dropped.
         """
         if batch.session is self._session:
             self._session = Session(self._draw_client_id(), opens=applied_index)
@@ -466,9 +466,9 @@ class ClientEngine:
             batch.final = batch.final or outcomes.session_lost
 
     def _go_on(self, batch: PendingBatch, now_ms: int) -> None:
-        """An attempt ended without success: make another one, unless there is no use."""
+        """Retry the batch after an unsuccessful attempt, unless a retry cannot help."""
         if batch is self._fence and (batch.final is not None or batch.session is None):
-            self._fence_until_ms = now_ms  # the group takes none, or has dropped what it would fence
+            self._fence_until_ms = now_ms  # the group refuses the fence, or has dropped the session
             self._finish(batch)
         elif batch.final is None:
             self._pending[batch.kind].retry(batch)
@@ -494,7 +494,7 @@ class ClientEngine:
         server: MemberId | None = None,
         term: Term | None = None,
     ) -> None:
-        """These operations of one batch have their outcomes, except those that had one before."""
+        """Record the outcomes of these operations of one batch, skipping any that have already ended."""
         ended = {each: result for each, result in results if self._operations.pop(each.number, None) is not None}
         if ended:
             attempts = 0 if batch is None else batch.attempts
@@ -502,7 +502,7 @@ class ClientEngine:
             self._ended.append(Ended(ended, report))
 
     def _give_up(self, batch: PendingBatch, now_ms: int) -> None:
-        """No further attempt is made. Late copies of what may still happen are to be fenced (schedule 15)."""
+        """Stop retrying the batch. If it may still be applied, plan a fence against its late copies (schedule 15)."""
         if batch.session is self._session and batch.can_still_happen:
             if not self._session.owes_fence:
                 self._fence_from_ms = now_ms + self._limits.attempt_ms

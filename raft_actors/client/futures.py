@@ -1,10 +1,10 @@
-"""What callers wait for: a future whose result is decoded where it is taken, and an awaited result.
+"""Results for callers: futures that decode in the caller's thread, and delivery to coroutines.
 
 Never:  decoders, operations.
 
-Decoding may take long, and may run the code that a pickled value brings along. So it happens in the thread that asks
-for the result, never in the sender's, which all clients of the process share. Nor does the sender run callbacks: it
-hands them over and goes on, so no user's code can hold it up, or end it.
+Decoding may be slow, and may run code from a pickled value. So it happens in the thread that asks for the result, never
+in the sender thread, which all clients of the process share. The sender also hands callbacks to another thread, so user
+code can neither block nor kill it.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ log = logging.getLogger(__name__)
 Callback: TypeAlias = Callable[[Future[Any]], object]
 
 WAITING_MAX: Final = 32_768
-"""Callbacks that wait for their turn, twice as many as operations may be under way. No more can be attached then."""
+"""Limit on queued callbacks: twice the number of operations that may be in flight. Attaching more then fails."""
 SLOW_S: Final = 1.0
 """A callback that takes longer while others wait is named in the log."""
 
 
 class Callbacks:
-    """The callbacks of one caller's futures: called one after the other, in the order in which the futures end."""
+    """Runs the callbacks of one client's futures, one at a time, in the order in which the futures end."""
 
     def __init__(self, name: str, waiting_max: int = WAITING_MAX) -> None:
-        """`name`: of the thread."""
+        """`name` names the callback thread."""
         self._name = name
         self._waiting_max = waiting_max
         self._waiting: queue.SimpleQueue[tuple[Callback, Future[Any]] | None] = queue.SimpleQueue()
         self._lock = threading.RLock()
-        """Guards the thread's beginning and `_closed`."""
+        """Guards the start of the thread, and `_closed`."""
         self._thread: threading.Thread | None = None
         self._closed = False
         self._present: Callback | None = None
@@ -52,11 +52,11 @@ class Callbacks:
 
     @property
     def is_of_the_parent(self) -> bool:
-        """Whether this process was forked from the one with the threads."""
+        """Whether this is a forked child of the process that owns the threads."""
         return os.getpid() != self._process
 
     def expect_one(self) -> None:
-        """To be called before a callback is attached, by who attaches it. Raises `TooManyCallbacks`."""
+        """Call this before attaching a callback: it starts the thread if needed. Raises `TooManyCallbacks`."""
         if self._waiting.qsize() >= self._waiting_max:
             raise TooManyCallbacks(
                 f"{self._waiting_max} callbacks wait for {_name_of(self._present)} to return, and this one was not "
@@ -69,21 +69,21 @@ class Callbacks:
                 self._thread = thread
 
     def call(self, callback: Callback, future: Future[Any]) -> None:
-        """Its future has ended: call it when its turn comes."""
+        """Queue the callback of a future that has ended."""
         with self._lock:
             if not self._closed:
                 self._waiting.put((callback, future))
                 return
-        callback(future)  # in the thread that attached it just now: all futures had ended before `close`
+        callback(future)  # runs in the attaching thread: all futures had ended before `close`
 
     def close(self) -> None:
-        """All futures have ended. Callbacks that wait are still called."""
+        """Stop the thread once the queued callbacks have run. All futures must have ended."""
         with self._lock:
             self._closed = True
             self._waiting.put(None)
 
     def join(self, timeout_s: float) -> None:
-        """Wait until all have been called, at most `timeout_s` seconds; a callback does not wait for itself."""
+        """Wait at most `timeout_s` seconds for all callbacks to run. Returns at once inside a callback."""
         if self._thread not in (None, threading.current_thread()):
             self._thread.join(timeout_s)
 
@@ -91,7 +91,7 @@ class Callbacks:
         while (waiting := self._waiting.get()) is not None:
             self._present, future = waiting
             began_s = time.monotonic()
-            with contextlib.suppress(BaseException):  # of a handler of logs, which is a user's code, too
+            with contextlib.suppress(BaseException):  # a log handler is user code too, and may raise
                 try:
                     self._present(future)
                 except BaseException:  # sys.exit() would end this thread in silence
@@ -99,12 +99,12 @@ class Callbacks:
                 took_s = time.monotonic() - began_s
                 if took_s > SLOW_S and not self._waiting.empty():
                     log.warning("the callback %s took %.1f s, and others waited", _name_of(self._present), took_s)
-            self._present = None  # and what it holds does not live until the next one comes
+            self._present = None  # release the callback's references now, not when the next callback arrives
             del waiting, future
 
 
 def _name_of(callback: Callback | None) -> str:
-    """Never its repr, which may hold values."""
+    """Returns the callback's name, never its repr, which may contain user values."""
     function = callback.func if isinstance(callback, partial) else callback
     return str(getattr(function, "__qualname__", type(function).__name__))
 
@@ -118,19 +118,19 @@ RUNNING: Final = "RUNNING"
 FINISHED: Final = "FINISHED"
 """States of `concurrent.futures`, which its `wait` and `as_completed` read."""
 WAKES_A_LOOP: Final = "asyncio.futures"
-"""The module of the callback by which `asyncio.wrap_future` waits. It only tells an event loop, which takes no time, so
-no user's callback can keep a coroutine waiting."""
+"""Module of the callback that `asyncio.wrap_future` attaches. That callback only wakes an event loop, so it skips the
+queue, and no user callback can delay a coroutine."""
 
 
 _needs_lock: Final[dict[Future[Any], bool]] = {}
-"""True: `concurrent.futures` looked at it, and it runs. False: it ends at this moment, and had not been looked at."""
+"""True: `concurrent.futures` has asked for the running future's lock. False: `tell` is ending it without the lock."""
 
 
 class DecodedFuture(Future[T], Generic[T]):
-    """The sender gives it bytes; `result()` returns what they mean, decoded once.
+    """A future that receives bytes from the sender; `result()` decodes them once.
 
-    It keeps the attributes that `concurrent.futures` shares among its functions, but not its Condition, which takes
-    longer to make than all the rest of a put in the calling thread. So what waits or wakes is written here.
+    It keeps the attributes that `concurrent.futures` relies on, except the Condition, which costs the calling thread
+    more to create than all the rest of a put. So this class implements waiting and waking itself.
     """
 
     _state: str = RUNNING  # it cannot be cancelled: what was sent may happen
@@ -138,10 +138,10 @@ class DecodedFuture(Future[T], Generic[T]):
     _exception: BaseException | None = None
     _decoded: tuple[T] | OperationError | None = None
     _has_callbacks = False
-    """Whether some wait for their turn, perhaps after its end: later ones come behind them."""
+    """Whether callbacks may still be queued, even after the future has ended. Later callbacks queue behind them."""
 
     _bells: list[threading.Lock] | None = None
-    """Each is held by a thread that waits for its release."""
+    """One lock per waiting thread; `tell` releases it to wake the thread."""
     _waiting: list[Any] | None = None
     _attached: list[Callable[[Future[T]], object]] | None = None
 
@@ -153,14 +153,14 @@ class DecodedFuture(Future[T], Generic[T]):
     # -- the sender thread --------------------------------------------------------------------------------------------
 
     def tell(self, result: Result) -> None:
-        """The operation has ended. Called once."""
+        """Set the operation's outcome and wake its waiters. Called once."""
         if isinstance(result, bytes):
             self._result = result
         else:
             self._exception = result
         if _needs_lock.setdefault(self, False):
             with self._condition:
-                waiting = tuple(self._waiting or ())  # before its end: who comes later counts it among those that ended
+                waiting = tuple(self._waiting or ())  # copy first: a later waiter sees the finished state itself
                 self._state = FINISHED
                 for waiter in waiting:
                     (waiter.add_result if self._exception is None else waiter.add_exception)(self)
@@ -192,7 +192,7 @@ class DecodedFuture(Future[T], Generic[T]):
         return None if isinstance(outcome, tuple) else outcome
 
     def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
-        """Like `Future.add_done_callback`. Raises `TooManyCallbacks` while others do not return."""
+        """Like `Future.add_done_callback`. Raises `TooManyCallbacks` while the callback queue is full."""
         if getattr(fn, "__module__", None) == WAKES_A_LOOP or (self.done() and not self._has_callbacks):
             super().add_done_callback(fn)
         else:
@@ -200,16 +200,16 @@ class DecodedFuture(Future[T], Generic[T]):
             self._has_callbacks = True
             super().add_done_callback(partial(self._callbacks.call, fn))
 
-    # What `concurrent.futures` looks at is made when it does, or at the end: thousands of objects that wait for an
-    # answer would make Python's garbage collector take a good part of the time. `setdefault` is one step for Python.
+    # The attributes that `concurrent.futures` reads are created lazily: thousands of objects waiting for answers would
+    # keep Python's garbage collector busy for much of the time. `setdefault` is atomic.
 
     @property
     def _condition(self) -> Any:  # type: ignore[override]
-        """Held by `concurrent.futures` and by `tell`. Each future has its own: `wait` takes those of several futures in
-        the order of their ids, and two threads that did so would block each other if some were the same.
+        """The lock that `concurrent.futures` and `tell` hold. Each future has its own: `wait` acquires several in the
+        order of the futures' ids, so shared locks could deadlock two threads.
 
-        Few futures are ever looked at, and making a lock takes longer than all else at the end of the others. So `tell`
-        takes it only where it is needed; who looks while it does without ends the future himself.
+        Few futures need the lock, and creating it costs more than the rest of `tell`. So `tell` acquires it only if it
+        was asked for. A thread that asks while `tell` runs without the lock marks the future finished itself.
         """
         lock: Any = self.__dict__.setdefault("_lock", threading.RLock())
         if not _needs_lock.setdefault(self, True):
@@ -229,8 +229,8 @@ class DecodedFuture(Future[T], Generic[T]):
         return attached
 
     def _get_snapshot(self) -> tuple[bool, bool, T | None, BaseException | None]:
-        """What `asyncio.wrap_future` asks for in newer versions of Python, rather than `result()`: whether it is done,
-        whether it was cancelled, and what came of it."""
+        """Returns (done, cancelled, result, exception). In newer versions of Python, `asyncio.wrap_future` calls this
+        instead of `result()`."""
         if not self.done():
             return False, False, None, None
         failure = self.exception()
@@ -247,21 +247,21 @@ class DecodedFuture(Future[T], Generic[T]):
                 self._decoded = (decode(self._result),)
             except OperationError as refusal:
                 self._decoded = refusal
-            self._decode = None  # what the caller gave with it ends here, not where the sender lets go of the future
+            self._decode = None  # free the caller's objects here, not in the sender thread
         assert self._decoded is not None, "nothing was decoded, though the decoder is gone"
         return self._decoded
 
     def _wait(self, timeout_s: float | None) -> None:
-        if self._callbacks.is_of_the_parent:  # the thread that would end this future has stayed there
+        if self._callbacks.is_of_the_parent:  # the sender thread exists only in the parent
             raise ForkedProcess(
                 "the operation was begun before this process was forked, and only the parent learns its outcome: wait "
                 "for it there"
             )
         bell = threading.Lock()
         bell.acquire()
-        # Without the lock: a signal handler may keep this thread in any line, and wait for the sender, which takes it.
+        # No lock here: a signal handler may interrupt any line and wait for the sender, which needs that lock.
         bells: list[threading.Lock] = self.__dict__.setdefault("_bells", [])
-        bells.append(bell)  # before the look: `tell` ends the state first, and then rings
+        bells.append(bell)  # before the check: `tell` sets the state first, then releases the bells
         if self._state != FINISHED and not bell.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s)):
             bells.remove(bell)
             if self._state != FINISHED:
@@ -269,23 +269,23 @@ class DecodedFuture(Future[T], Generic[T]):
 
 
 TURN_BYTES_MAX: Final = 256 * 1024
-"""After so many bytes of results the loop has a turn for others: coroutines decode as soon as they go on, and all that
-go on in one turn hold up the rest."""
+"""Bytes of results delivered per turn of the event loop. Coroutines decode as soon as they resume, and block other
+tasks until the turn ends."""
 
 
 class Deliveries:
-    """Outcomes on their way to the coroutines that wait for them. Thread-safe. Nothing of it waits.
+    """Delivers outcomes to the coroutines that wait for them. Thread-safe; never blocks.
 
-    They travel within their operations. Were each to have an object of its own, Python's garbage collector would walk
-    through the whole process twice as often.
+    Each outcome is stored in its operation. With a separate object per outcome, Python's garbage collector would scan
+    the whole process twice as often.
     """
 
     def __init__(self) -> None:
         self._told: deque[Operation] = deque()
-        """Their loops do not know yet."""
+        """Ended operations whose event loops have not been woken yet."""
 
     def tell(self, operation: Operation) -> None:
-        """It has its outcome, and its waiter is a future of an event loop, which hears of it by `hand_over`."""
+        """Queue an ended operation whose waiter is an asyncio future. `hand_over` wakes its loop."""
         self._told.append(operation)
 
     def hand_over(self) -> None:
@@ -303,13 +303,13 @@ class Deliveries:
 
 
 def _arrive(loop: asyncio.AbstractEventLoop, operations: deque[Operation]) -> None:
-    """Let the coroutines go on, in portions."""
+    """Resume the waiting coroutines, with about `TURN_BYTES_MAX` of results per turn."""
     size_bytes = 0
     while operations and size_bytes < TURN_BYTES_MAX:
         operation = operations.popleft()
         if not operation.waiter.done():  # else it was cancelled
             if isinstance(operation.outcome, bytes):
                 size_bytes += len(operation.outcome)
-            operation.waiter.set_result(None)  # also for a failure: asyncio would log one that nobody awaits
+            operation.waiter.set_result(None)  # also for a failure: asyncio would log an unretrieved exception
     if operations:
         loop.call_soon(_arrive, loop, operations)

@@ -1,6 +1,6 @@
-"""How much one client holds, and how long it is patient.
+"""Capacity limits and timeouts of one client.
 
-Never:  limits that servers keep (application/settings.py) or that are replicated (application/settings.py).
+Never:  limits of servers, or replicated limits (both in application/settings.py).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ class ClientLimits:
     commands_max: int = 8_192
     """Commands without an outcome."""
     window_commands_max: int = 32_768
-    """Commands of one session from the oldest batch without an outcome on; equal to `SessionLimits.commands_max`."""
+    """Commands of one session, counted from its oldest unfinished batch; equal to `SessionLimits.commands_max`."""
     urgent_max: int = 8_192
     """Urgent commands without an outcome. A sixteenth of the window is kept for them."""
     queries_max: int = 8_192
@@ -27,21 +27,21 @@ class ClientLimits:
     waiting_bytes_max: int = 64 * MIB
     """Bytes of all commands and queries without an outcome, as much as a leader takes without a majority."""
     attempt_ms: int = 400
-    """How long a call may be silent before all members are asked who leads, where answers are quicker than that
-    (route.py). Ray hides a death for 1.3 to 1.9 s, so that a silent call says nothing by itself."""
+    """How long a call may be silent before the client looks for the leader again; longer if answers are slow
+    (route.py). Ray takes 1.3 to 1.9 s to report a crash, so silence alone proves nothing."""
     call_ms: int = 2_000
     """How long a server may hold a call, and with it one of the few calls in flight."""
     calls_in_flight_max: int = 2
-    """Calls of one kind that may be open at one server. A further one begins when it carries as many operations as the
-    one before it, or when the answer to that one is late."""
+    """Calls of one kind that may be open at one server. A further call begins when it has as many operations as the
+    previous call, or when that call's answer is late."""
     calls_overdue_max: int = 32
-    """When all are overdue, one probe a second goes out, up to this many: a stopped server must not eat memory."""
+    """Open calls, counting the probes sent each second while all are overdue: a stopped server must not eat memory."""
     probe_ms: int = 1_000
     """Time between such probes."""
     batch_count_max: int = 1_024
     """Commands or queries in one call."""
     batch_bytes_max: int = MIB
-    """Their bytes, except that a single larger one goes alone."""
+    """Bytes of commands or queries in one call. A larger operation is sent alone."""
     backoff_ms_min: int = 20
     """Pause after the first refusal."""
     backoff_ms_max: int = 160

@@ -1,9 +1,9 @@
-"""What a client is asked, and what it remembers of it: operations, the batches they travel in, and their session.
+"""A client's bookkeeping: operations, the batches they travel in, and their session.
 
-Never:  what is decided from it (engine.py), what a request means (raft_actors/kv/requests.py and others).
+Never:  decisions (engine.py), what a request means (raft_actors/kv/requests.py and others).
 
-By its session each batch is applied once (Raft §8, dissertation §6.3). The rules on the other side of the wire stand in
-application/sessions.py. Ours, and what goes wrong without each:
+The session ensures that each batch is applied once (Raft §8, dissertation §6.3). The server's rules are in
+application/sessions.py. The client's rules, and what goes wrong without each:
 
 1. `opens` is learned before a batch is first sent, and all copies of it carry the same. The session is opened at an
    index above it; so once the session is dropped, `dropped_to` is above every `opens` that was ever sent, and no late
@@ -34,25 +34,25 @@ class Session:
     """Sequences of one `client_id`. Used by one thread at a time."""
 
     def __init__(self, client_id: ClientId, opens: int | None = None) -> None:
-        """`opens`: an applied index, when one was learned already; without one, nothing can be sent."""
+        """`opens`: an applied index, if already known. Nothing can be sent without it."""
         self.client_id = client_id
         self.opens = opens
         """The applied index that this session is opened with; None while none is known."""
         self.is_open = False
-        """Whether the group is known to know it."""
+        """Whether an answer has confirmed that the group knows this session."""
         self._acked_below = 0
         self._command_counts: list[int] = []
         """Number of commands in each batch from `acked_below` on."""
         self.unacknowledged_count = 0
         """Their sum: commands whose results the group may have to keep."""
         self._unfinished: dict[int, int] = {}
-        """Sequences that were drawn and did not end, each with the `acked_below` that its batch carries."""
+        """Maps each unfinished sequence to the `acked_below` that its batch carries."""
         self._told_below = 0
         """The highest `acked_below` that the group is known to have applied."""
         self._fence_below = 0
-        """The group is to hear of an `acked_below` as high as this; not above the present one."""
+        """The `acked_below` that the group still has to reach; never above the current `acked_below`."""
         self._to_fence: list[int] = []
-        """Sequences from `acked_below` on that ended and may happen yet. They are fenced once it has passed them."""
+        """Sequences that were given up but may still be applied. Each is fenced once `acked_below` passes it."""
 
     @property
     def unfinished_count(self) -> int:
@@ -60,12 +60,12 @@ class Session:
         return len(self._unfinished)
 
     def learn(self, applied_index: int) -> None:
-        """Some server has applied this index. Only the first one counts (rule 1)."""
+        """Record an index that a server has applied. Only the first index counts (rule 1)."""
         if self.opens is None:
             self.opens = applied_index
 
     def begin_anew(self) -> None:
-        """After an idle time: the group may have dropped it, and another index has to be learned."""
+        """Forget the opening index after an idle period, in which the group may have dropped the session."""
         assert not self._unfinished, "copies of one batch would open the session with two indexes"
         self.opens, self.is_open = None, False
 
@@ -89,8 +89,8 @@ class Session:
         self.is_open = True
 
     def end(self, sequence: int, *, needs_fence: bool = False) -> None:
-        """Nothing waits for this sequence any more. `needs_fence`: copies of it may be under way and must not be
-        applied later."""
+        """Mark this sequence as finished. `needs_fence`: copies of its batch may be in flight, and must not be applied
+        later."""
         del self._unfinished[sequence]
         if needs_fence:
             self._to_fence.append(sequence)
@@ -106,7 +106,7 @@ class Session:
 
     @property
     def owes_fence(self) -> bool:
-        """Whether the group has to hear of the present `acked_below`, and no batch under way says it."""
+        """Whether the group needs the current `acked_below`, and no batch in flight carries it."""
         return self._told_below < self._fence_below and all(
             carried < self._fence_below for carried in self._unfinished.values()
         )
@@ -116,23 +116,23 @@ class Session:
         self._told_below = max(self._told_below, acked_below)
 
     def acknowledge(self) -> None:
-        """The group keeps too many results: it has to hear of all that ended."""
+        """Request a fence that acknowledges all ended batches, because the group keeps too many results."""
         self._fence_below = self._acked_below
 
 
 class OperationKind(StrEnum):
-    """What is asked, and so whom."""
+    """The kind of an operation, which decides the server that it goes to."""
 
     COMMAND = "command"
-    """Changes the state: the leader's, exactly once."""
+    """Changes the state exactly once. Sent to the leader."""
     URGENT = "urgent"
-    """A command that goes ahead of all others and has room of its own: what is lost if it waits behind a load."""
+    """A command that must not wait behind a backlog: it goes first, and has reserved capacity."""
     READ = "read"
-    """Linearizable: the leader's."""
+    """A linearizable read. Sent to the leader."""
     STALE = "stale"
-    """Anyone's."""
+    """A stale read. Sent to any member."""
     CONTACT = "contact"
-    """The engine's own read, sent to all members: the one that answers it leads."""
+    """The engine's own read, sent to all members to find the leader."""
 
     @property
     def is_command(self) -> bool:
@@ -146,7 +146,7 @@ class OperationKind(StrEnum):
 Consistency: TypeAlias = Literal["linearizable", "stale"]
 
 _KINDS: Final = {None: OperationKind.COMMAND, "linearizable": OperationKind.READ, "stale": OperationKind.STALE}
-"""By `Request.read`."""
+"""Maps `Request.read` to the operation's kind."""
 
 
 class Request(Generic[T]):
@@ -155,18 +155,18 @@ class Request(Generic[T]):
     op: str
     data: bytes
     read: Consistency | None
-    """None: it writes."""
+    """The consistency of a read; None for a write."""
     is_urgent = False
     """Whether a write goes ahead of others (`OperationKind.URGENT`)."""
 
     decode: Callable[[bytes], T]
-    """What the call returns; raises the refusal that the result holds. It is kept until the answer comes, so that of a
-    write must not keep the value."""
+    """Turns the result into the call's return value, or raises the refusal that it holds. The decoder lives until the
+    answer arrives, so a write's decoder must not reference the value."""
 
     asked: Callable[[], Row]
-    """What a record of it says from the start (raft_actors/recording/schema.py); called only where there is one."""
+    """Returns the record's columns for the request (raft_actors/recording/schema.py); called only when recording."""
     measure: Callable[[bytes], Row]
-    """What a record of it says of its result."""
+    """Returns the record's columns for the result."""
 
     @property
     def kind(self) -> OperationKind:
@@ -185,23 +185,23 @@ class Operation:
     timeout_ms: int
     deadline_ms: int
     waiter: Any = None
-    """The future that is told the outcome. The engine never looks at it."""
+    """The future that receives the outcome. The engine never reads it."""
     observe: Callable[[Result, OperationReport], None] | None = None
-    """Told before, for records."""
+    """Records the outcome, before `waiter` receives it."""
     outcome: Result | None = None
-    """What `waiter` was told. Written by the sender."""
+    """The outcome given to `waiter`. Written by the sender."""
     number: int = 0
     """Drawn by the engine, in the order of arrival."""
     batch: PendingBatch | None = None
-    """The one that it was cut into; None: it was never sent."""
+    """The batch that holds this operation; None: the operation was never sent."""
     _unclaimed: None = None
     """Deleted by the first claim."""
 
     def claim(self) -> bool:
-        """Whether this is the first call. The engine makes one before it sends the operation, and its caller before he
-        withdraws it; the one that gets False leaves it alone. Never waits."""
+        """Returns True for the first call only. The engine claims the operation before sending it, and the caller
+        before withdrawing it; the loser leaves it alone. Never blocks."""
         try:
-            del self._unclaimed  # one step for Python: of two threads, one succeeds
+            del self._unclaimed  # atomic: only one of two threads succeeds
         except AttributeError:
             return False
         return True
@@ -219,7 +219,7 @@ class PendingBatch:
     kind: OperationKind
     operations: list[Operation]
     last_deadline_ms: int
-    """When it is given up."""
+    """When the batch is given up."""
     session: Session | None = None
     """Session of a batch of commands, where `sequence` counts; None until the batch is sent for the first time."""
     sequence: int = -1
@@ -227,20 +227,20 @@ class PendingBatch:
     data: bytes = b""
     """The commands of a batch, encoded by `application.batches.encode_batch`."""
     attempts: int = 0
-    """Attempts that left, in all."""
+    """Total number of attempts sent."""
     attempts_in_session: int = 0
-    """Those that left in the present session. A single one may be moved when the session turns out to be expired."""
+    """Attempts sent in the current session. If it expires, a batch with just one attempt moves to the next session."""
     attempt_number: int = 0
-    """Drawn last. It is never used twice, also when its attempt did not leave."""
+    """The latest attempt's number. Never reused, even if that attempt was not sent."""
     open: dict[int, ServerCall] = field(default_factory=dict)
-    """Calls with an attempt that were not answered."""
+    """Unanswered calls that carry this batch."""
     tried: set[MemberId] = field(default_factory=set)
     unknown: bool = False
     """Whether some attempt ended without a definite answer."""
     overloaded: bool = False
-    """Whether the last refusal was one of too much work, not of a missing leader."""
+    """Whether the last refusal was due to overload rather than a missing leader."""
     final: Callable[[Operation], OperationError] | None = None
-    """Another attempt is of no use: how it ends once no attempt is open, unless one of those succeeds."""
+    """Set when a retry cannot help: builds the error to report if no open attempt succeeds."""
     ended: bool = False
 
     @property
@@ -250,13 +250,13 @@ class PendingBatch:
 
     @property
     def needs_attempt(self) -> bool:
-        """Whether another attempt is of use, and no answer may come soon that makes it superfluous."""
+        """Whether to retry: a retry can help, and every open call has timed out."""
         return not self.ended and self.final is None and all(call.silent for call in self.open.values())
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class ServerCall:
-    """One Ray call: an attempt at a batch, or the question who leads."""
+    """One Ray call: an attempt at a batch, or a read to find the leader."""
 
     number: int
     kind: OperationKind
@@ -266,11 +266,11 @@ class ServerCall:
     data: bytes
     began_ms: int
     late_from_ms: int
-    """From then on it takes longer than nearly every call."""
+    """When this call becomes slower than nearly all others."""
     patient_until_ms: int
-    """From then on it counts as silent. Its answer is still taken."""
+    """When this call starts to count as silent. A later answer is still accepted."""
     overdue_at_ms: int
-    """From then on the server is late even by its own deadline."""
+    """When the server is late even by its own deadline."""
     silent: bool = False
 
 

@@ -1,4 +1,4 @@
-"""The bytes of a client's calls, and how operations end: by a result in an answer, or by an error in a sentence.
+"""Encodes a client's calls, decodes their answers, and builds the errors that operations end with.
 
 Never:  when a call is made, when an operation ends (engine.py), what a state machine refuses (a result, too).
 """
@@ -34,11 +34,11 @@ from raft_actors.errors import (
 E = TypeVar("E", bound=OperationError)
 
 FIRST_CONTACT: Final = b""
-"""Asked to learn who leads, and an applied index. What the machine makes of it is of no interest."""
+"""The query that finds the leader and an applied index. The machine's answer is ignored."""
 
 
 def encode_call(kind: OperationKind, batch: PendingBatch | None, timeout_ms: int) -> bytes:
-    """An attempt at this batch, or the first contact without one; the server may hold it for `timeout_ms`."""
+    """Encode an attempt at `batch`, or the first contact for None. The server may hold the call for `timeout_ms`."""
     if batch is not None and kind.is_command:
         is_urgent = kind is OperationKind.URGENT
         return encode_submit(batch.data, timeout_ms=timeout_ms, attempt=batch.attempt_number, is_urgent=is_urgent)
@@ -47,7 +47,7 @@ def encode_call(kind: OperationKind, batch: PendingBatch | None, timeout_ms: int
 
 
 def decode_answer(call: ServerCall, data: bytes | None) -> tuple[Answer | QueryAnswer | None, list[Result]]:
-    """What the server answered, and the outcomes of the batch's first operations; None for what makes no sense."""
+    """Returns the answer and the results of the batch's first operations. A missing or malformed answer is None."""
     codec: Codec[Any] = ANSWER if call.kind.is_command else QUERY_ANSWER
     try:
         answer: Answer | QueryAnswer | None = None if data is None else codec.decode(data)
@@ -57,7 +57,7 @@ def decode_answer(call: ServerCall, data: bytes | None) -> tuple[Answer | QueryA
     except Malformed:
         return None, []
     operations = call.batch.operations
-    if isinstance(answer, QueryDone):  # it may hold fewer results, but then some
+    if isinstance(answer, QueryDone):  # it may hold fewer results than queries, but at least one
         for failed in answer.failed:
             if failed.place < len(results):
                 results[failed.place] = query_failed(operations[failed.place], failed.why)
@@ -69,12 +69,12 @@ def decode_answer(call: ServerCall, data: bytes | None) -> tuple[Answer | QueryA
 
 
 def outcome_of(operation: Operation) -> Outcome:
-    """What is known when nothing more will be tried."""
+    """Returns the outcome of an operation that gets no further attempt."""
     return "unknown" if operation.batch is not None and operation.batch.can_still_happen else "not_done"
 
 
 def _failed(kind: type[E], operation: Operation, sentence: str, outcome: Outcome | None = None, **details: int) -> E:
-    """`{tried}` in the sentence says how much was tried."""
+    """Build an error. `{tried}` in `sentence` is replaced by a summary of the attempts."""
     batch = operation.batch
     attempts = 0 if batch is None else batch.attempts
     if batch is None or not attempts:
@@ -87,8 +87,8 @@ def _failed(kind: type[E], operation: Operation, sentence: str, outcome: Outcome
 
 
 def deadline_passed(operation: Operation, *, now_ms: int, leader_known: bool) -> OperationError:
-    """The operation's time is over. Unknown if any attempt has no definite answer, or if a batch with this command goes
-    on for others; else say what stood in the way."""
+    """The error for a passed deadline. The outcome is unknown if any attempt lacks a definite answer, or if the
+    command's batch continues for other operations. Otherwise the error names the obstacle."""
     batch = operation.batch
     goes_on = batch is not None and operation.kind.is_command and now_ms < batch.last_deadline_ms
     within = f"within {operation.timeout_ms / 1000:g} s ({{tried}})"
@@ -116,12 +116,12 @@ def deadline_passed(operation: Operation, *, now_ms: int, leader_known: bool) ->
 
 
 def too_many(waiting: str) -> Overloaded:
-    """Refused before it was sent."""
+    """The error for an operation that the client's own limits refuse before it is sent."""
     return Overloaded(f"this client has {waiting} without an outcome, nothing was sent: wait for some of them first")
 
 
 def withdrawn() -> OperationError:
-    """Its caller has cancelled it, and no longer waits: only records tell of it."""
+    """The error for a cancelled operation. Its caller no longer waits, so the error appears only in records."""
     return OperationError("the operation was cancelled before it was sent, nothing happened", outcome="not_done")
 
 
@@ -158,7 +158,7 @@ def session_lost(operation: Operation) -> OperationError:
 
 
 def closed(operation: Operation | None) -> OperationError:
-    """The client was closed before or while this was under way."""
+    """The error for an operation whose client was closed before it began, or while it was in flight."""
     if operation is None or outcome_of(operation) == "not_done":
         return ClientClosed(
             "the client is closed or its group shut down, nothing happened: use another one", outcome="not_done"

@@ -22,7 +22,7 @@ SPREAD_SHARE: Final = 10
 
 
 class PendingOperations:
-    """Used by one thread at a time."""
+    """The send queue for one kind of operation. Used by one thread at a time."""
 
     def __init__(self, kind: OperationKind, limits: ClientLimits, rng: random.Random) -> None:
         self.kind = kind
@@ -33,24 +33,24 @@ class PendingOperations:
             )
         )
         self.waiting: deque[Operation] = deque()
-        """Never sent. In the order of arrival."""
+        """Unsent operations, in order of arrival."""
         self.again: list[PendingBatch] = []
-        """Each needs another attempt."""
+        """Batches that need a retry."""
         self._limits = limits
         self.expected_count = 0
         self.expected_until_ms = 0
-        """Until then so many may soon wait: those that do, and as many as were answered together."""
+        """The next batch waits until this time for `expected_count` operations: those queued plus those answered."""
 
     def __bool__(self) -> bool:
         return bool(self.waiting or self.again)
 
     def last_count(self, member_id: MemberId, now_ms: int) -> int:
-        """Operations in the call that began last at this server; 0 when none is open, or its answer is late."""
+        """Counts the operations in this server's newest open call; 0 if there is none, or its answer is late."""
         last = next(reversed(self.slots[member_id].calls.values()), None)
         return len(last.batch.operations) if last and last.batch and now_ms < last.late_from_ms else 0
 
     def openings_ms(self) -> Iterator[int]:
-        """When another call may begin by time alone."""
+        """Yields the times at which another call may begin even if no answer arrives."""
         yield self.backoff.until_ms
         yield self.expected_until_ms
         for slots in self.slots.values():
@@ -62,19 +62,19 @@ class PendingOperations:
                 yield probe_ms
 
     def expect(self, answered_count: int, until_ms: int) -> None:
-        """So many callers have their answers, and may come back with more operations. One alone is not waited for."""
+        """Expect more operations from the callers that were just answered. A single caller is not waited for."""
         if answered_count > 1:
             self.expected_count = min(len(self.waiting) + answered_count, self._limits.batch_count_max)
             self.expected_until_ms = until_ms
 
     def retry(self, batch: PendingBatch) -> None:
-        """Send it again, where that is of use."""
+        """Queue the batch for a retry, if it needs one."""
         if batch.needs_attempt and batch not in self.again:
             self.again.append(batch)
-            self.again.sort(key=lambda each: each.number)  # two writes of one key must not change their places
+            self.again.sort(key=lambda each: each.number)  # two writes of one key must keep their order
 
     def forget(self, batch: PendingBatch) -> None:
-        """It ended: send it no more."""
+        """Remove an ended batch from the retry queue."""
         if batch in self.again:
             self.again.remove(batch)
 
@@ -83,10 +83,10 @@ class PendingOperations:
             self.waiting = deque([operation for operation in self.waiting if operation not in operations])
 
     def cut(self, count_max: int) -> list[Operation]:
-        """The operations of the next batch, at most `count_max`; they wait no more. Empty: none wait.
+        """Dequeue at most `count_max` operations for the next batch. The list is empty if none are waiting.
 
-        Those whose deadline lies too far from the others' keep their places. A single operation above `batch_bytes_max`
-        goes alone.
+        Operations whose deadline is too far from the others' keep their place in the queue. An operation larger than
+        `batch_bytes_max` is sent alone.
         """
         waiting, bytes_left = self.waiting, self._limits.batch_bytes_max
         taken: list[Operation] = []

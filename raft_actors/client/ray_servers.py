@@ -2,11 +2,10 @@
 
 Never:  retries, sessions, what the bytes mean.
 
-The thread that looks servers up (lookups.py) also asks each through Ray where it listens (docs/adr/0022), and after a
-while again.
+The lookup thread (lookups.py) also asks each server periodically, through Ray, for its socket (docs/adr/0022).
 
-The thread that sends, and those that bring answers, wait for no lock of this file. A thread with one may have to run a
-user's `__del__`, which may wait for that very sender.
+The sender thread and the threads that deliver answers never wait for a lock of this file. The lock's holder may have to
+run a user's `__del__`, which may in turn wait for the sender.
 """
 
 from __future__ import annotations
@@ -47,14 +46,14 @@ RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 5.0
 """Pauses between look-ups while a server is missing."""
 ABSENT_S: Final = 30.0
-"""A member whose actor was not found for so long was removed; one that is only away is made again before."""
+"""A member whose actor is missing for this long counts as removed; the actor of any other is recreated sooner."""
 CLOSE_S: Final = 1.0
 
 Done: TypeAlias = Callable[[bytes | None], None]
 
 
 class _ConnectionOver(Exception):
-    """A handle was about to be used whose connection is gone."""
+    """The handle belongs to a Ray connection that has ended."""
 
 
 class _Server:
@@ -65,15 +64,15 @@ class _Server:
         self.connection: Final = its_connection
         self.is_dead = False
         self.link: ServerLink | None = None
-        """The last one, perhaps ended; None: there was none. Written by Ray's callback thread."""
+        """The latest link, which may have ended; None before the first. Written by Ray's callback thread."""
         self.ask_at_s = 0.0
-        """When to ask it next where it listens."""
+        """When to next ask the server for its socket address."""
         self._rng = rng
         self._asked_s = 0.0
         self._pause_s = RETRY_S_MIN
 
     def call(self, method: str, data: bytes) -> Future[Any]:
-        """Now, or, where there are faults, later. Raises `_ConnectionOver`."""
+        """Call by socket if possible, else through Ray. A wire with faults may delay this. Raises `_ConnectionOver`."""
         is_over = connection() != self.connection
         if self.link is not None and len(data) <= PAYLOAD_BYTES_MAX and (not is_over or has_left_ray()):
             with contextlib.suppress(LinkEnded):  # nothing was sent
@@ -83,24 +82,24 @@ class _Server:
         return call_with_bytes(self.handle, method, data)
 
     def note_asked(self, now_s: float) -> None:
-        """It is asked now, and whatever happens again after a while: Ray loses a call now and then."""
+        """Note an address request, and schedule the next regardless of the answer: Ray sometimes loses a call."""
         if now_s - self._asked_s >= REFRESH_S:
             self._pause_s = RETRY_S_MIN
         self._asked_s, self.ask_at_s = now_s, now_s + REFRESH_S
 
     def ask_again(self) -> None:
-        """It had no answer, or the socket has ended: it is just being started again, or has no room. At random, for all
-        its clients have lost it at one moment."""
+        """Schedule a retry after the address request failed or the socket closed: the server is restarting or full. The
+        pause has jitter, because all clients lose the server at the same moment."""
         self.ask_at_s = time.monotonic() + self._rng.uniform(0.5, 1.5) * self._pause_s
         self._pause_s = min(2 * self._pause_s, REFRESH_S)
 
     def listens_at(self, address: str) -> ServerLink | None:
-        """Connect, unless it is connected; a new connection is returned. Where that fails, as to another node, calls go
-        through Ray."""
+        """Connect to `address` unless already connected; returns the link only if it is new. If connecting fails, as it
+        does for a server on another node, calls go through Ray."""
         if self.link is not None and not self.link.ended.done():
             if self.link.address == address:
                 return None
-            self.link.close()  # to a process that Ray has replaced
+            self.link.close()  # it leads to a process that Ray has replaced
         if address:
             with contextlib.suppress(OSError, RuntimeError):  # RuntimeError: this process has no thread left
                 self.link = ServerLink(address)
@@ -117,7 +116,7 @@ class RayServers:
     """The servers of one group. Thread-safe."""
 
     def __init__(self, group: str, records: CallRecords, wire: Wire = DIRECT) -> None:
-        """Begins to look them up, and returns at once. `wire` is closed with this.
+        """Starts looking up the servers, and returns at once. `close` also closes `wire`.
 
         Raises `RayNotInitialised` and `InvalidName`.
         """
@@ -126,7 +125,7 @@ class RayServers:
         self._records = records
         require_ray()
         self._changed = threading.Condition()
-        """For those who wait for handles. It guards what follows, which others read without it."""
+        """Wakes threads that wait for handles. Guards the fields below, which other threads read without it."""
         self._servers: dict[MemberId, _Server] = {}
         self._members: tuple[MemberId, ...] = ()
         self._connection = connection()
@@ -134,14 +133,14 @@ class RayServers:
         self._looked = False
         self._absent_since_s: dict[MemberId, float] = {}
         self._under_way: dict[Done, None] = {}
-        """What to call when a call ends; taken out by who does so."""
+        """Callbacks of the calls in flight. The thread that removes a callback is the one to call it."""
         self._tell_changed: Callable[[], None] | None = None
         self._closed = False
         self._lookups = Lookups(f"raft-look-up-{group}", self._look_up, (RETRY_S_MIN, RETRY_S_MAX), self._ask_where)
         self._lookups.start()
 
     def members(self) -> tuple[MemberId, ...]:
-        """Those known by now, ascending, the ones that are away at the moment too."""
+        """Returns the known members in ascending order, including those that are temporarily away."""
         return self._members
 
     def tell_changes(self, changed: Callable[[], None]) -> None:
@@ -154,7 +153,7 @@ class RayServers:
     def handles(self, timeout_s: float) -> list[Any]:
         """The actor handles, like `Servers.handles`. Those that were not found in time are left out.
 
-        Looked up now: a member that was replaced has another actor, and ours is found out only when it is called.
+        They are looked up afresh: a replaced member has a new actor, and only a call reveals a stale handle.
         """
         with self._changed:
             self._follow_connection()
@@ -165,7 +164,7 @@ class RayServers:
     def _handle_now(self, member_id: MemberId) -> Any:
         try:
             return find_actor(server_name(self._group, member_id))
-        except RayError:  # Ray's head is away, and the one that we know may do
+        except RayError:  # Ray's head is down; the cached handle may still work
             server = self._servers.get(member_id)
             return None if server is None else server.handle
 
@@ -188,10 +187,10 @@ class RayServers:
         except _ConnectionOver:
             self.look_again()
             return not self._is_over(done)
-        except Exception as failure:  # whatever Ray raises: it is this call's, and the sender goes on
+        except Exception as failure:  # any error from Ray fails only this call; the sender continues
             log.debug("group %s: calling server %s failed: %s", self._group, member_id, failure)
             self._lose(server)
-            self._end(done, None)  # nobody knows whether it was sent
+            self._end(done, None)  # the call may or may not have been sent
         return True
 
     def close(self) -> None:
@@ -205,7 +204,7 @@ class RayServers:
     # -- the end of a call ----------------------------------------------------------------------------------------
 
     def _done(self, server: _Server, done: Done, future: Future[Any]) -> None:
-        """In a thread that all calls share: hand over and leave."""
+        """Pass the answer on without blocking: this runs in a thread that all calls share."""
         failure = future.exception()
         if isinstance(failure, ActorDiedError):
             self._lose(server)
@@ -217,17 +216,17 @@ class RayServers:
             done(answer)
 
     def _is_over(self, done: Done) -> bool:
-        """True once: for who may tell."""
+        """Returns True for the first caller only, which then reports the call's end."""
         try:
             del self._under_way[done]
         except KeyError:
             return False
         return True
 
-    # -- who is there ---------------------------------------------------------------------------------------------
+    # -- finding servers ------------------------------------------------------------------------------------------
 
     def _lose(self, server: _Server) -> None:
-        """Look this one up again."""
+        """Drop this server and look it up again."""
         if not server.is_dead:
             server.forget()
             self.look_again()
@@ -238,8 +237,8 @@ class RayServers:
         )
 
     def _follow_connection(self) -> None:
-        """Forget what was of one that is over. Ray never ends the calls that were under way on it, and each would keep
-        its slot."""
+        """Drop all servers and fail all calls if the Ray connection has changed. Ray never ends the calls that were in
+        flight on the old connection, so each would keep its slot."""
         present = connection()
         if present == self._connection:
             return
@@ -281,7 +280,7 @@ class RayServers:
         return self._has_all()
 
     def _still_away(self, found: set[MemberId]) -> set[MemberId]:
-        """Known members who were not found now, and not long ago."""
+        """Returns the known members that have been missing for less than `ABSENT_S`."""
         now_s = time.monotonic()
         away = {member_id: self._absent_since_s.get(member_id, now_s) for member_id in set(self._members) - found}
         self._absent_since_s = {member_id: since_s for member_id, since_s in away.items() if now_s - since_s < ABSENT_S}
@@ -290,7 +289,7 @@ class RayServers:
     # -- sockets --------------------------------------------------------------------------------------------------
 
     def _ask_where(self, now_s: float) -> float:
-        """Ask those whose time has come where they listen. Returns when the next one's will."""
+        """Ask each server that is due for its socket address. Returns when the next server is due."""
         asked = [server for server in self._servers.values() if not server.is_dead]
         for server in asked:
             if server.ask_at_s <= now_s:
@@ -299,12 +298,12 @@ class RayServers:
                     if server.connection == connection():
                         answer: Future[str] = server.handle.client_address.remote().future()
                         answer.add_done_callback(partial(self._told_where, server))
-                except Exception as failure:  # it is called through Ray
+                except Exception as failure:  # calls to this server go through Ray meanwhile
                     log.debug("group %s: asking a server where it listens failed: %s", self._group, failure)
         return min((server.ask_at_s for server in asked), default=math.inf)
 
     def _told_where(self, server: _Server, answer: Future[str]) -> None:
-        """In Ray's callback thread, one for the whole process."""
+        """Handle the answer to an address request. Runs in Ray's callback thread, which the whole process shares."""
         failure = answer.exception()
         if isinstance(failure, ActorDiedError):
             self._lose(server)
@@ -313,7 +312,7 @@ class RayServers:
         elif (link := server.listens_at(answer.result())) is not None:
             link.ended.add_done_callback(lambda _: self._ask_again(server))
             if server.is_dead or self._closed:
-                server.forget()  # as whoever closed it could not
+                server.forget()  # the closing thread could not see this new link
 
     def _ask_again(self, server: _Server) -> None:
         if not server.is_dead:

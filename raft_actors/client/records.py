@@ -21,9 +21,9 @@ from raft_actors.recording.recorder import NullRecorder, Recorder
 from raft_actors.recording.schema import Row
 
 Measure: TypeAlias = Callable[[bytes], Row]
-"""From a result: what it tells, as columns of the row. Raises what it refuses."""
+"""Turns a result into columns of the row. Raises the refusal that the result holds, if any."""
 DUE_NS: Final[ContextVar[int | None]] = ContextVar("DUE_NS", default=None)
-"""When an open loop wanted to invoke what it invokes now, as `time.perf_counter_ns` tells it; None in a closed loop."""
+"""When an open loop meant to invoke the current operation, by `time.perf_counter_ns`; None in a closed loop."""
 
 
 def client_name() -> str:
@@ -39,13 +39,13 @@ class Records:
         self.label: Final = label
         self._prefix = secrets.token_hex(6)
         self._numbers: defaultdict[int, count[int]] = defaultdict(partial(count, 1))
-        """By process, since a fork goes on with its own: a number that no row has tells that rows are missing."""
+        """Operation counters by pid, so that a fork counts separately. A gap in the numbers reveals missing rows."""
 
     def begin(
         self, op: str, asked: Callable[[], Row], measure: Measure
     ) -> Callable[[Result, OperationReport], None] | None:
-        """Begin the record of an operation that is invoked now. The function that is returned is called when it ends,
-        and writes the row. None where nothing is recorded; then `asked` is not called."""
+        """Begin the record of an operation that is invoked now. Returns the callback that writes the row when the
+        operation ends. If recording is off, returns None without calling `asked`."""
         if not self.recorder.enabled:
             return None
         process = os.getpid()
@@ -61,7 +61,7 @@ class Records:
         return partial(self._ended, row, measure)
 
     def _ended(self, row: Row, measure: Measure, result: Result, report: OperationReport) -> None:
-        t_return = self.recorder.now_ns()  # first: what a record costs is no latency of the operation
+        t_return = self.recorder.now_ns()  # first, so that the cost of recording does not count as latency
         status, error = "ok", None
         try:
             if isinstance(result, OperationError):

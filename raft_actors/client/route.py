@@ -2,15 +2,15 @@
 
 Never:  operations, calls.
 
-A client asks the leader, once one has proved that it leads; for stale reads each server in turn. A hint only says that
-a server led some time ago: during an election the followers go on naming a leader that is dead. What is sent there can
-end as unknown, so a hint makes no leader. The members are asked instead, all at once.
+A client calls the server that has proved to be the leader; stale reads go to each server in turn. A hint only says that
+a server led some time ago: during an election the followers keep naming the dead leader. An operation sent there can
+end as unknown, so the client does not follow hints. It asks all members at once instead.
 
-A fixed patience would end a busy group. Once answers take longer than it, every operation is sent to all servers, which
-then have several times the work for the same operations and answer later still: clients that go on asking keep it so,
-and nothing gets done. So patience follows what answers take, as TCP's does (RFC 6298): their mean, and four times how
-much they differ, or the mean again; doubled while none comes in time. Late answers count as well: they are what says
-that a group is slow. An answer that does not come says nothing, so a leader that dies is doubted as soon as ever.
+A fixed timeout would bring down a busy group. Once answers take longer than the timeout, every operation is sent to all
+servers, which multiplies their work and delays answers further, until nothing gets done. So the timeout adapts, as
+TCP's does (RFC 6298): the mean response time plus four deviations, at least twice the mean, and doubled while no answer
+comes in time. Late answers count too, because they show that the group is slow. Missing answers do not count, so a
+crashed leader is suspected as quickly as ever.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raft_actors.core.types import MemberId
 
 
 class Backoff:
-    """Pauses that double, each with its own jitter, so that many clients do not come back together."""
+    """Exponential backoff with jitter, so that clients do not all retry at once."""
 
     def __init__(self, limits: ClientLimits, rng: random.Random) -> None:
         self._limits = limits
@@ -34,16 +34,16 @@ class Backoff:
         """Nothing is sent before this time."""
 
     def grow(self, now_ms: int, least_ms: int = 0) -> None:
-        """Pause for half to all of the present length, or of `least_ms`; the next one is twice as long."""
+        """Pause for 50 to 100% of the current length, or of `least_ms` if that is longer; then double the length."""
         self.until_ms = now_ms + max(1, round(max(self._pause_ms, least_ms) * self._rng.uniform(0.5, 1.0)))
         self._pause_ms = min(2 * self._pause_ms, self._limits.backoff_ms_max)
 
     def shorten(self, until_ms: int) -> None:
-        """The present pause ends by then."""
+        """End the current pause by `until_ms` at the latest."""
         self.until_ms = min(self.until_ms, until_ms)
 
     def reset(self) -> None:
-        """Something went well: go on at once."""
+        """End the pause and return to the shortest length, after a success."""
         self._pause_ms = self._limits.backoff_ms_min
         self.until_ms = 0
 
@@ -59,14 +59,14 @@ class Route:
         self._next = 0
         self._suspected_until_ms: dict[MemberId, int] = {}
         self._stranger: MemberId | None = None
-        """A leader that was named and is not among the members, since `know` was asked last."""
+        """A leader outside `members` that a hint has named since the last call of `know`."""
         self.leader: MemberId | None = None
-        """The server that proved last that it leads, unless it was refuted or silent since."""
+        """The server that last proved to be the leader; None once it has denied that or gone silent."""
 
     def know(self, members: Sequence[MemberId]) -> bool:
-        """These are the members now. The first to be asked is drawn, or all clients would ask the same one.
+        """Set the members. The first to be asked is chosen at random, or all clients would ask the same member.
 
-        True: a server named a leader who is not among them.
+        Returns True if a server named a leader that is not among them.
         """
         stranger, self._stranger = self._stranger, None
         if tuple(members) != self.members:
@@ -77,46 +77,46 @@ class Route:
         return stranger is not None and stranger not in self.members
 
     def in_turn(self, now_ms: int) -> list[MemberId]:
-        """All members, the one whose turn it is first, and those that were silent lately last."""
+        """Returns all members in round-robin order, with recently silent members last."""
         turn = [*self.members[self._next :], *self.members[: self._next]]
         return sorted(turn, key=lambda member_id: now_ms < self._suspected_until_ms.get(member_id, 0))
 
     def was_asked(self, member_id: MemberId) -> None:
-        """The next turn is that of the one after it."""
+        """Pass the turn to the next member."""
         self._next = (self.members.index(member_id) + 1) % len(self.members)
 
     def leads(self, member_id: MemberId) -> None:
-        """It did what only a leader does. A late answer does not replace a leader that is known."""
+        """Record that this member acted as the leader. A late answer does not replace a known leader."""
         if self.leader is None and member_id in self.members:
             self.leader = member_id
 
     def does_not_lead(self, member_id: MemberId, hint: MemberId | None = None) -> None:
-        """It said so, and names `hint`; or it is in doubt."""
+        """Record that this member is suspected, or denied being the leader and named `hint`."""
         if self.leader == member_id:
             self.leader = None
         if hint is not None and hint not in self.members:
             self._stranger = hint
 
     def spoke(self, member_id: MemberId) -> None:
-        """It answered, whatever it said."""
+        """Stop suspecting a member that has answered, whatever the answer."""
         self._suspected_until_ms.pop(member_id, None)
 
     def silent(self, member_id: MemberId, now_ms: int) -> None:
-        """It did not answer in time, or could not be reached."""
+        """Suspect a member that timed out or was unreachable."""
         self._suspected_until_ms[member_id] = now_ms + self._limits.suspicion_ms
         self.does_not_lead(member_id)
 
 
-# -- patience ---------------------------------------------------------------------------------------------------------
+# -- timeouts ---------------------------------------------------------------------------------------------------------
 
 
 MEAN_SHARE: Final = 8
 DEVIATION_SHARE: Final = 4
-"""What one answer counts in the mean, and in how much they differ: an eighth, a quarter (RFC 6298, section 2)."""
+"""One answer weighs an eighth in the mean, and a quarter in the deviation (RFC 6298, section 2)."""
 
 
 class TimeoutEstimator:
-    """Learns from answers, whatever they say, if the server had nothing to wait for."""
+    """Estimates the timeout from response times. Any answer counts, unless the server had to wait to give it."""
 
     def __init__(self, limits: ClientLimits) -> None:
         self._attempt_ms = limits.attempt_ms
@@ -125,21 +125,21 @@ class TimeoutEstimator:
         """None: no server has answered yet."""
         self._deviation_ms = 0.0
         self._silent_count = 0
-        """Calls that were silent for too long since one was answered in time."""
+        """Calls that have timed out since the last timely answer."""
 
     @property
     def usual_ms(self) -> int:
-        """What an answer takes; 0 before the first one."""
+        """The mean response time; 0 before the first answer."""
         return round(self._mean_ms or 0)
 
     @property
     def is_quick(self) -> bool:
-        """Whether answers take so little that all members can be asked at once."""
+        """Whether answers are fast enough for all members to be asked at once."""
         return self._mean_ms is not None and self._mean_ms < self._attempt_ms
 
     @property
     def expected_ms(self) -> int:
-        """What nearly every answer takes; 0 before the first one."""
+        """The time within which nearly every answer arrives; 0 before the first answer."""
         usual_ms = self._mean_ms or 0
         return round(usual_ms + max(usual_ms, 4 * self._deviation_ms))
 
@@ -149,7 +149,7 @@ class TimeoutEstimator:
         return min(max(self._attempt_ms, self.expected_ms) << min(self._silent_count, 2), self._ms_max)
 
     def answered(self, took_ms: int, *, in_time: bool) -> None:
-        """A server has answered, after so long."""
+        """Record a server's response time."""
         took_ms = min(took_ms, self._ms_max)
         if in_time:
             self._silent_count = 0

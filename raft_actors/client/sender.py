@@ -1,4 +1,4 @@
-"""The one thread of a process that sends for a group, and the futures of those who wait.
+"""The one thread of a process that sends to a group, and the futures of its callers.
 
 Never:  decisions (engine.py), Ray (ray_servers.py), what a command means, users' code (futures.py).
 
@@ -39,36 +39,36 @@ class Servers(Protocol):
     """The application actors of one group. Nothing here raises, and nothing but `handles` blocks."""
 
     def members(self) -> tuple[MemberId, ...]:
-        """Those known by now, ascending; empty while they are being looked up."""
+        """Returns the known members in ascending order; empty while they are being looked up."""
         ...
 
     def tell_changes(self, changed: Callable[[], None]) -> None:
-        """From now on call this, from any thread, when `members` is another; it does not wait."""
+        """Register a callback for changes of `members`. It may run in any thread, and must not block."""
         ...
 
     def look_again(self) -> None:
-        """Somebody named a member who is not among them: look soon, and not more often than is good."""
+        """Request a lookup soon, because a server named an unknown member. Lookups are rate-limited."""
         ...
 
     def begin(
         self, member_id: MemberId, method: str, data: bytes, done: Callable[[bytes | None], None], operations: int = 0
     ) -> bool:
-        """Call `method` ("submit" or "query") with `data`, which holds so many operations.
+        """Call `method` ("submit" or "query") with `data`; `operations` is the number of operations in it.
 
-        True: `done` is called with what it returned, or with None if that is not known, from any thread, at most
-        once. False: it was certainly not called, and `done` never will be.
+        True: `done` is called at most once, from any thread, with the answer or with None if that is unknown. False:
+        the call was definitely not sent, and `done` is never called.
         """
         ...
 
     def handles(self, timeout_s: float) -> list[Any]:
-        """What stands behind the members, in their order, for callers with their own ideas; waits to find them all.
+        """Returns the members' actor handles in order, for direct calls. Waits until all are found.
 
         The one method that blocks, for at most `timeout_s` seconds; empty when no server was found.
         """
         ...
 
     def close(self) -> None:
-        """End what was started for looking things up. Open calls are let go."""
+        """Stop the lookups and abandon open calls."""
         ...
 
 
@@ -77,12 +77,12 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 Waiter: TypeAlias = DecodedFuture[Any] | asyncio.Future[None]
-"""A thread's or a coroutine's."""
+"""The future that a thread or a coroutine waits on."""
 Observe: TypeAlias = Callable[[Result, OperationReport], None]
-"""Told how an operation ended, in the sender thread, before its future is. Must be quick, and so never a user's."""
+"""Receives an outcome in the sender thread, before the future does. Must be quick, so it is never user code."""
 
 IDLE_S: Final = 1.0
-"""The longest wait for the inbox. Ctrl-C may cost an event loop the callback that rings: this look is in its place."""
+"""Longest wait between two checks of the inbox, in case Ctrl-C makes an event loop lose its wake-up callback."""
 CLOSE_S: Final = 2.0
 TIMEOUT_S_MAX: Final = 86_400.0
 NOT_SENT: Final = "the operation was cancelled before it was sent: it was withdrawn, and nothing happened"
@@ -101,7 +101,7 @@ class _Answered:
 
 @dataclass(frozen=True, slots=True)
 class _Call:
-    """A call of somebody who makes his own."""
+    """A single call to one server that bypasses the engine (`GroupClient.call`)."""
 
     member_id: MemberId
     method: str
@@ -134,7 +134,7 @@ class _Load:
     size_bytes: int = 0
 
     def count(self, kind: OperationKind, number: int) -> None:
-        """So many operations more of this kind."""
+        """Add `number` operations of this kind."""
         if kind is OperationKind.COMMAND:
             self.commands += number
         elif kind is OperationKind.URGENT:
@@ -143,13 +143,13 @@ class _Load:
             self.queries += number
 
     def take_back(self, operation: Operation) -> None:
-        """Count it no more."""
+        """Remove this operation from the counts."""
         self.size_bytes -= len(operation.request)
         self.count(operation.kind, -1)
 
 
 class GroupClient:
-    """Calls one group. Thread-safe. Of no use in a forked child (shared_client.py)."""
+    """Calls one group. Thread-safe. Unusable in a forked child (shared_client.py)."""
 
     def __init__(
         self,
@@ -168,20 +168,20 @@ class GroupClient:
         self._engine = ClientEngine(self._limits, rng or random.Random(secrets.randbits(64)), _draw_client_id)
         self._inbox: deque[_Message] = deque()
         self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
-        """Wakes the sender thread. One ring is enough for all that stands in the inbox."""
+        """Wakes the sender thread. One wake-up covers everything in the inbox."""
         self._turns: set[asyncio.AbstractEventLoop] = set()
-        """Event loops that ring when their present turn ends: what coroutines begin in one turn shares a batch."""
-        # Reentrant: a signal handler, and the `__del__` of what Python collects, run in the midst of any of our lines,
-        # and may call us, and wait. The sender thread never takes it, so they do not wait for ever.
+        """Event loops that wake the sender when their turn ends, so that operations of one turn share a batch."""
+        # Reentrant: a signal handler or a `__del__` may interrupt any line, call this client and wait for the result.
+        # The sender thread never acquires the lock, so that wait cannot deadlock.
         self._lock = threading.RLock()
         self._begun = _Load()
         """Written under the lock."""
         self._over = _Load()
         """Written by the sender thread alone."""
         self._arrived: list[Operation] = []
-        """On their way from the inbox to the engine."""
+        """Operations on their way from the inbox to the engine."""
         self._telling: list[Ended] = []
-        """Outcomes whose waiters are being told."""
+        """Outcomes that are being delivered to their waiters."""
         self._deliveries = Deliveries()
         self.closed = False
         """Whether every further operation ends as `ClientClosed`."""
@@ -192,21 +192,21 @@ class GroupClient:
 
     @property
     def is_own_thread(self) -> bool:
-        """Whether nothing would end while this thread waits: it is the sender's, or brings answers."""
+        """Whether the current thread sends calls or delivers answers, so that waiting in it would deadlock."""
         return threading.current_thread() is self._thread or is_link_thread()
 
     def submit(self, command: bytes, timeout_s: float, *, observe: Observe | None = None) -> Future[bytes]:
         """Apply the command, exactly once. The future has the machine's result, or an `OperationError`.
 
-        It ends after `timeout_s` seconds at the latest, and cannot be cancelled: what was sent may happen. Raises
-        `ConfigError` for a time that makes no sense.
+        The future ends within `timeout_s` seconds and cannot be cancelled: a command that was sent may be applied.
+        Raises `ConfigError` for an invalid timeout.
         """
         return self.begin(OperationKind.COMMAND, command, timeout_s, bytes, observe=observe)
 
     def query(
         self, request: bytes, timeout_s: float, *, linearizable: bool = True, observe: Observe | None = None
     ) -> Future[bytes]:
-        """Ask the machine; `linearizable=False`: any member's, as old as its state may be. Otherwise as `submit`."""
+        """Query the machine; otherwise like `submit`. `linearizable=False` reads any member's state, however stale."""
         return self.begin(
             OperationKind.READ if linearizable else OperationKind.STALE, request, timeout_s, bytes, observe=observe
         )
@@ -220,7 +220,7 @@ class GroupClient:
         *,
         observe: Observe | None = None,
     ) -> Future[T]:
-        """Like `submit` and `query`; the future has what `decode` makes of the result, in the thread that takes it."""
+        """Like `submit` and `query`, but `decode` converts the result, in the thread that asks for it."""
         future = DecodedFuture(decode, self._callbacks)
         self._start(kind, request, timeout_s, future, observe)
         self._ring()
@@ -237,8 +237,8 @@ class GroupClient:
     ) -> T:
         """Like `begin`, for a coroutine, which decodes the result itself.
 
-        A cancellation withdraws what was not sent yet, and what was sent goes on; a note of the `CancelledError` says
-        which.
+        Cancelling withdraws the operation if it is still unsent; otherwise the operation continues. A note on the
+        `CancelledError` says which.
         """
         loop = asyncio.get_running_loop()
         awaited: asyncio.Future[None] = loop.create_future()
@@ -247,7 +247,7 @@ class GroupClient:
             self._turns.add(loop)
             loop.call_soon(self._turn_ended, loop)
         try:
-            await awaited  # also for a refusal, or who tries again and again would leave the loop no turn
+            await awaited  # even for a refusal, or a caller's retry loop would starve the event loop
         except asyncio.CancelledError as cancelled:
             cancelled.add_note(NOT_SENT if self._withdraw(operation) else SENT)
             raise
@@ -263,7 +263,7 @@ class GroupClient:
     def _start(
         self, kind: OperationKind, request: bytes, timeout_s: float, waiter: Waiter, observe: Observe | None = None
     ) -> Operation:
-        """Begin an operation whose outcome `waiter` is told: in the sender thread, or in this one if it is refused."""
+        """Begin an operation. `waiter` gets the outcome from the sender thread, or a refusal from this thread."""
         check_timeout(timeout_s)
         timeout_ms = int(timeout_s * 1000) or 1
         operation = Operation(kind, request, timeout_ms, self._clock.now_ms() + timeout_ms, waiter, observe)
@@ -271,28 +271,28 @@ class GroupClient:
         with self._lock:
             refusal = self._refusal(kind, len(request))
             if refusal is None:
-                # Before it is counted: Ctrl-C between the two must not cost room for ever.
+                # Queue before counting: Ctrl-C between the two must not leak capacity.
                 self._inbox.append(operation)
                 begun.size_bytes += len(request)
                 begun.count(kind, 1)
         if refusal is not None:
             self._tell(operation, refusal, NO_REPORT)
             self._deliveries.hand_over()
-        elif self.closed:  # perhaps the sender thread has looked into its inbox for the last time
+        elif self.closed:  # the sender thread may already have checked its inbox for the last time
             self._refuse_the_rest()
         return operation
 
     def call(self, member_id: MemberId, method: str, data: bytes, done: Callable[[bytes | None], None]) -> None:
-        """Call one server once. `done` is told its answer or None, from any thread, unless this client is closed first.
+        """Call one server once. `done` gets the answer or None, from any thread, unless this client is closed first.
 
-        It goes through the sender thread: the only one that calls servers waits for none of the others.
+        The call goes through the sender thread: as the only thread that calls servers, it never waits for another.
         """
         self._put(_Call(member_id, method, data, done))
         if self.closed:
             self._refuse_the_rest()
 
     def close(self, timeout_s: float = CLOSE_S) -> None:
-        """End what is under way as `ClientClosed`, and both threads; waits for them at most `timeout_s` seconds."""
+        """End unfinished operations as `ClientClosed` and stop both threads, waiting at most `timeout_s` seconds."""
         until_ms = self._clock.now_ms() + round(timeout_s * 1000)
         self._put(_Close())
         if not self.is_own_thread:
@@ -302,11 +302,11 @@ class GroupClient:
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _refusal(self, kind: OperationKind, size_bytes: int) -> OperationError | None:
-        """Why no such operation can be taken now."""
+        """Returns the error that refuses such an operation now, or None if it is accepted."""
         begun, over, limits = self._begun, self._over, self._limits
         if self.closed:
             return outcomes.closed(None)
-        if kind is OperationKind.URGENT:  # they are small, and a load of others must not hold them up (schedule 25)
+        if kind is OperationKind.URGENT:  # these are small, and must not wait behind a backlog (schedule 25)
             too_many = begun.urgent - over.urgent >= limits.urgent_max
             return outcomes.too_many(f"{limits.urgent_max} urgent commands") if too_many else None
         if begun.size_bytes - over.size_bytes + size_bytes > limits.waiting_bytes_max:
@@ -319,17 +319,17 @@ class GroupClient:
         return None
 
     def _withdraw(self, operation: Operation) -> bool:
-        """Take back what was started, and free its place at once. False: a batch has taken it along."""
+        """Withdraw the operation and free its capacity at once. Returns False if a batch has already claimed it."""
         if not operation.claim():
             return False
-        if operation.outcome is None:  # else it was refused, or its time was over
+        if operation.outcome is None:  # else it was refused or has timed out
             with self._lock:
                 self._begun.take_back(operation)
             self._put(_Withdrawn(operation))
         return True
 
     def _refuse_the_rest(self) -> None:
-        """End what came after the last look of the sender thread; several threads may do so."""
+        """Fail the messages that arrived after the sender's last check of the inbox. Any thread may call this."""
         with contextlib.suppress(IndexError):
             while True:
                 message = self._inbox.popleft()
@@ -340,7 +340,7 @@ class GroupClient:
         self._deliveries.hand_over()
 
     def _answered(self, call_number: int, data: bytes | None) -> None:
-        """From a thread that must not be held up."""
+        """Queue an answer for the sender. Runs in a thread that must not block."""
         self._put(_Answered(call_number, data))
 
     def _put(self, message: _Message) -> None:
@@ -348,7 +348,7 @@ class GroupClient:
         self._ring()
 
     def _ring(self) -> None:
-        """After something was put into the inbox: have the sender thread look, unless it has done so."""
+        """Wake the sender thread, unless it has already emptied the inbox."""
         if self._inbox:
             self._wake()
 
@@ -369,7 +369,7 @@ class GroupClient:
                 self._step()
             self._engine.close()
             self._tell_ended()
-        except BaseException as whatever:  # of any kind: who waits for this thread must not wait for his deadline
+        except BaseException as whatever:  # any exception: callers must not be left waiting for a dead thread
             failure = whatever
         self.closed = True
         telling = [operation for ended in self._telling for operation in ended.results]
@@ -384,7 +384,7 @@ class GroupClient:
         self._refuse_the_rest()
         self._callbacks.close()
         self.servers.close()
-        if failure is not None:  # last: nobody waits any more for the handlers of a user's log
+        if failure is not None:  # log last, so that no caller waits for a user's log handler
             log.error("group %s: the sender failed; what was under way ended as unknown", self.group, exc_info=failure)
 
     def _step(self) -> None:
@@ -392,13 +392,13 @@ class GroupClient:
         wait_s = IDLE_S if tick_ms is None else min(IDLE_S, max(0.0, (tick_ms - self._clock.now_ms()) / 1000))
         with contextlib.suppress(queue.Empty):
             self._bell.get(timeout=wait_s)
-        self._turns.clear()  # else the operations of a loop whose ring was lost would all wait for others to ring
+        self._turns.clear()  # else a loop that lost its wake-up callback would never schedule another
         self._receive()
         now_ms = self._clock.now_ms()
         if self._engine.know(self.servers.members()):
             self.servers.look_again()
         self._engine.tick(now_ms)
-        self._tell_ended()  # first: they may come back, and go with the next call
+        self._tell_ended()  # first, so that these callers' next operations can join the next call
         for call in self._engine.next_calls(now_ms):
             done = partial(self._answered, call.number)
             operations = 0 if call.batch is None else len(call.batch.operations)
@@ -407,7 +407,7 @@ class GroupClient:
         self._tell_ended()
 
     def _receive(self) -> None:
-        """What has arrived by now: the operations in it share batches. No more, or sending would wait for ever."""
+        """Take the messages queued so far, to be batched together. Taking later ones too could starve sending."""
         closes = False
         withdrawn: list[Operation] = []
         for _ in range(len(self._inbox)):
@@ -435,7 +435,7 @@ class GroupClient:
         over = self._over
         for ended in self._telling:
             over.size_bytes += sum([len(operation.request) for operation in ended.results])
-            over.count(next(iter(ended.results)).kind, len(ended.results))  # those of one batch are of one kind
+            over.count(next(iter(ended.results)).kind, len(ended.results))  # a batch holds only one kind
             for operation, result in ended.results.items():
                 self._tell(operation, result, ended.report)
         self._deliveries.hand_over()
@@ -445,7 +445,7 @@ class GroupClient:
         if operation.observe is not None:
             try:
                 operation.observe(result, report)
-            except BaseException:  # the observer is the caller's; its mistake must not cost anyone his answer
+            except BaseException:  # a failing observer must not cost any caller its answer
                 log.exception("an observer of operations raised; its record is lost")
         operation.outcome = result
         waiter: Waiter = operation.waiter
@@ -456,7 +456,7 @@ class GroupClient:
 
 
 def check_timeout(timeout_s: object) -> None:
-    """Raises `ConfigError` for a time that makes no sense."""
+    """Raises `ConfigError` unless `timeout_s` is a number above 0 and at most `TIMEOUT_S_MAX`."""
     if isinstance(timeout_s, bool) or not isinstance(timeout_s, (int, float)) or not 0 < timeout_s <= TIMEOUT_S_MAX:
         raise ConfigError(f"timeout_s={timeout_s!r} must be seconds above 0, at most {TIMEOUT_S_MAX:g}")
 

@@ -31,20 +31,19 @@ class NoAnswer(Exception):
 
 
 class _LinkThread(threading.Thread):
-    """Brings the answers of a server, or writes to it."""
+    """The reader or writer thread of a link."""
 
 
 def is_link_thread() -> bool:
-    """Whether this thread is one without which no answer arrives."""
+    """Whether the current thread is a link's reader or writer, on which answers depend."""
     return isinstance(threading.current_thread(), _LinkThread)
 
 
 class ServerLink:
-    """One connection. A call never waits for the server, even where that has stopped.
+    """One connection. A call never blocks on the server, even if the server has stopped.
 
-    Nor does it wait for another thread of this process: Python may collect a user's objects in any line, and their
-    `__del__` may call the store, and wait for the very thread that calls here. So the reader thread and the writer
-    thread share no lock with it.
+    Nor does a call wait for another thread of this process: a user's `__del__` may run at any line, call the store, and
+    wait for the very thread that calls here. So callers share no lock with the reader and writer threads.
     """
 
     def __init__(self, address: str) -> None:
@@ -56,7 +55,7 @@ class ServerLink:
         """Only a wire with faults sends from a second thread."""
         self._calls: Waits[IpcFrame] = Waits()
         self._rests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        """What the socket had no room for, and what came behind that. None: the end."""
+        """Bytes that did not fit into the socket, and the frames after them. None stops the writer thread."""
         self._rests_begun = self._rests_written = 0
         """Number of rests queued by callers, and sent by the writer thread. If both are equal, a caller may write."""
         keep_from_forks(self._socket)
@@ -65,7 +64,7 @@ class ServerLink:
         if not same_user(self._socket):
             raise PermissionError(f"another user listens at {address!r}")
         self._socket.setblocking(True)
-        # Both now: to start a thread takes a lock that another thread may hold.
+        # Start both threads now: starting a thread needs a lock that another thread may hold.
         _LinkThread(target=self._write, name="raft-server-link-writer", daemon=True).start()
         try:
             _LinkThread(target=self._read, name="raft-server-link", daemon=True).start()
@@ -74,11 +73,11 @@ class ServerLink:
             raise
 
     def __del__(self) -> None:
-        if hasattr(self, "_socket"):  # not before: each thread that is left may be about to use the descriptor
+        if hasattr(self, "_socket"):  # close only now: until here, any thread may still use the descriptor
             self._socket.close()
 
     def call(self, kind: IpcKind, payload: bytes) -> Future[bytes]:
-        """The method's answer; or `LinkEnded`, `NoAnswer`. Raises `LinkEnded` if nothing was sent."""
+        """Returns a future of the answer, `LinkEnded` or `NoAnswer`. Raises `LinkEnded` if nothing was sent."""
         answer: Future[bytes] = Future()
         number = self._calls.begin(partial(_settle, answer))  # on a link that has ended, it is settled at once
         with self._sending:
@@ -89,20 +88,20 @@ class ServerLink:
         return answer
 
     def close(self) -> None:
-        """End the connection, and what is under way on it, soon."""
+        """Shut the connection down. The calls in flight fail soon after."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
-    # -- who calls ----------------------------------------------------------------------------------------------------
+    # -- the calling thread -------------------------------------------------------------------------------------------
 
     def _send(self, frame: bytes) -> bool:
-        """Whether some of it may arrive."""
+        """Send or queue the frame. Returns whether any of it may arrive."""
         sent_bytes = 0
         if self._rests_begun == self._rests_written:
             try:
                 sent_bytes = self._socket.send(frame, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
             except BlockingIOError:
-                pass  # it has no room at all
+                pass  # the socket's buffer is full
             except OSError:
                 return False
         if sent_bytes < len(frame):
@@ -110,14 +109,14 @@ class ServerLink:
             self._rests.put(frame[sent_bytes:])
         return True
 
-    # -- its threads --------------------------------------------------------------------------------------------------
+    # -- the reader and writer threads --------------------------------------------------------------------------------
 
     def _write(self) -> None:
         try:
             while (rest := self._rests.get()) is not None:
-                self._socket.sendall(rest, socket.MSG_NOSIGNAL)  # a user's program may end by SIGPIPE
+                self._socket.sendall(rest, socket.MSG_NOSIGNAL)  # SIGPIPE could kill the user's program
                 self._rests_written += 1
-        except OSError:  # the reader thread ends what is under way
+        except OSError:  # the reader thread fails the calls in flight
             self.close()
 
     def _read(self) -> None:
@@ -127,7 +126,7 @@ class ServerLink:
                 for frame in reader.feed(data):
                     self._take(frame)
         except (OSError, Malformed):
-            pass  # whatever it was, this connection is of no use any more
+            pass  # the connection is unusable, whatever the cause
         finally:
             self._end()
 

@@ -1,10 +1,10 @@
-"""One caller per process and group, shared by all clients that call that group under one name.
+"""One `GroupClient` (the caller) per process and group, shared by all clients that call that group under one name.
 
 Never:  retries, sessions (engine.py), threads and batches (sender.py).
 
-A session must never be used by two processes: they would draw the same sequences for different commands. So a forked
-child begins with no callers, and a `SharedClient` makes another one there, if Ray can be used (connection.py); a pickle
-of a client holds none.
+Two processes must never share a session: they would use the same sequences for different commands. So a forked child
+starts without callers, and a `SharedClient` creates a new caller there if Ray is usable (connection.py). A pickled
+client holds no caller.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class _Process:
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
-        """Reentrant, as that of a `GroupClient`."""
+        """Reentrant, for the same reason as the lock of a `GroupClient`."""
         self.entries: dict[tuple[str, str | None], _Entry] = {}
 
 
@@ -52,9 +52,9 @@ class SharedClient:
     """This process's caller of one group, made when it is first needed. Thread-safe, fork-safe."""
 
     def __init__(self, group: str, make: Callable[[], GroupClient], apart: str | None = None) -> None:
-        """`make` is called if this process has no caller of the group yet; what it raises, `get` raises.
+        """`make` is called if this process has no caller of the group yet; `get` passes on its exceptions.
 
-        apart: share only with those of this name, who are one node to a fault injector; None: there are no faults.
+        apart: share only with clients of this name, which a fault injector treats as one node; None: no faults.
         """
         self._key = group, apart
         self._make = make
@@ -62,13 +62,13 @@ class SharedClient:
         self._closed = False
 
     def get(self) -> GroupClient:
-        """The caller. Raises `ClientClosed` after `close`, and what making one raises."""
+        """Returns the caller. Raises `ClientClosed` after `close`, and any exception from `make`."""
         if (present := self._present()) is not None:
             return present
         with _process.lock:
             if self._closed:
                 raise ClientClosed("this client is closed, nothing happened: use another one")
-            if (present := self._present()) is not None:  # another thread was first, and is counted as this client
+            if (present := self._present()) is not None:  # another thread was first, and has counted this client
                 return present
             entry = _process.entries.get(self._key)
             if entry is None or entry.caller.closed:
@@ -82,7 +82,7 @@ class SharedClient:
         return held[1] if held is not None and held[0] is _process and not held[1].closed else None
 
     def close(self) -> None:
-        """Use it no more. The last one to close ends the caller, and with it whatever is under way."""
+        """Release the caller. Its last user closes it, which ends all operations in flight."""
         with _process.lock:
             held, self._held, self._closed = self._held, None, True
             if held is None or held[0] is not _process:
@@ -100,7 +100,7 @@ class SharedClient:
 def shared_caller(group: str, *, faults: bool, records: Records) -> SharedClient:
     """The caller of this process that uses Ray, made when it is first needed.
 
-    Where the group has faults, a client with a label of its own calls by itself: it is a node that may be cut off.
+    With fault injection, each label gets its own caller: it is a node that can be partitioned off.
     """
     if not faults:
         calls = CallRecords(client_name(), records.recorder)
@@ -116,14 +116,14 @@ class Requester:
     """Sends the requests of one client, and records them: the one path of all its calls. Thread-safe."""
 
     def __init__(self, shared: SharedClient, records: Records, timeout_s: float) -> None:
-        """`timeout_s`: seconds that a request may take which has no time of its own."""
+        """`timeout_s`: the default timeout of a request, in seconds."""
         self.shared = shared
         self.records = records
         self.timeout_s = timeout_s
 
     def submit(self, request: Request[T], timeout_s: float | None) -> Future[T]:
-        """Begin it; the future's result is decoded in the thread that takes it. Raises `ConfigError`, `ClientClosed`,
-        and what connecting raises."""
+        """Send the request; its result is decoded in the thread that asks for it. Raises `ConfigError`, `ClientClosed`,
+        and any error from connecting."""
         client, timeout_s, record = self._prepare(request, timeout_s)
         return client.begin(request.kind, request.data, timeout_s, request.decode, observe=record)
 
@@ -143,12 +143,12 @@ class Requester:
         client = self.shared.get()
         if not self.records.recorder.enabled:
             return client, timeout_s, None
-        check_timeout(timeout_s)  # before it gets a number: a run in which one is missing is undecided
+        check_timeout(timeout_s)  # before numbering the record: a gap in the numbers makes the run undecided
         return client, timeout_s, self.records.begin(request.op, request.asked, request.measure)
 
 
 def end_clients(group: str) -> None:
-    """End those of a group that is over. Another one of its name has other servers, and does not know their session."""
+    """Close the callers of an ended group. A new group of that name has other servers, and lacks their sessions."""
     with _process.lock:
         callers = [entry.caller for (of, _), entry in _process.entries.items() if of == group]
     for caller in callers:

@@ -1,11 +1,11 @@
-"""A group's named actors: found, created with their options, ended.
+"""Finds, creates and kills a group's named actors.
 
-Never:  which member shall be where (placement.py), when (keeper.py, plan.py).
+Never:  where a member runs (placement.py), when it is created (keeper.py, plan.py).
 
-Ray puts an argument above 100 kB into its object store, where it dies with the process that passed it; the actor is
-never started again then. A state machine's class is one, if it is defined in a script beside a table of words. So all
-arguments travel as one pickle in short pieces, which Ray's head keeps with the actor. It keeps the actor's class, too;
-but every process that looks an actor up loads that, and clients need not have the state machine's module.
+Ray puts an argument above 100 kB into its object store, where it dies with the process that passed it; the actor then
+cannot restart. A state machine's class can be that large if a script defines it beside a word table. So all arguments
+travel as one pickle in short pieces, which Ray's head keeps with the actor. The head also keeps the actor's class, but
+every process that looks the actor up loads that class, and clients need not have the state machine's module.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ KILL_TIMEOUT_S: Final = 5.0
 
 
 def packed(*arguments: Any) -> bytes:
-    """The arguments of an actor's constructor. Raises `ConfigError` where they are too large to be kept."""
+    """Pickles an actor's constructor arguments. Raises `ConfigError` if they are too large for Ray to keep."""
     data: bytes = cloudpickle.dumps(arguments)
     if len(data) > PACKED_BYTES_MAX:
         raise ConfigError(
@@ -74,25 +74,25 @@ RAFT_PEER: Final[Any] = ray.remote(concurrency_groups=CONCURRENCY_GROUPS)(from_p
 
 
 def members_with_actors(group: str) -> list[MemberId]:
-    """Members of which an actor is there now, alive or being restarted."""
+    """Returns the members that have at least one actor, alive or restarting."""
     return sorted(members_with(group, "peer", "server"))
 
 
 def peers_of(group: str) -> dict[MemberId, Any]:
-    """Handles of the peers that are there now."""
+    """Returns the handles of the existing peers."""
     found = {member_id: find_actor(peer_name(group, member_id)) for member_id in members_with_actors(group)}
     return {member_id: peer for member_id, peer in found.items() if peer is not None}
 
 
 def peers_were_made_with(group: str, timeout_s: float) -> PeerOptions | None:
-    """The options with which the group's peers were made, as one of them says; None where none answers."""
+    """Asks the peers for the options they were created with. Returns None if no peer answers."""
     refs = {member_id: begin(peer, "made_with") for member_id, peer in peers_of(group).items()}
     return next((answer for answer in answers_of(refs, timeout_s).values() if answer is not None), None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberAnswers:
-    """Answers of one member's two actors; None where one did not answer."""
+    """The answers of a member's two actors; None for an actor that did not answer."""
 
     member_id: MemberId
     peer: PeerRow | None
@@ -114,13 +114,13 @@ def ask_members(group: str, members: Iterable[MemberId], timeout_s: float) -> li
 
 @dataclass(slots=True, kw_only=True)
 class _Pair:
-    """A member's two actors; None: there is none that runs, or that Ray may yet start."""
+    """A member's two actors; None for an actor that neither runs nor can still be started by Ray."""
 
     peer: Any
     server: Any
     in_vain: dict[Any, ActorState] = field(default_factory=dict)
-    """Actors that have the member's names and are of no use: they wait for a node that is gone, or are servers that run
-    on another machine than their peer, whose socket they never reach."""
+    """Unusable actors that hold the member's names: they wait for a node that is gone, or are servers on a different
+    machine from their peer, whose socket they cannot reach."""
 
 
 class Actors:
@@ -131,7 +131,7 @@ class Actors:
         self._pairs: dict[MemberId, _Pair] = {}
         self.nodes: list[RayNode] = []
         """Nodes that were alive at the last `look`."""
-        # Once: Ray takes each result for a class of its own, and sends it to the cluster before it starts its first.
+        # Wrap once: Ray treats each wrapper as a new class and exports it to the cluster before its first actor starts.
         self._application: Any = ray.remote(from_pieces(options.application))
 
     def look(self) -> None:
@@ -143,7 +143,7 @@ class Actors:
         addresses = {node.node_id: node.address for node in self.nodes}
 
         def find(name: str, beside: str | None = None) -> tuple[Any, str | None]:
-            """An actor that is of use, and the machine on which it runs. `beside`: which one that has to be, if any."""
+            """Returns the actor, if usable, and its machine. `beside`: the machine it must run on, if any."""
             actor = find_actor(name)
             state = None if actor is None else state_of(actor)
             if state is None:
@@ -161,7 +161,7 @@ class Actors:
 
     @property
     def members(self) -> list[MemberId]:
-        """Members of which at least one actor is there."""
+        """Members that have at least one actor."""
         return sorted(self._pairs)
 
     @property
@@ -183,7 +183,7 @@ class Actors:
         return None if peer is None else state_of(peer)
 
     def are_complete(self, member_id: MemberId) -> bool:
-        """Whether both are there."""
+        """Whether the member has both a peer and a server."""
         pair = self._pairs.get(member_id)
         return pair is not None and pair.peer is not None and pair.server is not None
 
@@ -193,8 +193,8 @@ class Actors:
         return answers_of(refs, DESCRIBE_TIMEOUT_S)
 
     def create(self, member_id: MemberId, pin: Mapping[str, Any]) -> None:
-        """Create the missing ones of the member's two actors, pinned there. One that waits in vain is ended first, if
-        the new one would not wait for the same."""
+        """Creates the member's missing actors with this pin. First kills its unusable actors, but does nothing if a new
+        actor would wait for the same node."""
         group, options = self._options.group, self._options
         pair = self._pairs.setdefault(member_id, _Pair(peer=None, server=None))
         if any(state.pin.items() <= pin.items() for state in pair.in_vain.values()):
@@ -218,13 +218,13 @@ class Actors:
             pair.server = _created(self._application, actor_options, group, member_id, options.machine, limits)
 
     def restart_application(self, member_id: MemberId) -> None:
-        """End its process; Ray starts the actor again, where its pin allows."""
+        """Kills the server's process; Ray restarts the actor where its pin allows."""
         server = self._pairs[member_id].server
         if server is not None:
             ray.kill(server, no_restart=False)
 
     def end(self, member_id: MemberId) -> None:
-        """Both, for good: the peer cleanly if it answers. Their names are free afterwards."""
+        """Kills both actors permanently, which frees their names. The peer shuts down cleanly if it answers."""
         pair = self._pairs.pop(member_id, None)
         if pair is None:
             return
@@ -232,7 +232,7 @@ class Actors:
         if pair.server is not None:
             ray.kill(pair.server, no_restart=True)
         if pair.peer is not None:
-            with contextlib.suppress(RayError):  # its node may be gone; or it had failed, and says so once more
+            with contextlib.suppress(RayError):  # its node may be gone, or it reports an earlier failure again
                 ray.get(pair.peer.kill.remote(), timeout=KILL_TIMEOUT_S)
             ray.kill(pair.peer, no_restart=True)
 
@@ -241,19 +241,19 @@ def end_if_in_vain(name: str) -> None:
     """End the actor of this name if it waits for a node that is gone."""
     actor = find_actor(name)
     state = None if actor is None else state_of(actor)
-    if state is not None and waits_in_vain(state, live_nodes()):  # asked for last, so that a new node is among them
+    if state is not None and waits_in_vain(state, live_nodes()):  # nodes are listed last, to include a new node
         ray.kill(actor, no_restart=True)
 
 
 def _end_all(actors: dict[Any, ActorState]) -> None:
-    """For good; their names are free then."""
+    """Kills the actors permanently, which frees their names."""
     for actor in actors:
         ray.kill(actor, no_restart=True)
     actors.clear()
 
 
 def _created(actor_class: Any, options: dict[str, Any], *arguments: Any) -> Any:
-    """Create the actor; another keeper, of a moment ago, may have been first."""
+    """Creates the actor, or finds it if a previous keeper has just created it."""
     made = actor_class.options(**options)
     actor, _ = create_or_find(options["name"], lambda: made.remote(*in_pieces(packed(*arguments))))
     return actor

@@ -1,10 +1,10 @@
-"""A group's state into a file, and from a file into a new group.
+"""Saves a group's state to a file, and restores a file into a new group.
 
 Never:  the file's form (raft_actors/storage/backups.py), the new group's directory (seeder.py).
 
-A backup holds every write that was acknowledged before it was asked for: the leader confirms with a round of its
-heartbeats that it leads (dissertation §6.4), which gives an index; the snapshot of any member that covers that index
-will do. It is taken by a follower, if one is there, so that the leader is left alone.
+A backup holds every write acknowledged before it was requested. The leader confirms its leadership with a round of
+heartbeats (dissertation §6.4), which yields an index; any member's snapshot that covers this index will do. A follower
+takes the snapshot if possible, to spare the leader.
 """
 
 from __future__ import annotations
@@ -47,18 +47,18 @@ from raft_actors.storage.backups import BackupReader, BackupWriter, header_of
 from raft_actors.storage.snapshots import SnapshotHeader, encode_header
 
 Told = Callable[[int], None]
-"""Called with the number of further bytes of the state that are done."""
+"""Progress callback: receives the number of state bytes copied since its last call."""
 
 FOLLOWERS_S: Final = 2.0
 """How long a follower may take to apply what the leader has; then the leader's snapshot is taken."""
 LOOK_S: Final = 0.05
 SAVE_CALL_S: Final = 30.0
-"""How long one call to a member may take; a snapshot goes on without it, and is asked for again."""
+"""Timeout of one call to a member. The snapshot continues after a timeout, and the call is retried."""
 ASK_TIMEOUT_S: Final = 5.0
 WRITES_AHEAD_MAX: Final = 2
-"""Chunks on their way to a seeder: one travels while the one before is written."""
+"""Chunks in flight to a seeder: one chunk travels while the previous one is written."""
 FOUNDER_TIMEOUT_S: Final = 120.0
-"""How long a seeder may take for a chunk, or for its last look at all of it beside a slow disk."""
+"""How long a seeder may take to begin, to write a chunk or to abandon its work, even on a slow disk."""
 FINISH_TIMEOUT_S: Final = 3600.0
 ENDING_S: Final = 10.0
 """How long actors that were ended may keep their names."""
@@ -68,13 +68,13 @@ _LOST_ON_THE_WAY: Final = (SnapshotGone, SnapshotFailed, Malformed, RayError)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backup:
-    """A file that was written."""
+    """Describes a completed backup file."""
 
     path: str
     member: MemberId
     """The member that the snapshot was taken from."""
     index: int
-    """Index of the last entry that it covers: at least every one that was acknowledged before."""
+    """Index of the last entry in the backup, which covers at least all entries acknowledged before it began."""
     term: int
     state_bytes: int
 
@@ -85,8 +85,8 @@ class Backup:
 def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun: Told, told_bytes: Told) -> Backup:
     """Write the group's state to `path`; every write acknowledged before this call is in it.
 
-    `begun` is told which member's it is, each time that one is begun. Raises `AlreadyThere` for a file that is there
-    unless `replace`, `UnknownGroup`, `NoQuorum`, `BackupFailed`.
+    `begun` receives the source member's id at the start of each attempt. Raises `AlreadyThere` if the file exists and
+    `replace` is False, `UnknownGroup`, `NoQuorum`, `BackupFailed`.
     """
     require_ray()
     check_group(group)
@@ -106,7 +106,7 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
                 writer.write(chunk)
                 told_bytes(len(chunk))
             writer.commit()
-        except _LOST_ON_THE_WAY as failure:  # a newer one took its place, or its member is gone
+        except _LOST_ON_THE_WAY as failure:  # a newer snapshot replaced this one, or its member is gone
             last = failure
             continue
         finally:
@@ -117,7 +117,7 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
 
 
 def _snapshot_behind(group: str, index: LogIndex, deadline_s: float) -> tuple[MemberId, SnapshotHeader]:
-    """A member with a snapshot that covers `index`, taken now if there is none, and what it stands for."""
+    """Returns a member and the header of its snapshot covering `index`. The member takes a snapshot if needed."""
     leaders_turn_s = time.monotonic() + FOLLOWERS_S
     last: object = "no member has applied what the leader has"
     while time.monotonic() < deadline_s:
@@ -134,7 +134,7 @@ def _snapshot_behind(group: str, index: LogIndex, deadline_s: float) -> tuple[Me
 
 
 def _able(group: str, index: LogIndex, *, leader_too: bool) -> list[MemberAnswers]:
-    """Members that have applied `index`, followers first, the furthest of them first."""
+    """Returns the members that have applied `index`: followers first, then by descending applied index."""
 
     def is_leader(row: MemberAnswers) -> bool:
         return row.peer is not None and row.peer.get("role") == "leader"
@@ -149,7 +149,7 @@ def _able(group: str, index: LogIndex, *, leader_too: bool) -> list[MemberAnswer
 
 
 def _snapshot_of(group: str, member: MemberId, deadline_s: float) -> SnapshotHeader | None:
-    """Have the member take one of all that it has applied, unless it has one."""
+    """Has the member snapshot all it has applied, unless it already has. Returns the snapshot's header."""
     peer = find_actor(peer_name(group, member))
     if peer is None:
         return None
@@ -185,11 +185,11 @@ def _state_of(group: str, member: MemberId, header: SnapshotHeader) -> Iterator[
 
 
 def restore_group(reader: BackupReader, options: GroupOptions, *, told_bytes: Told) -> None:
-    """Found the first directory of a new group from a file that was verified. The caller then starts the group.
+    """Seeds the first directory of a new group from a verified file. The caller then starts the group.
 
-    The group's places are as many as `options.members`; all but the first are vacant. Raises `AlreadyThere` when a
-    group of that name runs, or has data on a live node, `BackupRefused` for a file that changed since, `CannotRecover`;
-    then nothing changed.
+    The group gets `options.members` places, all but the first vacant. Raises `AlreadyThere` if a group of that name
+    runs or has data on a live node, `BackupRefused` if the file changed after it was verified, or `CannotRecover`;
+    nothing has changed then.
     """
     require_ray()
     group = options.group
@@ -211,7 +211,7 @@ def restore_group(reader: BackupReader, options: GroupOptions, *, told_bytes: To
                 _written(under_way, told_bytes, what)
             told(seeder.finish.remote, FINISH_TIMEOUT_S, what)
         except BaseException:
-            with suppress(RaftActorsError):  # it may be dead; what it left, the next attempt removes
+            with suppress(RaftActorsError):  # the seeder may be dead; the next attempt removes its leftovers
                 told(seeder.abandon.remote, FOUNDER_TIMEOUT_S, what)
             raise
 

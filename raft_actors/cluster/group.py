@@ -55,9 +55,9 @@ TIMEOUT_S: Final = 5.0
 WRITE_ATTEMPT_MS: Final = 1000
 POLL_S: Final = 0.05
 UNREACHABLE: Final = "unreachable"
-"""The state of a member that does not say one."""
+"""The state shown for a member that reports no state."""
 RECORDER_WAIT_S: Final = 10.0
-"""For the recorder of a group that is just being started."""
+"""Seconds to wait for the recorder of a group that is still starting."""
 
 
 def start(
@@ -122,7 +122,7 @@ def start(
 def connect(
     name: str, *, connect_timeout_s: float = 5.0, timeout_s: float = TIMEOUT_S, label: str | None = None
 ) -> Group:
-    """The running group of this name. label: what it is called in a recorded run and by a fault injector.
+    """Connects to the running group `name`. `label` names this client in recorded runs and to a fault injector.
 
     Raises `UnknownGroup`, `RayNotInitialised`, `RecorderSilent`.
     """
@@ -138,7 +138,7 @@ def connect(
 
 
 class Group:
-    """A running group, by name: it may be pickled, and finds its leader by itself."""
+    """A handle to a running group. It can be pickled, and finds the leader by itself."""
 
     def __init__(
         self,
@@ -151,7 +151,7 @@ class Group:
     ) -> None:
         self.name = check_group(name)
         self.began: Began | None = None
-        """The find of `start`: "created" (nothing), "resumed" (data) or "running"; None: it came another way."""
+        """What `start` found: "created" (nothing), "resumed" (data) or "running". None if not made by `start`."""
         self._label = label
         self._faults = faults
         records = Records(record, label)
@@ -173,13 +173,13 @@ class Group:
         self.close()
 
     def submit(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
-        """Apply `command` exactly once, and return what the state machine said. Raises `OperationError`s."""
+        """Apply `command` exactly once, and return the state machine's result. Raises `OperationError`s."""
         return self._requester.submit(_Command(command), timeout_s).result()
 
     def query(
         self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency = "linearizable"
     ) -> bytes:
-        """Ask the state, linearizably unless consistency="stale". Raises `OperationError`s."""
+        """Query the state machine, linearizably unless consistency="stale". Raises `OperationError`s."""
         return self._requester.submit(_Query(request, consistency), timeout_s).result()
 
     @property
@@ -198,34 +198,34 @@ class Group:
 
     @property
     def membership(self) -> Members:
-        """The members, for changing them: `group.membership.replace(2)`."""
+        """Lists and changes the group's members: `group.membership.replace(2)`."""
         return Members(self.name)
 
     def shutdown(self, *, delete_data: bool = False) -> None:
-        """Clean end of every member; the data stays, unless `delete_data`. Raises `PeerFailed`."""
+        """Shut every member down cleanly; the data stays unless `delete_data`. Raises `PeerFailed`."""
         self.close()
         stop_group(self.name, delete_data=delete_data)
 
     def close(self) -> None:
-        """End this process's connection; the group goes on."""
+        """Close this client's connection; the group keeps running."""
         self._requester.close()
 
 
 class AsyncGroup:
-    """`Group.aio`: the same calls, for the coroutines of any number of event loops. A cancelled one says by a note of
-    its `CancelledError` whether it was withdrawn before it was sent, or goes on."""
+    """`Group.aio`: `submit` and `query` as coroutines, for any number of event loops. When a call is cancelled, a note
+    on its `CancelledError` says whether it was withdrawn before it was sent or is still in flight."""
 
     def __init__(self, requester: Requester) -> None:
         self._requester = requester
 
     async def submit(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
-        """Apply `command` exactly once, and return what the state machine said. Raises `OperationError`s."""
+        """Apply `command` exactly once, and return the state machine's result. Raises `OperationError`s."""
         return await self._requester.perform(_Command(command), timeout_s)
 
     async def query(
         self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency = "linearizable"
     ) -> bytes:
-        """Ask the state, linearizably unless consistency="stale". Raises `OperationError`s."""
+        """Query the state machine, linearizably unless consistency="stale". Raises `OperationError`s."""
         return await self._requester.perform(_Query(request, consistency), timeout_s)
 
 
@@ -255,7 +255,7 @@ class _Query(Request[bytes]):
 
 
 def _connected(name: str, timeout_s: float, label: str | None, faults: bool, records: bool) -> Group:
-    """Unpickles a group. If the original recorded, this one does."""
+    """Unpickles a `Group`. The copy records its operations if the original did."""
     return Group(name, timeout_s=timeout_s, label=label, faults=faults, record=find_recorder(name) if records else None)
 
 
@@ -264,12 +264,12 @@ def _handles(group: str, naming: Any) -> list[Any]:
     if not members:
         raise UnknownGroup.of(group)
     found = [find_actor(naming(group, member_id)) for member_id in members]
-    return [actor for actor in found if actor is not None]  # one of a member's two may be on its way
+    return [actor for actor in found if actor is not None]  # one of a member's two actors may not exist yet
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatus:
-    """One member as it says itself; None where it does not say."""
+    """A member's status as the member reports it; unreported fields keep their defaults."""
 
     id: int
     node: str | None = None
@@ -278,16 +278,16 @@ class MemberStatus:
     term: int = 0
     leader: int | None = None
     voter: bool | None = None
-    """Whether it votes, by the configuration that it has in force itself."""
+    """Whether the member votes, according to its own configuration in force."""
     commit_index: int | None = None
     last_applied: int | None = None
     log_bytes: int | None = None
     snapshot_index: int | None = None
     """Index of the last entry that its newest snapshot covers; 0: it has none."""
     snapshot: str | None = None
-    """The snapshot on its way into a file, and how much of it is there."""
+    """The snapshot being written, and its progress."""
     snapshot_error: str | None = None
-    """Why the last one failed, until one succeeds."""
+    """Why the last snapshot failed; cleared when a snapshot succeeds."""
     directory_id: str | None = None
     incarnation: int | None = None
     uptime_s: float | None = None
@@ -297,13 +297,13 @@ class MemberStatus:
     chain: str | None = None
     """The state chain of its application at `last_applied`."""
     stall_ms_max: float | None = None
-    """Longest stall of its owner loop lately: a large one tells of a starved machine."""
+    """Longest recent stall of its owner loop; a large value indicates a starved machine."""
     server_stall_ms_max: float | None = None
     """Longest stall of its application's loop: a starved machine, or a command that takes long."""
     voters: list[int] | None = None
-    """Voters of the configuration that it has in force itself."""
+    """Voters of the member's own configuration in force."""
     dropped: dict[str, int] | None = None
-    """Messages from outside that were not obeyed, by reason."""
+    """Counts of incoming messages that the member dropped, by reason."""
 
     def row(self) -> dict[str, Any]:
         return asdict(self)
@@ -313,7 +313,7 @@ _SAID: Final = frozenset(field.name for field in fields(MemberStatus)) - {"id", 
 
 
 def group_status(name: str) -> tuple[MemberStatus, ...]:
-    """Ask all members, and their keeper about those that are not there. Raises `UnknownGroup`, `RayNotInitialised`."""
+    """Asks each member for its status, and the keeper about the rest. Raises `UnknownGroup`, `RayNotInitialised`."""
     said = [_status_of(row) for row in member_rows(check_group(name))]
     return with_the_missing(said, waited_for(name))
 
@@ -335,10 +335,10 @@ def _status_of(row: MemberAnswers) -> MemberStatus:
 
 
 def with_the_missing(said: Sequence[MemberStatus], waited_for: Mapping[int, str]) -> tuple[MemberStatus, ...]:
-    """The rows by member, with one for each member that votes or is waited for and has no actor: its node is gone, its
-    data is not whole, or its actors were ended. A silent member has the reason that the keeper knows.
+    """Returns the rows sorted by member, adding a row for each voter or awaited member without an actor (its node is
+    gone, its data is incomplete, or its actors were killed). A silent member gets the keeper's reason as its error.
 
-    The voters are those that the member with the newest term and commit index knows.
+    The voters are taken from the member with the highest term and commit index.
     """
     said = [
         replace(status, error=waited_for.get(status.id) or status.error or SILENT)
@@ -362,10 +362,10 @@ def start_and_write(
     *,
     seeded: str = "",
 ) -> Began:
-    """Start or attach, then commit one write; says what it was in the log. Returns as `start_group`.
+    """Starts or attaches to the group, commits one write and logs how it began. Returns `start_group`'s result.
 
-    `said`: by name what the caller said of an option; None: nothing, and a running group may have another one.
-    `seeded`: what was just done to the group's data, which goes on from an earlier state: "restored", "recovered".
+    `said`: the options as the caller passed them; None means not given, so a running group may have any value.
+    `seeded`: "restored" or "recovered" if the group's data was just seeded from an earlier state.
     """
     deadline_s = time.monotonic() + timeout_s
     public: Mapping[str, Any] = options.public()
@@ -382,15 +382,15 @@ def start_and_write(
 def recorder_of(name: str, running: RunningOptions, timeout_s: float) -> RemoteRecorder | None:
     """The group's recorder, if there is one. Raises `RecorderSilent`.
 
-    The process that is just starting the group makes it in a moment, and a run in which a client's writes are
-    missing would be judged wrong: so it is waited for until it has come once.
+    The process that starts the group creates the recorder a moment later, and a run that lacks a client's writes would
+    be misjudged. So this call waits until the recorder has appeared once.
     """
     deadline_s = time.monotonic() + min(timeout_s, RECORDER_WAIT_S)
     while running.get("record_dir", True):  # True: the keeper could not be asked
         is_late = running.get("recorded", True) or time.monotonic() > deadline_s
         try:
             recorder = find_recorder(name)
-        except RecorderSilent:  # it may have no more than its name yet
+        except RecorderSilent:  # the actor may have its name but not run yet
             if is_late:
                 raise
             recorder = None
@@ -406,7 +406,7 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float) -> int:
     batch = raw_batch([])
     while True:
         for member_id in members_of(group):
-            attempt = int.from_bytes(os.urandom(7))  # all who start a group use the same client id and sequence
+            attempt = int.from_bytes(os.urandom(7))  # all starters of a group use the same client id and sequence
             request = encode_submit(batch, timeout_ms=WRITE_ATTEMPT_MS, attempt=attempt)
             try:
                 server = ray.get_actor(server_name(group, member_id), namespace=NAMESPACE)

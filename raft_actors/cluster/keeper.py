@@ -1,19 +1,19 @@
 """The keeper: creates a group's members where their data is, bootstraps the group once, brings back what is gone.
 
-Never:  any state of its own: truth is in the members' logs. It may die and be started again at any moment. Members that
-        come and go are reconciler.py's.
+Never:  state of its own: the members' logs are the source of truth, so the keeper may crash and restart at any time;
+        adding and removing members (reconciler.py).
 
-Creating the keeper by name is also the mutex of starting a group: Ray gives a name to one actor, its arguments are the
-options, and every starter waits for this one. So a starter that dies leaves nothing half done for ever
-(schedule 6). The rules:
+Creating the named keeper is also the mutex for starting a group: Ray gives the name to one actor, whose arguments are
+the group's options, and every starter waits for that actor. So a starter that crashes leaves nothing permanently half
+done (schedule 6). The rules:
 
-- Who belongs to the group, the newest configuration found says, as soon as one is found; before, the options.
-- If any live node holds an *initialised* directory of the group, a member is created only where its directory lies. A
-  missing one is waited for: an empty directory in its place could make a majority that has forgotten everything.
-- Bootstrap is computed from what all members said, never drawn: all of them uninitialised, or the very record that one
-  of them holds already.
+- The newest configuration found defines the group's members; until a configuration is found, the options do.
+- If any live node holds an *initialised* directory of the group, a member is created only where its directory is. The
+  keeper waits for a missing directory: an empty substitute could form a majority that has forgotten everything.
+- The genesis is computed from the members' answers, never random: either all members are uninitialised, or the keeper
+  reuses the exact record that a member already holds.
 - With `must_exist` no new group is made: a keeper that finds no data creates nothing, says where it looked, and ends.
-- An empty directory comes to a member's place only where the log says that the place is vacant (docs/adr/0013).
+- An empty directory takes a member's place only if the log marks that place vacant (docs/adr/0013).
 - A member whose node came back under another address follows its directory there. Ray would wait for the old address
   for ever; what is only slow, or paused, is not touched (docs/adr/0007).
 """
@@ -51,27 +51,27 @@ from raft_actors.process import end_process, log_to_stderr
 LOG: Final = logging.getLogger("raft_actors.keeper")
 
 START_INTERVAL_S: Final = 0.2
-"""How often a group is looked after while it is being started, at least; afterwards as the reconciler says."""
+"""Seconds between two checks while the group starts; afterwards the reconciler adds its own pause."""
 AWAY_INTERVAL_S: Final = 1.0
-"""How often a group is looked after while a member is silent: its node may come back at any moment."""
+"""Longest added pause between two checks while a member is silent: its node may return at any moment."""
 SURVEY_INTERVAL_S: Final = 5.0
-"""How often all nodes are looked at for the same missing members, as long as no node comes or goes."""
+"""Seconds between two surveys of all nodes for the same missing members, unless a node joins or leaves."""
 STRAYS_INTERVAL_S: Final = 30.0
-"""How often nodes are searched for a directory that counts while another is in its place; it may be lost for good."""
+"""Seconds between two searches for a member's configured directory while its peer runs on another; it may be lost."""
 SILENT_NODES_S_MAX: Final = 30.0
-"""How long a member waits for nodes that do not answer. One that crashed is dead to Ray after 15 s, one that hangs is
-asked a second time; and a start, which has a minute, still ends well."""
+"""How long a member waits for silent nodes. Ray declares a crashed node dead after 15 s, a hanging node is probed a
+second time, and a start still succeeds within its one-minute timeout."""
 NEVER: Final[tuple[object, float]] = None, float("-inf")
 STOP_TIMEOUT_S: Final = 15.0
 RECORDER_S_MAX: Final = 60.0
-"""From the keeper's beginning: a recorder that has not come by then is not on its way."""
+"""Seconds after the keeper's start at which a recorder is no longer expected."""
 STOPPED_S_MAX: Final = 120.0
-"""No shutdown takes so long."""
+"""Seconds after which a stopped keeper kills itself; no shutdown takes this long."""
 CHANGE_TIMEOUT_S: Final = 2.0
 
 
 class Keeper:
-    """Looks after one group in a thread of its own; questions are answered meanwhile."""
+    """Supervises one group in a background thread, and answers calls meanwhile."""
 
     def __init__(self, options: GroupOptions) -> None:
         log_to_stderr()
@@ -79,15 +79,15 @@ class Keeper:
         self._actors = Actors(options)
         self._reconciler = Reconciler(options, self._actors)
         self._configuration: Configuration | None = None
-        """The newest that any member had in force at the last look."""
+        """The newest configuration that any member had in force at the last check."""
         self._settings: bytes | None = None
-        """Settings in the group's record, as members have it."""
+        """Settings from the genesis record that the members hold."""
         self._recorded = False
-        """A recorder was there: who starts the group makes it, after the first write."""
+        """Whether a recorder has been seen. The group's starter creates it after the first write."""
         self._recorder_until_s = time.monotonic() + RECORDER_S_MAX
         self._waiting_for: dict[MemberId, str] = {}
         self._doubted: dict[MemberId, float] = {}
-        """Since when members wait for nodes that do not answer."""
+        """When each member began to wait for silent nodes."""
         self._is_away = False
         """Whether a member of the group did not answer at the last look."""
         self._started = False
@@ -100,7 +100,7 @@ class Keeper:
         self._reports: list[NodeReport] = []
         """What the last survey of all nodes saw."""
         self._surveyed = NEVER
-        """For which members and on which nodes; and when."""
+        """The last survey's reason (members and nodes) and time."""
         self._life = os.urandom(8).hex()
         self._hasten = threading.Event()
         self._stop = threading.Event()
@@ -113,7 +113,7 @@ class Keeper:
     # -- questions ----------------------------------------------------------------------------------------------------
 
     def options(self) -> RunningOptions:
-        """The group's options. What its members' logs say stands above what it was started with."""
+        """Returns the group's options. Values from the members' logs override those given at the start."""
         public = self._options.public()
         if self._configuration is not None:
             public["members"] = len(self._configuration.members)
@@ -144,11 +144,11 @@ class Keeper:
         self._hasten.set()
 
     def stop(self) -> str | None:
-        """Bring nothing back any more. Returns when the look under way is over, and then names this life: Ray may start
-        the keeper anew, and the next one knows nothing of this. None: the look does not end.
+        """Stops reviving members and waits for the current check. Returns an id of this process, because Ray may
+        restart the keeper and the new process is not stopped. Returns None if the check does not end in time.
 
-        A shutdown kills the keeper last: until then it has the group's name, and each starter of the group waits for it
-        to go. A keeper that is not killed ends by itself.
+        A shutdown kills the keeper last: until then it holds the group's name, and every starter of the group waits for
+        it to exit. A stopped keeper that is not killed exits by itself.
         """
         self._begin_to_stop()
         self._thread.join(STOP_TIMEOUT_S)
@@ -169,7 +169,7 @@ class Keeper:
             try:
                 self._look()
                 self._trouble = None
-            except Exception as failure:  # a look that failed is tried again; what it met is said
+            except Exception as failure:  # a failed check is reported and retried
                 trouble = f"{type(failure).__name__}: {failure}"
                 if trouble != self._trouble:
                     LOG.warning("group=%s %s", self._options.group, trouble)
@@ -181,7 +181,7 @@ class Keeper:
     def _look(self) -> None:
         if self._options.record_dir is not None and not self._recorded:
             self._recorded = find_actor(recorder_name(self._options.group)) is not None
-        for name in (recorder_name, faults_name):  # their drivers went with that node, and the names are wanted
+        for name in (recorder_name, faults_name):  # if their node is gone, so are their drivers: free the names
             end_if_in_vain(name(self._options.group))
         self._actors.look()
         said = plan.of_the_present_cluster(self._actors.describe())
@@ -201,7 +201,7 @@ class Keeper:
         record = plan.record_of(said)
         if record is not None:
             self._settings = decode_genesis(record).settings
-        if self._configuration is not None:  # nobody waits for who was removed or is being replaced
+        if self._configuration is not None:  # stop waiting for members that were removed or are being replaced
             self._waiting_for = {each: why for each, why in self._waiting_for.items() if each in self._places()}
         silent = [member_id for member_id in self._places() if said.get(member_id) is None]
         self._is_away = bool(silent)
@@ -214,7 +214,7 @@ class Keeper:
         self._looks += 1
 
     def _make_way(self, said: Descriptions) -> None:
-        """Leave nodes that Ray is about to end: first the members there, then this process, if it is on one."""
+        """Leaves draining nodes: first the members there, then this process if its own node is draining."""
         nodes = self._actors.nodes
         going, heirs = leaves(said, nodes, self._configuration)
         if going and not self._stop.is_set():
@@ -227,7 +227,7 @@ class Keeper:
     # -- creating -----------------------------------------------------------------------------------------------------
 
     def _begin(self, said: Descriptions) -> None:
-        """No record of the group is known yet. It may lie in a directory that no peer has opened."""
+        """Creates members while no genesis is known. A directory that no peer has opened may still hold it."""
         first = [MemberId(number) for number in range(self._options.members)]
         missing = frozenset(member_id for member_id in first if not self._actors.are_complete(member_id))
         empty = frozenset(member_id for member_id, each in said.items() if plan.is_empty(each))
@@ -263,8 +263,8 @@ class Keeper:
                 self._create(member_id, placement.first_pin(member_id, self._options.placement, reports))
 
     def _newest_of(self, member_id: MemberId, held: list[Held]) -> Held:
-        """The directory with the longest log. A wrong one does no harm: it counts nowhere, and gives way to the one
-        that the members' logs name (`_bring_back`)."""
+        """Returns the directory with the newest last entry. A wrong choice is harmless: it counts in no quorum, and
+        gives way to the directory that the members' logs name (`_bring_back`)."""
         lasts = last_entries(held, self._options.group)
         readable = [(last, at) for at, last in enumerate(lasts) if last is not None]
         if not readable:
@@ -272,7 +272,7 @@ class Keeper:
         return held[max(readable)[1]]
 
     def _bring_back(self, configuration: Configuration, said: Descriptions) -> None:
-        """Members whose actors are gone, where their data is; none at vacant places (reconciler.py fills those)."""
+        """Recreates members' missing actors where their data is. Skips vacant places, which reconciler.py fills."""
         missing = {line for line in configuration.served() if not self._actors.are_complete(line.member_id)}
         strays = {line for line in configuration.served() if plan.is_stray(line, said.get(line.member_id))}
         sought = {line.member_id for line in missing | strays}
@@ -280,7 +280,7 @@ class Keeper:
         interval_s = SURVEY_INTERVAL_S if missing else STRAYS_INTERVAL_S
         if not missing | strays or self._was_just_surveyed(frozenset(missing | strays), interval_s):
             return
-        self._reconciler.learn(said)  # what each directory holds: an old copy is none of them (`_home_of`)
+        self._reconciler.learn(said)  # learn what each directory must hold, to detect old copies (`_home_of`)
         reports = survey(live_nodes(), self._options.data_dir, self._options.group)
         nodes = {report.node.node_id: report.node for report in reports}
         for line in strays:
@@ -300,7 +300,7 @@ class Keeper:
                 self._wait_for(line.member_id, home)
 
     def _home_of(self, line: Member, reports: list[NodeReport]) -> RayNode | str:
-        """Where the directory lies that the log names; or why its member cannot be started."""
+        """Returns the node with the directory that the log names, or the reason why its member cannot start."""
         held = placement.where_it_lies(line.directory_id, line.member_id, reports)
         if not held:
             silent = next((report.trouble for report in reports if report.trouble is not None), "bring that node back")
@@ -315,8 +315,8 @@ class Keeper:
         return self._doubt(line.member_id, reports) or held[0][0]
 
     def _doubt(self, member_id: MemberId, reports: list[NodeReport]) -> str | None:
-        """Why the one directory that was found of a member is not opened yet: it may be an old copy, and the member's
-        own lie on a live node that does not answer. None: all answer, or had their time."""
+        """Returns why the only directory found for a member is not opened yet: it may be an old copy, with the current
+        directory on a live but silent node. Returns None if all nodes answered or the wait has expired."""
         silent = next((report.trouble for report in reports if not report.answered), None)
         if silent is None:
             return None
@@ -328,7 +328,7 @@ class Keeper:
         return None
 
     def _was_just_surveyed(self, about: object, interval_s: float = SURVEY_INTERVAL_S) -> bool:
-        """Whether all nodes were looked at for the same reason within this time, and none came or went since."""
+        """Whether a survey for the same reason and nodes ran within `interval_s`. If not, notes that one runs now."""
         reason, now_s = (about, frozenset(node.node_id for node in self._actors.nodes)), time.monotonic()
         before, at_s = self._surveyed
         if reason == before and now_s < at_s + interval_s:
@@ -337,9 +337,9 @@ class Keeper:
         return False
 
     def _survey(self) -> list[NodeReport]:
-        """All nodes. One that does not answer may hold the group's only data: as long as none is found on the others,
-        nothing is decided without it. Members whose data is found may come up: those are never created empty, and a
-        majority of them has all that was acknowledged."""
+        """Surveys all nodes. A silent node may hold the group's only data, so this raises unless data is found on other
+        nodes. Members whose data is found may start: they are never created empty, and a majority of them holds every
+        acknowledged write."""
         reports = survey(live_nodes(), self._options.data_dir, self._options.group)
         has_data = any(
             found.directory_id is not None and not found.empty for report in reports for found in report.found
@@ -352,8 +352,8 @@ class Keeper:
         return reports
 
     def _refuse_to_create(self) -> NoReturn:
-        """There is no data, and there has to be some. Who asked for it ends this keeper, or the next one who starts the
-        group does."""
+        """Stops and raises because `must_exist` is set and no data was found. The starter that set it, or the next
+        starter of the group, kills this keeper."""
         self._looked_in = sorted({f"{report.node.address}:{report.place}" for report in self._reports})
         self._begin_to_stop()
         raise RuntimeError("no data of the group lies on any live node")
@@ -367,7 +367,7 @@ class Keeper:
     # -- bootstrap ----------------------------------------------------------------------------------------------------
 
     def _bootstrap(self, said: Descriptions) -> None:
-        """Schedule 6: all uninitialised, or the very record of one that is not."""
+        """Hands out the genesis: a new record if all members are uninitialised, else the existing one (schedule 6)."""
         record = plan.record_of(said)
         if record is None and self._configuration is None and plan.are_all_empty(said, self._options.members):
             record = self._new_record(said)
@@ -387,7 +387,7 @@ class Keeper:
         self._started = not named and bool(voters) and len(running & voters) >= majority(len(voters))
 
     def _new_record(self, said: Descriptions) -> bytes | None:
-        """The record of a new group of these empty members; None where there is data of a group, or was."""
+        """Returns a new genesis for these empty members; None if data of a group exists or once existed."""
         lost = self._were_elsewhere(said)
         for member_id in said if lost else ():
             self._wait_for(member_id, plan.LOST)
@@ -401,18 +401,18 @@ class Keeper:
         return encode_genesis(plan.new_genesis(options.group, options.settings, said, options.members))
 
     def _were_elsewhere(self, said: Descriptions) -> bool:
-        """Whether all members ran on nodes that are gone. Others have their labels or addresses now, and empty disks.
+        """Whether all members ran on nodes that are gone, whose labels or addresses passed to nodes with empty disks.
 
-        Then there was a group, for a new one is made as soon as all are there; and its disks may come yet.
+        If so, a group existed, because a group is created as soon as all members run. Its disks may still return.
         """
         alive = {node.node_id for node in self._actors.nodes}
         states = [self._actors.state(member_id) for member_id in said]
         return all(state is not None and state.ran_on - alive for state in states)
 
     def _gave_way(self, said: Descriptions) -> bool:
-        """Before a new group is made: whether empty members gave way to directories that came meanwhile, with a node.
+        """Before creating a group, kills empty members whose data has appeared since. Returns whether any data has.
 
-        They hold something, so they are opened first; nothing was promised yet by who is empty.
+        A directory with data, brought by a new node, is opened first; an empty member has promised nothing yet.
         """
         mine = {each["directory_id"] for each in said.values() if each is not None}
         full = {
@@ -434,16 +434,16 @@ class Keeper:
         if why is None:
             self._waiting_for.pop(member_id, None)
         elif why not in (plan.SILENT, plan.NOT_MADE) or member_id not in self._waiting_for:
-            self._waiting_for[member_id] = why  # else what it was created for says more
+            self._waiting_for[member_id] = why  # otherwise the existing reason is more specific
 
     def _hand(self, member_id: MemberId, record: bytes) -> str | None:
-        """The group's record; why it was not taken, if it was not."""
+        """Sends the genesis to a member. Returns its refusal, or a note that the bootstrap is under way."""
         answer = answer_of(begin(self._actors.peers[member_id], "bootstrap", record), CHANGE_TIMEOUT_S)
         return answer if isinstance(answer, str) else "it is being told that it belongs to the group"
 
 
 def end_forgotten(group: str) -> None:
-    """End this group's keeper for good, when the shutdown that should have ended it must have died itself."""
+    """Kills the group's keeper permanently after `STOPPED_S_MAX`: the shutdown that stopped it must have crashed."""
     while True:
         time.sleep(STOPPED_S_MAX)
         with contextlib.suppress(RayError):
@@ -454,5 +454,5 @@ def keeper_actor_options(group: str) -> dict[str, Any]:
     return {
         # It has no state: its arguments and the members' logs are all it needs.
         **detached(keeper_name(group), max_restarts=-1),
-        "max_concurrency": 4,  # a question does not wait for another one
+        "max_concurrency": 4,  # calls do not wait for each other
     }

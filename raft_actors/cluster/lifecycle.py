@@ -56,14 +56,14 @@ POLL_S: Final = 0.05
 ASK_TIMEOUT_S: Final = 5.0
 KEEPER_TIMEOUT_S: Final = 1.0
 IN_THE_LOG: Final = frozenset({"members", "settings"})
-"""Options of which a resumed group's members say what they are, once it has started."""
+"""Options that a resumed group takes from its members' logs; they are known only once it has started."""
 
 
 Began: TypeAlias = Literal["created", "resumed", "running"]
-"""The find of a start: nothing, data, or a group that ran or was being resumed."""
+"""What a start found: nothing, data, or a group that was already running or resuming."""
 
 Progress: TypeAlias = Callable[[str], None]
-"""Told in a sentence how far a start is, when that changes."""
+"""Callback that receives a sentence whenever the progress of a start changes."""
 
 
 def tell_nobody(_: str) -> None:
@@ -73,7 +73,7 @@ def tell_nobody(_: str) -> None:
 def start_group(
     options: GroupOptions, given: Mapping[str, Any], timeout_s: float, on_progress: Progress = tell_nobody
 ) -> Began:
-    """Create the group, or attach to it; a leader may still be missing. What a new one would not survive is logged.
+    """Creates the group or attaches to it; it may have no leader yet. Logs the placement risks of a new group.
 
     `given` are the options that the caller named. Raises `OptionsDiffer`, `VersionDiffers`, `StartTimeout`,
     `StartFailed`, `NothingToResume`, `RayNotInitialised`.
@@ -85,7 +85,7 @@ def start_group(
         try:
             return _start_or_attach(options, given, deadline_s, timeout_s, on_progress)
         except _KeeperEnded as ended:
-            # Its creator was killed before Ray had it whole, or it is just being shut down: begin again.
+            # The keeper's creator was killed before Ray finished creating it, or a shutdown is under way: retry.
             if time.monotonic() > deadline_s:
                 raise StartTimeout(
                     f"group {options.group!r}: its keeper ended while the group was starting ({ended}); try again"
@@ -112,7 +112,7 @@ def _start_or_attach(
         first = first or progress
         if progress["started"]:
             running = _within(keeper.options.remote(), deadline_s, options.group)
-            if running["settings"] is not None:  # else it has just begun anew, and has not heard from a member
+            if running["settings"] is not None:  # otherwise the keeper just restarted and has heard from no member
                 _check_options(options.group, given, running)
                 if progress["created"] and not (existed and first["started"]):
                     for risk in progress["placement_risks"]:
@@ -124,7 +124,7 @@ def _start_or_attach(
             if options.must_exist:
                 raise _nothing_to_resume(options.group, progress["looked_in"])
             raise _KeeperEnded("it was to resume data, and there is none")
-        if progress["failed"] and progress["looks"] > first["looks"] + 1:  # so it was seen after we came
+        if progress["failed"] and progress["looks"] > first["looks"] + 1:  # the failure was seen during this call
             raise _start_failed(options.group, progress)
         if (now := how_far(progress)) != told:
             told = now
@@ -154,7 +154,7 @@ def _check_options(group: str, given: Mapping[str, Any], running: RunningOptions
 
 
 def _keeper(options: GroupOptions, deadline_s: float) -> tuple[Any, bool]:
-    """The group's keeper, and whether it was there already. The first starter makes it."""
+    """Returns the group's keeper and whether it already existed. The first starter creates it."""
     for _ in range(100):
         if (found := find_actor(keeper_name(options.group))) is not None:
             return found, True
@@ -166,8 +166,8 @@ def _keeper(options: GroupOptions, deadline_s: float) -> tuple[Any, bool]:
 
 
 def _as_members_run(options: GroupOptions, deadline_s: float) -> GroupOptions:
-    """Members may run without a keeper, where a shutdown was cut off. What they were made with holds then: with this
-    caller's defaults a keeper would look for their data, and delete it, in another place."""
+    """Adopts the options of members that run without a keeper after an interrupted shutdown. With this caller's
+    defaults, a new keeper would look for their data, and delete it, in the wrong place."""
     while (made_with := peers_were_made_with(options.group, ASK_TIMEOUT_S)) is None:
         if not peers_of(options.group):
             return options
@@ -194,16 +194,16 @@ def _within(ref: Any, deadline_s: float, group: str, *, made_here: bool = False)
         raise StartTimeout(
             f"group {group!r}: Ray has not started its keeper in time; see `ray status` for what is missing"
         ) from None
-    except RuntimeEnvSetupError as failure:  # of the one that was named for members
+    except RuntimeEnvSetupError as failure:  # the runtime_env given for the members
         raise could_not_be_made(group, last_line(failure)) from failure
     except RayActorError as failure:
-        if made_here and failure.actor_init_failed:  # another starter's may have lacked what ours has
+        if made_here and failure.actor_init_failed:  # another starter's keeper may fail where ours would not
             raise could_not_be_made(group, last_line(failure)) from failure
         raise _KeeperEnded(last_line(failure)) from failure
 
 
 def how_far(progress: StartProgress) -> str:
-    """Says in a sentence what a start waits for: members with the same reason together."""
+    """Describes in one sentence what a start waits for, grouping members by reason."""
     by_reason: dict[str, list[MemberId]] = {}
     for member_id, why in progress["waiting_for"].items():
         by_reason.setdefault(why, []).append(MemberId(member_id))
@@ -241,8 +241,8 @@ def members_of(group: str) -> list[MemberId]:
 
 
 def group_options(group: str, timeout_s: float) -> RunningOptions:
-    """Options of the running group; empty when its keeper cannot be asked in time, though members run. Its
-    `settings` are None where no member told them in time.
+    """Returns the running group's options; empty if members run but the keeper does not answer in time. `settings` is
+    None if no member reported them in time.
 
     Raises `UnknownGroup`, `VersionDiffers`.
     """
@@ -261,12 +261,12 @@ def group_options(group: str, timeout_s: float) -> RunningOptions:
             if options:
                 _check_version(group, options)
             return options
-        time.sleep(POLL_S)  # it is being restarted
+        time.sleep(POLL_S)  # the keeper is restarting
 
 
 def may_have_faults(group: str, running: RunningOptions) -> bool:
-    """Whether calls to the group pass its fault injector. `running`: what `group_options` found; where that is nothing,
-    whether there is an injector says so."""
+    """Whether calls to the group pass through its fault injector. `running` is the result of `group_options`; if it is
+    empty, the existence of an injector decides."""
     return bool(running["faults"]) if running else find_actor(faults_name(group)) is not None
 
 
@@ -310,24 +310,24 @@ def waited_for(group: str) -> dict[int, str]:
 
 PROGRAM: Final = "from raft_actors.cluster.lifecycle import main; main()"
 NOT_INHERITED: Final = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RUNTIME_ENV_HOOK")
-"""Variables by which Ray would give the short process its parent's environment all the same."""
+"""Variables through which Ray would still pass the parent's runtime environment to the helper process."""
 NO_UV: Final = {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
 """Ray looks for `uv run` among a driver's parents."""
 PROCESS_S_MIN: Final = 10.0
-"""For the short process to begin, however little time its caller has left."""
+"""Seconds that the helper process gets at least, however little time its caller has left."""
 _installed: Final = cache(packages_distributions)
-"""Libraries by the names that are imported. Reads a file of each package."""
+"""Installed distributions by import name. Cached, because it reads a file of each package."""
 RAY_KEEPER: Final[Any] = ray.remote(from_pieces(Keeper))
 
 
 def create_keeper(options: GroupOptions, timeout_s: float) -> tuple[Any, bool]:
-    """The group's keeper, and whether it was made here; None where it ended at once. Raises `StartTimeout`.
+    """Returns the keeper (None if it exited at once) and whether this call created it. Raises `StartTimeout`.
 
-    A group belongs to the cluster, not to the job that starts it (docs/adr/0017). Ray gives each actor the runtime
-    environment of who makes it, and no option opts out. What an actor makes inherits from the actor, not from the job:
-    so it is enough that the keeper is born without. Where this job has an environment, a short process makes the
-    keeper: a driver without one, in the folder `/`. It needs our packages, and none of the user's: the options pass
-    through it unopened.
+    A group belongs to the cluster, not to the job that starts it (docs/adr/0017). Ray gives each actor its creator's
+    runtime environment, with no way to opt out. Members inherit from the keeper, not from the job, so only the keeper
+    must be created without an environment. If this job has one, a short-lived helper process creates the keeper: a
+    driver without an environment, in the folder `/`. The helper needs our packages but none of the user's, because it
+    never unpickles the options.
     """
     arguments = options.group, packed(options), options.runtime_env
     if not inherited_environment():
@@ -338,8 +338,8 @@ def create_keeper(options: GroupOptions, timeout_s: float) -> tuple[Any, bool]:
 
 
 def warn_of_loose_code(machine: object) -> None:
-    """A job without an environment still lends its folders: Ray puts the script's and the current one on the path of
-    all that the job makes. A state machine that lies there is found, on nodes that have the folder, while they do."""
+    """Warns if the state machine's module is not installed. Even without an environment, Ray puts the script's folder
+    and the current folder on each actor's path; a module there loads only while the actor's node has that folder."""
     module = sys.modules.get(getattr(machine, "__module__", "__main__"))
     top = "__main__" if module is None else module.__name__.partition(".")[0]
     file = getattr(module, "__file__", None) or ""
@@ -373,7 +373,7 @@ def _created(group: str, options: bytes, runtime_env: dict[str, Any] | None) -> 
 
 
 def _in_a_process_of_its_own(arguments: tuple[Any, ...], timeout_s: float) -> bool:
-    """Whether it made the keeper; else there was one. Leaves nothing behind."""
+    """Creates the keeper in a helper process that leaves nothing behind. Returns False if a keeper already existed."""
     group = arguments[0]
     order = ray.get_runtime_context().gcs_address, timeout_s, arguments
     environment = {name: value for name, value in os.environ.items() if name not in NOT_INHERITED} | NO_UV
@@ -399,12 +399,12 @@ def _in_a_process_of_its_own(arguments: tuple[Any, ...], timeout_s: float) -> bo
 
 
 def main() -> None:
-    """The short process: an order on stdin; on stdout, in the last line, what became of it."""
+    """Runs the helper process: reads a request from stdin and writes the result as the last line of stdout."""
     address, timeout_s, arguments = msgpack.unpackb(sys.stdin.buffer.read())
     ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
     keeper, was_made = _created(*arguments)
     why = None
-    if was_made:  # until it answers, Ray gives it up with its maker
+    if was_made:  # until the keeper answers, Ray would discard it when its creator exits
         try:
             ray.get(keeper.options.remote(), timeout=timeout_s)
         except GetTimeoutError:

@@ -1,11 +1,10 @@
-"""Changing who belongs to a group, from any driver, task or actor: `Group.membership`, `kv.membership`.
+"""Changes a group's members from any driver, task or actor: `Group.membership`, `kv.membership`.
 
 Never:  which change is safe (core/membership.py), creating and ending actors (keeper.py).
 
-A change is asked of the leader for the configuration that was looked at (schedule 12), and is made when it is
-committed. A leader that does not answer may have appended it all the same: so one looks again, and asks again only if
-what was wanted is not there. What has to happen on nodes, the keeper does; these calls wait for it, and say how far it
-is.
+The caller asks the leader to change the configuration it has just read (schedule 12); the change is done once it is
+committed. A leader that does not answer may still have appended it, so the caller rereads the configuration and retries
+only if the change is missing. The keeper does the work on the nodes; these calls wait for it and report progress.
 """
 
 from __future__ import annotations
@@ -65,7 +64,7 @@ PASSING: Final = frozenset(
         ChangeRefusal.NOT_HEARD_YET,
     }
 )
-"""Refusals that may be over at the next look."""
+"""Transient refusals, which are retried."""
 
 _REFUSALS: Final[Mapping[ChangeRefusal, tuple[type[MembershipError], str]]] = {
     ChangeRefusal.ALREADY_MEMBER: (AlreadyMember, "that place is taken: replace its member, or leave the id out"),
@@ -90,7 +89,7 @@ POLL_S: Final = 0.1
 FILL_POLL_S: Final = 0.3
 TRANSFER_TIMEOUT_S: Final = 3.0
 Progress = Callable[[str], None]
-"""Told in a sentence how far a member is, when that changes."""
+"""Callback that receives a sentence whenever a member's progress changes."""
 
 
 def refuse(reason: ChangeRefusal) -> NoReturn:
@@ -108,16 +107,16 @@ class MemberRow:
     directory_id: str | None
     leads: bool
     lag: int | None
-    """Entries that it is not known to hold of those that are committed."""
+    """Number of committed entries that the member is not known to hold."""
     silent_ms: int | None
-    """For how long the leader has not heard of it."""
+    """Milliseconds since the leader last heard from the member."""
 
     def row(self) -> dict[str, Any]:
-        return {name.rstrip("_"): value for name, value in asdict(self).items()}  # `is` is a word of Python's
+        return {name.rstrip("_"): value for name, value in asdict(self).items()}  # `is` is a Python keyword
 
 
 def ask_membership(peers: Mapping[MemberId, Any], timeout_s: float = ASK_TIMEOUT_S) -> Membership | None:
-    """The membership as the first leader sees it that a majority confirms. None: there is none now."""
+    """Returns the membership from the first leader that a majority confirms; None if there is no such leader."""
     refs = [ref for peer in peers.values() if (ref := begin(peer, "membership")) is not None]
     deadline_s = time.monotonic() + timeout_s
     while refs and time.monotonic() < deadline_s:
@@ -150,11 +149,11 @@ class Members:
         timeout_s: float = FILL_TIMEOUT_S,
         on_progress: Progress | None = None,
     ) -> int:
-        """One member more, returned when it votes: its id, the lowest that is free unless given.
+        """Adds a member, waits until it votes and returns its id: `member_id`, or else the lowest free id.
 
-        node: where it shall live, by address, node id or LABEL=VALUE; the keeper chooses otherwise. What takes longer
-        than `timeout_s` goes on without us (`ChangeUnderWay`, a `TimeoutError`); the same call with that id waits
-        for it. Raises `AlreadyMember`.
+        `node` places it by address, node id or LABEL=VALUE; by default the keeper chooses. After `timeout_s` the call
+        raises `ChangeUnderWay` (a `TimeoutError`) while the keeper continues; call again with that id to keep waiting.
+        Raises `AlreadyMember`.
         """
         deadline_s, change_s = self._deadlines(timeout_s)
         self._require_node(node)
@@ -167,7 +166,7 @@ class Members:
             new = member_id if member_id is not None else min(set(range(MEMBERS_MAX + 1)) - taken.keys())
             if new in taken and taken[new].voter:
                 raise AlreadyMember(f"group {self._group!r} has a member {new}: leave the id out, or replace it")
-            if new in taken:  # another call wanted it before, and it is on its way
+            if new in taken:  # an earlier call added this member, and it is still joining
                 wanted[:] = [new]
                 return None
             if len(taken) >= MEMBERS_MAX or not 0 <= new < 10_000:
@@ -180,9 +179,9 @@ class Members:
         return wanted[0]
 
     def wait_for_all(self, *, timeout_s: float = FILL_TIMEOUT_S, on_progress: Progress | None = None) -> None:
-        """Until every place has a voter, as the keeper sees to it after a restore or a recovery.
+        """Waits until every place has a voter; the keeper fills the places after a restore or a recovery.
 
-        Raises `ChangeUnderWay` (a `TimeoutError`) when it takes longer; the keeper goes on.
+        Raises `ChangeUnderWay` (a `TimeoutError`) after `timeout_s`; the keeper continues.
         """
         deadline_s = time.monotonic() + timeout_s
         for line in self._view(deadline_s).lines:
@@ -190,7 +189,7 @@ class Members:
             self._fill(line.member_id, None, deadline_s, told)
 
     def remove(self, member_id: int, *, timeout_s: float = TIMEOUT_S) -> None:
-        """One member less; its actors end, and its data stays where it lies.
+        """Removes a member. Its actors are stopped, and its data stays on disk.
 
         Raises `NotMember`, `LastVoter`, `TooFewLeft` (the others could not go on without it).
         """
@@ -203,7 +202,7 @@ class Members:
             time.sleep(POLL_S)
 
     def promote(self, member_id: int, *, timeout_s: float = TIMEOUT_S) -> None:
-        """Let a member vote now; the keeper does it by itself once it has caught up.
+        """Makes a member a voter now. The keeper does so automatically once the member has caught up.
 
         Raises `NotMember`, `AlreadyVoter`, `MemberLags`.
         """
@@ -230,12 +229,12 @@ class Members:
         timeout_s: float = FILL_TIMEOUT_S,
         on_progress: Progress | None = None,
     ) -> None:
-        """A member with another, empty directory in the place of this one, returned when it votes.
+        """Replaces the member's directory with an empty one, and waits until the member votes again.
 
-        For a lost or damaged disk, a lost node, a wrong state. The old directory goes out first, committed by the
-        others; then the keeper brings a new one in (docs/adr/0013). `node` as for `add`. If this call ends early, the
-        keeper goes on (`list` shows how far), and the same call while the place has no voter waits for it. Raises
-        `NotMember`, `LastVoter`, `TooFewLeft`.
+        Use it after a lost or damaged disk, a lost node or a wrong state. The other members first commit the old
+        directory's removal; then the keeper adds a new one (docs/adr/0013). `node` works as in `add`. If this call ends
+        early, the keeper continues (`list` shows the progress), and repeating the call while the place has no voter
+        resumes the wait. Raises `NotMember`, `LastVoter`, `TooFewLeft`.
         """
         deadline_s, change_s = self._deadlines(timeout_s)
         self._require_node(node)
@@ -247,16 +246,16 @@ class Members:
             def change(view: Membership, _: bool) -> Change | None:
                 wanted = self._removal(view, line, keep_place=True)
                 if wanted is not None:
-                    _require_others(view, line)  # another one may have been begun since
+                    _require_others(view, line)  # another replacement may have begun since
                 return wanted
 
             self._change(change, change_s)
         self._fill(line.member_id, node, deadline_s, on_progress)
 
     def move_leader(self, to: int | None = None, *, timeout_s: float = TIMEOUT_S) -> int:
-        """Let another voter lead (dissertation §3.10), the one with most of the log unless named; who leads now.
+        """Transfers leadership (dissertation §3.10) to `to`, or to the most up-to-date voter. Returns the new leader.
 
-        Raises `NotMember`, `TransferFailed` (another member leads on), `NoLeader`.
+        Raises `NotMember`, `TransferFailed` (a different member leads), `NoLeader`.
         """
         deadline_s = time.monotonic() + timeout_s
         while True:
@@ -270,7 +269,7 @@ class Members:
                     raise TransferFailed(f"member {to} does not vote, so it cannot lead: promote it first")
                 directory_id = line.directory_id
             ended = self._ask_leader(view, partial(TransferRequested, to=directory_id))
-            if isinstance(ended, NotLeader):  # it has just stopped
+            if isinstance(ended, NotLeader):  # the leader has just stopped
                 ended = TransferEnded(question_id=0, done=False, why=TransferEnd.NOT_LEADER)
             if isinstance(ended, TransferEnded) and ended.done:
                 leader = int(self._leader_after(view, deadline_s))
@@ -299,7 +298,7 @@ class Members:
     # -- asking -------------------------------------------------------------------------------------------------------
 
     def _deadlines(self, timeout_s: float) -> tuple[float, float]:
-        """For all of it, and for what has to be committed first: that takes no longer, or never happens."""
+        """Returns the deadlines of the whole call and of its first change, which commits quickly or never."""
         now_s = time.monotonic()
         return now_s + timeout_s, now_s + min(timeout_s, TIMEOUT_S)
 
@@ -329,7 +328,7 @@ class Members:
         return line
 
     def _ask_leader(self, view: Membership, question: Callable[..., Question]) -> Answer | NotLeader | None:
-        """None: it is not known."""
+        """Returns the leader's answer, or None if the outcome is unknown."""
         answer: Answer | NotLeader | None = ask(
             peer_name(self._group, view.leader),
             "ask",
@@ -340,9 +339,9 @@ class Members:
         return answer
 
     def _change(self, change: Callable[[Membership, bool], Change | None], deadline_s: float) -> None:
-        """Until `change` finds nothing more to do in a committed configuration.
+        """Requests changes until `change` returns None for a committed configuration.
 
-        It is told whether what it asked for may have been done: not where the leader refused it.
+        `change` is also told whether an earlier request may have taken effect; a refused request has not.
         """
         why, may_be_done, nobody_knows = "another change is not committed yet", False, False
         while True:
@@ -352,7 +351,7 @@ class Members:
                 if wanted is None:
                     return
                 answer = self._ask_leader(view, partial(ChangeRequested, made_for=view.index, change=wanted))
-                if isinstance(answer, NotLeader):  # it has just stopped
+                if isinstance(answer, NotLeader):  # the leader has just stopped
                     answer = ChangeRefused(question_id=0, reason=ChangeRefusal.NOT_LEADER, leader=None)
                 if isinstance(answer, ChangeStarted):
                     may_be_done = True
@@ -373,7 +372,7 @@ class Members:
             time.sleep(POLL_S)
 
     def _removal(self, view: Membership, wanted: MemberLine, *, keep_place: bool) -> Change | None:
-        """The change that takes out what was seen at that place; None when it is not there any more."""
+        """Returns the change that removes `wanted`, or None if it is already gone."""
         now = view.line(wanted.member_id)
         if now is None:
             return None
@@ -404,7 +403,7 @@ class Members:
     # -- the keeper's part --------------------------------------------------------------------------------------------
 
     def _fill(self, member_id: MemberId, node: str | None, deadline_s: float, on_progress: Progress | None) -> None:
-        """Until this place has a voter. The wish for a node is said again and again: a keeper may forget it."""
+        """Waits until this place has a voter. Repeats the request for `node`, because the keeper may forget it."""
         said = ""
         while True:
             line = self._line(member_id, deadline_s)
@@ -453,7 +452,7 @@ def _row(view: Membership, line: MemberLine) -> MemberRow:
 
 
 def _require_others(view: Membership, replaced: MemberLine) -> None:
-    """One after the other: what is acknowledged meanwhile would lie on fewer disks than a majority's."""
+    """Refuses overlapping replacements that would leave acknowledged writes on fewer than a majority of the disks."""
     on_their_way = [int(line.member_id) for line in view.lines if not line.voter]
     left = sum(line.voter for line in view.lines if line.member_id != replaced.member_id)
     if on_their_way and left < majority(len(view.lines)):

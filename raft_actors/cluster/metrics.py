@@ -1,9 +1,9 @@
-"""The numbers of a group as Prometheus reads them from Ray's nodes.
+"""Exports a group's metrics, which Prometheus scrapes from Ray's nodes.
 
-Never:  measuring (the members do, for `status`), rules and boards (docs/monitoring).
+Never:  measuring (the members do, for `status`), alert rules and dashboards (docs/monitoring).
 
-One process tells of all members, so a member that starts again goes on in the same series, and its own work costs
-nothing more than an answer now and then. A keeper that starts again begins new ones: sum by group and member.
+The keeper reports for all members, so a restarted member continues its series, and metrics cost a member only an
+occasional answer. A restarted keeper begins new series: sum by group and member.
 
 Ray (2.60) drops a gauge 20 s after its last `set`, so all are set again every `PERIOD_S`, also those that never change.
 Its histograms keep no exact sum, and take each observation alone; ours come ready made from the members, as a counter
@@ -54,7 +54,7 @@ METRICS: Final = {
     "raft_request_seconds_total": "How long those took.",
     "raft_request_seconds_bucket_total": "Requests that took at most `le` seconds: for histogram_quantile().",
 }
-"""What each says. Those whose names end in `_total` are counters, the others gauges."""
+"""Description of each metric. Names that end in `_total` are counters, the others gauges."""
 _OF_PEER: Final = {
     "raft_term": "term",
     "raft_last_index": "last_index",
@@ -70,11 +70,11 @@ _OF_PEER: Final = {
 }
 
 Sample = tuple[str, dict[str, str], float]
-"""Name, labels without the group, value; of a counter all since the process began."""
+"""Name, labels without the group, and value. A counter's value is its total since the member's process started."""
 
 
 def samples(rows: list[MemberAnswers]) -> Iterator[Sample]:
-    """What the members' answers say, as metrics."""
+    """Converts the members' answers to samples."""
     running = [row.peer for row in rows if row.peer is not None and row.peer["state"] == "running"]
     knows_most = max(running, key=lambda peer: (peer.get("term", 0), peer.get("commit_index", 0)), default=None)
     voters = set() if knows_most is None else set(knows_most.get("voters", ()))
@@ -110,13 +110,13 @@ def _requests(labels: dict[str, str], times: dict[str, Any]) -> Iterator[Sample]
 
 
 class MetricsExport:
-    """Tells Ray of the group's members for as long as this process lives."""
+    """Periodically reports the members' metrics to Ray, until it is stopped or this process exits."""
 
     def __init__(self, group: str) -> None:
         self._group = group
         self._metrics: dict[str, Metric] = {}
         self._counted: dict[tuple[str, ...], float] = {}
-        """By counter and labels: what the member said last."""
+        """The last reported value, by counter name and labels."""
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="metrics", daemon=True)
 
@@ -136,11 +136,11 @@ class MetricsExport:
             try:
                 for sample in samples(ask_members(self._group, members_with_actors(self._group), TIMEOUT_S)):
                     self.take(*sample)
-            except Exception as failure:  # whatever Ray raises: the next look may go well
+            except Exception as failure:  # whatever Ray raises, the next round may succeed
                 LOG.debug("group=%s metrics were left out: %r", self._group, failure)
 
     def take(self, name: str, labels: dict[str, str], value: float) -> None:
-        """Set a gauge, or raise a counter by what has come since the sample before."""
+        """Sets a gauge, or increments a counter by its growth since the previous sample."""
         metric = self._metrics.get(name)
         if metric is None:
             kind = Counter if name.endswith("_total") else Gauge
@@ -153,5 +153,5 @@ class MetricsExport:
         key = name, *tags.values()
         before = self._counted.get(key, value)
         self._counted[key] = value
-        if more := value - before if value >= before else value:  # less: the member's process is a new one
+        if more := value - before if value >= before else value:  # a lower value means the member restarted
             metric.inc(more, tags)

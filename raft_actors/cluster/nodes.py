@@ -1,6 +1,6 @@
 """Looks at a Ray cluster: live nodes, the state of an actor, the places of a group's data directories.
 
-Never:  which member goes where (placement.py); ending an actor that may come yet.
+Never:  which member goes where (placement.py); killing an actor that may still start.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ PROBE_TIMEOUT_S: Final = 20.0
 PIN_AMOUNT: Final = 0.001
 """Share of a node's own resource that a pinned actor takes."""
 TASK: Final[Any] = ray.remote(num_cpus=0, max_retries=0)
-"""Makes a task of a function. Used at import: Ray's head keeps each task that is made later, once for each call."""
+"""Turns a function into a task. Apply it at import: if applied per call, Ray's head keeps a copy for each call."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,12 +101,12 @@ class FoundDirectory:
 
     member_id: MemberId
     directory_id: DirectoryId | None
-    """None: it does not name its member."""
+    """None if the directory has no readable IDENTITY of this member."""
     empty: bool
     """It never belonged to a group: nothing was ever promised there."""
     path: str
     inode: str = ""
-    """Names the directory itself: all nodes of one machine see the same one, and a copy is another one. Empty on a file
+    """Identifies the physical directory: equal on all nodes of one machine, different for a copy. Empty on a file
     system that machines may share."""
 
 
@@ -119,17 +119,17 @@ class NodeReport:
     trouble: str | None
     """Why members cannot run there, in one sentence."""
     answered: bool = True
-    """False: it is not known what lies there."""
+    """False if the node did not answer, so its directories are unknown."""
     place: str | None = None
-    """Where the group's directories lie there, or would."""
+    """Parent path of the group's directories on this node, whether or not they exist."""
     goes_with: str | None = None
-    """"container" or "pod", if the data there ends with it; None: nothing says so."""
+    """Either "container" or "pod" if the data is lost when that ends; None if nothing indicates so."""
     cut_off: tuple[MemberId, ...] = ()
-    """Members whose recovery lacks its last step there (`is_between_two`); then nothing else is said."""
+    """Members whose recovery on this node lacks its last step (`is_between_two`); `found` is then empty."""
 
 
 def live_nodes() -> list[RayNode]:
-    """In a stable order, so that two keepers would choose alike."""
+    """Returns the live nodes in a stable order, so that two keepers would choose alike."""
     draining = draining_nodes()
     nodes = [
         RayNode(
@@ -145,21 +145,21 @@ def live_nodes() -> list[RayNode]:
 
 
 def own_variables() -> dict[str, Any]:
-    """Options of actors and tasks that look for data: the variables that say where are those of their node, also where
-    the job of this process sets others for all that it makes."""
+    """Returns options that make an actor or task locate data by its own node's environment variables, even if this
+    process's job overrides those variables for everything it creates."""
     inherited = inherited_environment().get("env_vars") or {}
     own = {name: f"${{{name}}}" for name in (HOME_VARIABLE, "HOME") if name in inherited}  # Ray expands it there
     return {"runtime_env": {"env_vars": own}} if own else {}
 
 
 def there(node_id: str) -> dict[str, Any]:
-    """Options of a task that looks for data on this node, as it is now. Not for members: theirs may come back under
-    another id."""
+    """Returns options for a task that looks for data on the node with this id. Do not use them for members, whose node
+    may return under a new id."""
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node_id=node_id, soft=False), **own_variables()}
 
 
 def pin_to_address(address: str) -> dict[str, Any]:
-    """Actor options that keep it on the machine with this address, also after that was away (never a node id)."""
+    """Returns actor options that pin an actor to an address, which unlike a node id survives the node's restart."""
     return {"resources": {f"node:{address}": PIN_AMOUNT}}
 
 
@@ -178,8 +178,7 @@ def pin_in_words(pin: Mapping[str, Any]) -> str:
 
 
 def survey(nodes: Sequence[RayNode], data_dir: str | None, group: str) -> list[NodeReport]:
-    """Probe all these nodes at once. One that does not answer in time, or takes no tasks any more, is reported as
-    trouble."""
+    """Probes these nodes in parallel. A node that times out or is draining is reported with `trouble`."""
 
     def silent(node: RayNode, why: str) -> NodeReport:
         return NodeReport(node=node, found=(), trouble=f"node {node.address}{why}", answered=False)
@@ -202,7 +201,7 @@ def survey(nodes: Sequence[RayNode], data_dir: str | None, group: str) -> list[N
 
 @TASK
 def _probe(node: RayNode, data_dir: str | None, group: str) -> NodeReport:
-    """Runs on this node: the group's directories there. Changes nothing."""
+    """Runs on the node and lists the group's directories there. Changes nothing."""
     place = os.path.dirname(member_path(data_dir, group, MemberId(0)))
     seen = NodeReport(node=node, found=(), trouble=None, place=place, goes_with=goes_with(place))
     paths = {member_id: member_path(data_dir, group, member_id) for member_id in member_directories(data_dir, group)}
@@ -227,7 +226,7 @@ def _inode_of(path: str) -> str:
 
 
 def set_aside_on(node: RayNode, group: str, found: FoundDirectory) -> str | None:
-    """Give a directory there another name (storage/inspection.py); where it is now, None if it is another one by now.
+    """Sets a directory aside (storage/inspection.py). Returns its new path, or None if it was replaced meanwhile.
 
     Raises `RayError` when the node does not answer in time.
     """
@@ -242,7 +241,7 @@ def last_entries(held: Sequence[tuple[RayNode, FoundDirectory]], group: str) -> 
 
 
 def contents_of(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[Holds | str]:
-    """What directories hold that are not in use; of one that cannot be read in time, why not."""
+    """Reads directories that are not in use. Returns each directory's content, or why it could not be read in time."""
     refs = {at: _look_into.options(**there(node.node_id)).remote(group, found) for at, (node, found) in enumerate(held)}
     return list(answers_of(refs, timeout_s, f"its directory was not read within {timeout_s:.0f} s").values())
 

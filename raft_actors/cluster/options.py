@@ -1,4 +1,4 @@
-"""The options of a group, and what its keeper tells of them and of its start.
+"""A group's options, and the keeper's reports on those options and on the group's start.
 
 Never:  where members run now (placement.py).
 
@@ -25,18 +25,18 @@ from raft_actors.storage.inspection import root_without
 from raft_actors.storage.interface import OpenStorage
 
 MEMBERS_MAX: Final = 15
-"""More voters make every write slower and protect against nothing that happens."""
+"""More voters would slow every write and protect against no realistic failure."""
 MEMBERS_DEFAULT: Final = 3
 REPLACE_AFTER_S_MIN: Final = 5.0
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
-"""Values that a node's label can have; Ray's operators, as in `!a`, `in(a, b)`, are none."""
+"""Valid values of a node label; excludes Ray's operators, such as `!a` and `in(a, b)`."""
 
 
 class RunningOptions(TypedDict, total=False):
     """The options of a running group, comparable and without code; empty where no keeper answered."""
 
     members: int
-    """Places in the newest configuration; before there is one, as the group was started."""
+    """Number of places in the newest configuration; until one exists, the number given at the start."""
     config: dict[str, Any]
     """`RaftConfig.to_dict()`."""
     data_dir: str | None
@@ -47,14 +47,14 @@ class RunningOptions(TypedDict, total=False):
     faults: bool
     runtime_env: dict[str, Any] | None
     settings: str | None
-    """Settings of the state machine in hexadecimal digits; None: no member has told them yet."""
+    """Settings of the state machine in hexadecimal; None until a member reports them."""
     version: str
     recorded: bool
-    """Whether the group's recorder has come, or never will. The keeper alone says it."""
+    """Whether the group's recorder has appeared or is no longer expected. Only the keeper sets this key."""
 
 
 class StartProgress(TypedDict):
-    """How far the start of a group is."""
+    """The progress of a group's start."""
 
     started: bool
     """Whether all members that can be reached belong to the group, and a majority of its voters runs."""
@@ -66,7 +66,7 @@ class StartProgress(TypedDict):
     looks: int
     """How often the keeper has looked at the members."""
     looked_in: list[str] | None
-    """Where no data lies, if there has to be some; then this keeper has done nothing, and never will."""
+    """The paths searched, if `must_exist` is set and no data was found; this keeper then never creates a group."""
     trouble: str | None
     waiting_for: dict[int, str]
     """By member: the reason why the start waits for it."""
@@ -94,11 +94,11 @@ class GroupOptions:
     """The persister: opens a member's directory (raft_actors.storage)."""
     record_dir: str | None
     replace_after_s: float | None = None
-    """How long a voter may be silent before another directory takes its place unasked; None: for ever."""
+    """Seconds that a voter may be silent before the keeper replaces it automatically; None: never replace."""
     faults: bool = False
-    """Whether a fault injector may come between its parts."""
+    """Whether a fault injector may intercept the group's calls."""
     must_exist: bool = False
-    """Whether no new group may be made: there has to be data to go on from."""
+    """Whether the start must resume existing data and may not create a new group."""
     runtime_env: dict[str, Any] | None = None
     """Ray's runtime environment of the keeper, and so of all members; None: what is installed on the nodes."""
     version: str = __version__
@@ -150,8 +150,8 @@ class GroupOptions:
 
 
 def data_root(data_dir: str | None, runtime_env: Mapping[str, Any] | None = None) -> str | None:
-    """`data_dir` of `start`, as it means the same place in every job: members do not inherit this one's variables, and
-    other jobs do not have those of the members."""
+    """Expands `start`'s `data_dir` so that it means the same path in every job: members do not inherit this job's
+    variables, and other jobs lack the members' variables."""
     variables = {
         name: value
         for environment in (inherited_environment(), runtime_env or {})
@@ -161,12 +161,12 @@ def data_root(data_dir: str | None, runtime_env: Mapping[str, Any] | None = None
 
 
 def run_root(record_dir: str | None) -> str | None:
-    """Where runs are recorded, from anywhere on this machine."""
+    """Returns `record_dir` as an absolute path, valid in any process on this machine."""
     return None if record_dir is None else os.path.abspath(os.path.expanduser(os.path.expandvars(record_dir)))
 
 
 def differences(given: Mapping[str, Any], options: RunningOptions) -> list[str]:
-    """One line for each explicitly given option that is another one in the running group."""
+    """Returns one line for each explicitly given option that differs in the running group."""
     running: Mapping[str, Any] = options
     lines: list[str] = []
     for name, value in given.items():

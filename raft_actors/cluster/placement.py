@@ -1,4 +1,4 @@
-"""Which node a member belongs on, and what a new group would not survive where its members are.
+"""Chooses each member's node, and names the failures that a new group's placement would not survive.
 
 Never:  looking at nodes (nodes.py), creating actors (actors.py). Pure.
 
@@ -22,7 +22,7 @@ Placement: TypeAlias = tuple[Mapping[str, str], ...] | None
 
 
 Held: TypeAlias = tuple[RayNode, FoundDirectory]
-"""A directory, and where it lies."""
+"""A node and a directory on it."""
 
 ZONE_LABELS: Final = ("ray.io/availability-zone", "topology.kubernetes.io/zone")
 """Labels with the zone of a node: the one that Ray's autoscalers write, and that of Kubernetes."""
@@ -31,9 +31,9 @@ Placed: TypeAlias = Mapping[MemberId, NodeReport]
 
 
 def where_it_lies(directory_id: DirectoryId, member_id: MemberId, reports: Sequence[NodeReport]) -> list[Held]:
-    """This directory, once for each machine that holds it: of several, all but one are copies.
+    """Returns this directory once per machine that holds it; if there are several, all but one are copies.
 
-    Raylets of one machine see the same one: the first is as good.
+    Raylets of one machine see the same directory, so the first raylet stands for all.
     """
     held: dict[str, Held] = {}
     for report in reports:
@@ -44,9 +44,9 @@ def where_it_lies(directory_id: DirectoryId, member_id: MemberId, reports: Seque
 
 
 def what_lies_there(reports: Sequence[NodeReport]) -> tuple[dict[MemberId, Held], dict[MemberId, list[Held]]]:
-    """The directory of each member; and of members that have several, all of them: one counts at most.
+    """Returns the directories of members with one, and of members with several (at most one of which is valid).
 
-    What is empty counts only where there is nothing else. Raylets of one machine see the same directories.
+    An empty directory counts only if the member has no other. Raylets of one machine see the same directories.
     """
     found: dict[MemberId, dict[tuple[DirectoryId | None, str], Held]] = {}
     for report in reversed(reports):
@@ -72,7 +72,7 @@ def copies_among(held: Sequence[Held]) -> list[Held]:
 def copied_directory(group: str, member_id: MemberId, held: Sequence[Held]) -> str:
     """Says what to do about a member with a directory that lies on several machines.
 
-    The older one has forgotten votes and entries that others count on, under the same name (docs/adr/0007).
+    The older copy has the same id, but lacks votes and entries that other members rely on (docs/adr/0007).
     """
     return (
         f"its data directory lies on several machines ({_in_words(held)}), and nothing tells which is the copy: move "
@@ -104,7 +104,7 @@ def _in_words(held: Sequence[Held]) -> str:
 def first_pin(member_id: MemberId, placement: Placement, reports: Sequence[NodeReport]) -> dict[str, Any]:
     """Actor options for a member of a new group: its labels, else spread over the machines.
 
-    Over those with its labels where several have them: Ray would choose one for the peer, and one for its server.
+    If several machines match the labels, pins to one address: Ray might otherwise separate the peer from its server.
     """
     wanted = {} if placement is None else placement[member_id]
     addresses = sorted({report.node.address for report in reports if _matches(wanted, report.node)})
@@ -116,9 +116,9 @@ def first_pin(member_id: MemberId, placement: Placement, reports: Sequence[NodeR
 def for_vacant_place(
     member_id: MemberId, wish: str | None, placement: Placement, reports: Sequence[NodeReport], busy: Counter[str]
 ) -> RayNode | None:
-    """The node for a new member: the one that is wished for, else one that its labels name, else the least busy.
+    """Chooses a new member's node: the requested node, else a node with its labels, else the least busy node.
 
-    `busy`: how many other members are on a node, by its id. None: the node that is wished for is not alive.
+    `busy`: the number of other members by node id. Returns None if the requested node is not alive.
     """
     nodes = [report.node for report in reports]
     if wish is not None:
@@ -138,7 +138,7 @@ def names(wish: str, node: RayNode) -> bool:
 def pin_of(member_id: MemberId, node: RayNode, placement: Placement, nodes: Sequence[RayNode]) -> dict[str, Any]:
     """Actor options that keep a member on this node: by labels that no other node has, else by its address.
 
-    The labels are the member's own, or those of another member if it came to that one's node when its own was gone.
+    The labels are the member's own, or another member's if it moved to that member's node after losing its own.
     """
     if placement is not None:
         own = [placement[member_id]] if member_id < len(placement) else []
@@ -149,8 +149,8 @@ def pin_of(member_id: MemberId, node: RayNode, placement: Placement, nodes: Sequ
 
 
 def waits_in_vain(actor: ActorState, nodes: Sequence[RayNode]) -> bool:
-    """Whether Ray has to start this actor, and can on none of the live nodes: a machine that came back under another
-    address is not what it is pinned to."""
+    """Whether this actor waits to be started but its pin matches no live node, for example because its machine came
+    back under another address."""
     return actor.state != ALIVE and not any(takes(node, actor.pin) for node in nodes)
 
 
@@ -221,6 +221,6 @@ def _zone(node: RayNode) -> str | None:
 
 
 def members_named(members: Sequence[MemberId]) -> str:
-    """For people: "member 1", "members 0, 1 and 2"."""
+    """Formats member ids for messages: "member 1", "members 0, 1 and 2"."""
     *others, last = map(str, members)
     return f"members {', '.join(others)} and {last}" if others else f"member {last}"

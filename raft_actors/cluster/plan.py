@@ -1,18 +1,17 @@
-"""Decides what the keeper does next: for a new group, and so that a group becomes what its log says. Pure.
+"""Decides the keeper's next steps: to create a group, and to make a group match its log. Pure.
 
 Never:  doing it (keeper.py, reconciler.py), asking (membership.py), which node is best (placement.py); Ray.
 
-Truth is in the log (docs/adr/0013): a vacant place wants a member, a non-voter shall vote, a directory that is not
-listed shall not be there. The keeper may forget everything between two looks, and die in each. So a step is only ever
-derived from what is there, is harmless when it was done already, and changes the log only for the configuration that it
-was derived from.
+The log is the source of truth (docs/adr/0013): a vacant place needs a member, a non-voter should become a voter, and an
+unlisted directory should not run. The keeper may forget everything between two checks, and crash during any check. So
+each step is derived only from the current state, is harmless to repeat, and changes the log only under the
+configuration that it was derived from.
 
-Losing data is the one thing that a keeper could do. So an actor is ended only at a place that is vacant, or not
-listed, in a *committed* configuration that a leader confirmed *after* that actor had said what it holds. What is set
-aside then is settled the same way (reconciler.py). A voter is taken out of the log unasked only if the group was
-started with `replace_after_s`, and only while the places without a voter that answers, this one included, are a
-minority. A non-voter has no vote to lose: one that is silent for a minute was lost on its way, and another one takes
-its place.
+The one harm a keeper could do is to lose data. So it kills an actor only at a place that is vacant or unlisted in a
+*committed* configuration, confirmed by a leader *after* that actor reported what it holds. The same rule decides which
+directory is set aside (reconciler.py). A voter is removed automatically only if the group was started with
+`replace_after_s`, and only while the places without an answering voter, its own included, are a minority. A non-voter
+has no vote to lose: after a minute of silence it counts as lost and is replaced.
 """
 
 from __future__ import annotations
@@ -47,26 +46,26 @@ LOST: Final = (
 NOT_NAMED: Final = (
     "its data directory is empty, and the group knows it by another one: bring the old directory back, or run {}"
 )
-"""{}: the command that replaces it."""
+"""`{}` stands for the command that replaces the member."""
 
 OWN_COUNT_MS_MIN: Final = 1000
-"""How long a leader has to count before its count is added to those of earlier leaders."""
+"""Silence that the current leader must measure before the silence under earlier leaders is added."""
 SILENT_S_MAX: Final = 10.0
-"""An actor at a vacant place that answered once, and has not for so long, is not going to: its node is gone."""
+"""Seconds of silence after which an actor at a vacant place that once answered is given up: its node is gone."""
 NEWCOMER_S_MAX: Final = 60.0
-"""A new one has to be placed by Ray, started and found before it answers."""
+"""Seconds that a new actor may take to answer: it must first be placed by Ray, started and found."""
 PROMOTED_SILENT_MS_MAX: Final = 1000
-"""A member that has been silent for longer is not asked to vote; the leader would refuse it."""
+"""A member that has been silent for longer is not proposed for promotion; the leader would refuse."""
 
 
 # -- a new group -----------------------------------------------------------------------------------------------------
 
 
 def of_the_present_cluster(said: Descriptions) -> Descriptions:
-    """What members say, without the data of clusters that another one took the place of (ADR 14): a node with an old
-    directory may come back at any time. So may one that was away while a group was deleted, and another one made under
-    its name: of clusters that have nothing to do with each other the one counts that runs in a majority of all places.
-    Raises `RuntimeError` where none does.
+    """Returns the descriptions without the data of superseded clusters (ADR 14). A node with an old directory may
+    return at any time, as may a node that was away while its group was deleted and recreated under the same name. Among
+    unrelated clusters, the cluster that runs in a majority of all places wins. Raises `RuntimeError` if no cluster
+    does.
     """
     records = {each["genesis"]: decode_genesis(each["genesis"]) for each in said.values() if each and each["genesis"]}
     over = {
@@ -91,7 +90,7 @@ def of_the_present_cluster(said: Descriptions) -> Descriptions:
 
 
 def _in_most_places(records: Collection[bytes], said: Descriptions) -> bytes | None:
-    """The one of these clusters' records with which voters run in more than half of all the places that they name."""
+    """Returns the genesis whose voters run in a majority of all the places that these clusters name, if any."""
     running = Counter(dict.fromkeys(records, 0))
     places: set[MemberId] = set()
     for record in records:
@@ -107,7 +106,7 @@ def _in_most_places(records: Collection[bytes], said: Descriptions) -> bytes | N
 
 
 def is_superseded(description: PeerDescription | None) -> bool:
-    """Whether this peer runs in a cluster that another one took the place of, by `of_the_present_cluster`."""
+    """Whether this peer runs in a superseded cluster. `description` must come from `of_the_present_cluster`."""
     at_work = (PeerState.RUNNING.value, PeerState.RECOVERING.value)
     return description is not None and description["genesis"] is None and description["state"] in at_work
 
@@ -117,12 +116,12 @@ def record_of(said: Descriptions) -> bytes | None:
 
 
 def are_all_empty(said: Descriptions, members: int) -> bool:
-    """Whether members 0 up to so many are there, and neither they nor others hold anything."""
+    """Whether members 0 to `members` - 1 are present, and all peers are empty."""
     return set(range(members)) <= set(said) and all(is_empty(each) for each in said.values())
 
 
 def new_genesis(group: str, settings: bytes, said: Descriptions, members: int) -> Genesis:
-    """The record that these empty directories make: the same in every process. Later members stay outside."""
+    """Computes the genesis of these empty directories, equal in every process. Omits ids from `members` up."""
     directories = {member_id: each["directory_id"] for member_id, each in said.items() if each and member_id < members}
     lines = tuple(
         Member(member_id=member_id, directory_id=directory_id, voter=True)
@@ -139,7 +138,7 @@ def new_genesis(group: str, settings: bytes, said: Descriptions, members: int) -
 
 
 def empty_ones(record: bytes, said: Descriptions) -> tuple[list[MemberId], list[MemberId]]:
-    """Members without the record that are named in it, and those that are not: another directory is."""
+    """Splits the empty members into those whose directory the genesis names, and the rest."""
     configuration = decode_genesis(record).configuration
     named: list[MemberId] = []
     strangers: list[MemberId] = []
@@ -152,7 +151,7 @@ def empty_ones(record: bytes, said: Descriptions) -> tuple[list[MemberId], list[
 
 
 def newest_configuration(said: Descriptions) -> Configuration | None:
-    """The newest that any member has in force; one that failed knows the group's record at least."""
+    """Returns the newest configuration in force at any member; a failed member contributes that of its genesis."""
     found: list[tuple[int, Configuration]] = []
     for description in said.values():
         if description is None or description["genesis"] is None:
@@ -165,7 +164,7 @@ def newest_configuration(said: Descriptions) -> Configuration | None:
 
 
 def why_waited_for(description: PeerDescription | None, state: str | None = None) -> str | None:
-    """None: it belongs to the group and runs. `state`: what Ray says of its actor (nodes.py)."""
+    """Returns why the keeper waits for a member; None if it runs in the group. `state`: its Ray state (nodes.py)."""
     if description is None:
         return STANDS_STILL if state == ALIVE else SILENT
     if description["error"] is not None:
@@ -178,9 +177,9 @@ def why_waited_for(description: PeerDescription | None, state: str | None = None
 def failed_for_good(said: Descriptions, configuration: Configuration | None, members: int) -> list[MemberId]:
     """Members that the group cannot start without, and that do not come up before their cause is mended.
 
-    Empty while it can start: what is slow, away, locked out or at a disk that refuses may come back by itself, and so
-    may one that is on another directory than the one that counts. A group needs a majority of its voters, and to make a
-    new one (no `configuration`, and those that have not failed are empty) all `members` have to be there.
+    Empty while the group can still start. A member may recover by itself if it is slow, away, locked out, on a failing
+    disk, or on a directory other than its configured one. A group needs a majority of its voters; a new group (no
+    `configuration`, and every member that has not failed is empty) needs all `members`.
     """
     failed = {member_id: each for member_id, each in said.items() if each is not None and each.get("for_good")}
     if configuration is not None:
@@ -197,7 +196,7 @@ def failed_for_good(said: Descriptions, configuration: Configuration | None, mem
 
 
 def is_stray(line: Member, description: PeerDescription | None) -> bool:
-    """Whether this peer is on another directory than the one that counts in its place, which may lie elsewhere."""
+    """Whether this peer runs on a directory other than the one configured for its place, which may be elsewhere."""
     return description is not None and description["directory_id"] not in (None, line.directory_id)
 
 
@@ -209,12 +208,12 @@ def is_empty(description: PeerDescription | None) -> bool:
 
 
 class LivenessTracker:
-    """Counts since when each member of one group has been silent, across changes of leaders.
+    """Tracks how long each member of a group has been silent, across leader changes.
 
-    A leader counts from its election. Where leaders follow each other faster than a silence has to last, every count
-    would begin anew, and a machine that is gone for good would never be replaced. So the counts of successive leaders
-    are added up. A member may have answered a leader that came and went between two looks: a leader's own count is
-    added only after OWN_COUNT_MS_MIN, within which a member that works answers.
+    A leader measures silence from its election. If leaders changed faster than the silence limit, each count would
+    restart and a lost machine would never be replaced. So the counts of successive leaders are added up. A member may
+    have answered a leader that came and went between two checks, so the sum is used only once the current leader has
+    counted OWN_COUNT_MS_MIN, within which a healthy member answers.
     """
 
     def __init__(self) -> None:
@@ -223,7 +222,7 @@ class LivenessTracker:
     def across_leaders(self, view: Membership, now_ms: int) -> Membership:
         """Returns the view with `silent_ms` of members that have not answered this leader yet counted across leaders.
 
-        `now_ms`: always of the same clock. Call it at every look; it forgets directories that are not listed.
+        `now_ms` must always come from the same clock. Call this at every check; it forgets unlisted directories.
         """
         before, self._since_ms = self._since_ms, {}
         return replace(view, lines=tuple(self._line(line, before, now_ms) for line in view.lines))
@@ -246,11 +245,11 @@ class Seen:
     """None: it does not answer."""
     directory_id: DirectoryId | None
     for_s: float
-    """How long it has been so, as far as the keeper saw."""
+    """Seconds for which the keeper has seen the peer in this state."""
     answered: bool
     """Whether it ever answered, or another keeper created it."""
     in_the_way: bool
-    """Whether this place is wished for on another node."""
+    """Whether a caller has requested a different node for this place."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,14 +261,14 @@ class Fill:
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """End this member's actors: what they hold counts nowhere, or they do not answer."""
+    """Kill this member's actors: their data no longer counts, or they do not answer."""
 
     member_id: MemberId
     why: str
 
 
 Step: TypeAlias = Fill | End | Change
-"""A `Change` is asked of the leader, for the configuration that was looked at."""
+"""A `Change` is sent to the leader, and is valid only for the configuration that it was derived from."""
 
 
 def next_steps(
@@ -280,9 +279,9 @@ def next_steps(
     replace_after_s: float | None,
     lost_before: frozenset[DirectoryId] = frozenset(),
 ) -> list[Step]:
-    """At most one change to the log, and none while the one before is not committed.
+    """Returns the next steps, with at most one membership change; none while the previous change is uncommitted.
 
-    `lost_before`: voters that were lost at the look before; a leader that stood still itself takes all for silent.
+    `lost_before`: members already lost at the previous check; a leader that stalled briefly sees all as silent.
     """
     if not view.committed:
         return []
@@ -332,8 +331,8 @@ def _for_vacant(member_id: MemberId, seen: Seen | None) -> AddMember | Fill | En
 
 
 def lost(view: Membership, replace_after_s: float | None) -> list[DirectoryId]:
-    """Voters that were silent for so long, as long as what is missing stays a minority of the places; and
-    non-voters that were lost before they voted."""
+    """Returns the voters silent for `replace_after_s`, provided that the places without an answering voter are a
+    minority, and the non-voters silent for `NEWCOMER_S_MAX`."""
 
     def is_silent(line: MemberLine, for_s: float) -> bool:
         return line.silent_ms is not None and line.silent_ms >= for_s * 1000

@@ -1,12 +1,12 @@
-"""The keeper's part for members that come and go: looks at what the leader confirms, and does what the log wants.
+"""The part of the keeper that adds and removes members, following the configuration that the leader confirms.
 
 Never:  a new group, members without their actors (keeper.py). No state that matters: all of it may be forgotten.
 
-**An empty directory comes to a vacant place, and nothing that counts is set aside** (docs/adr/0013). What lies in a
-vacant place is looked at first. If it is empty, it is taken as it is: that is what is wanted there. If it holds
-anything, it belonged to the group once, or to another one. *Then* the leader confirms that the place is vacant,
-committed: from that moment on only an empty directory can be seated there, so this one, which is named by its id, is
-listed nowhere, and may get another name, however late that happens.
+**A vacant place gets an empty directory, and no directory that counts is set aside** (docs/adr/0013). The reconciler
+first inspects the directory at the place. An empty directory is used as it is. A directory with data once belonged to
+this group or to another. Only *then* does the leader confirm that the place is vacant in a committed configuration.
+From that moment only an empty directory can be seated there, so the inspected directory, identified by its id, is
+listed nowhere and can be renamed, however late that happens.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ from raft_actors.peer.membership import Membership
 from raft_actors.peer.status import PeerDescription, PeerState
 
 LEAVE_TIMEOUT_S: Final = 8.0
-"""For a transfer of leadership and a log that is closed."""
+"""Seconds that a leaving member gets to transfer leadership and close its log."""
 
 LOG: Final = logging.getLogger("raft_actors.keeper")
 PAUSE_S: Final = (0.2, 5.0)
-"""Between two looks: while something moves, and when nothing is to be done or the same was tried before."""
+"""Shortest and longest pause between two checks: while steps make progress, and while idle or repeating a step."""
 ON_THE_WAY_S: Final = 1.0
-"""While a member is being sent the log."""
+"""Pause between two checks while a member catches up on the log."""
 WISH_S: Final = 10.0
-"""How long a node is wished for after the wish was said last."""
+"""Seconds after which a request for a node expires unless it is repeated."""
 CHANGE_TIMEOUT_S: Final = 2.0
 REFUSED_WEIGHT: Final = 1000
 """A node on which a member could not come up is the last to be tried again."""
@@ -56,12 +56,12 @@ def leaves(
 ) -> tuple[list[MemberId], list[DirectoryId]]:
     """Members that leave nodes which are being drained, and the directories of voters that run and stay.
 
-    Ray drains a node before it ends it: at SIGTERM, as Kubernetes sends it to a pod, or when a machine is taken back.
-    It waits at most 30 s until no process works there, then kills the rest. A member that stays makes every pod end by
-    SIGKILL, and its followers miss a leader; one that leaves hands its leadership over first and closes its log.
+    Ray drains a node before it stops it: on SIGTERM, as Kubernetes sends to a pod, or when a machine is reclaimed. It
+    waits up to 30 s for the node's processes to exit, then kills the rest. A member that stays forces its pod to end by
+    SIGKILL, and its followers lose their leader; a member that leaves first transfers leadership and closes its log.
 
-    Voters stay when those that run elsewhere are no majority: members that are away may come back before this node
-    ends, and a voter that is killed loses nothing of what it promised.
+    Voters stay if the voters running elsewhere are not a majority: absent members may return before this node stops,
+    and a killed voter loses nothing that it promised.
     """
     draining = {node.node_id for node in nodes if node.draining}
     here: Mapping[MemberId, PeerDescription] = {member_id: each for member_id, each in said.items() if each is not None}
@@ -81,7 +81,7 @@ def leaves(
 
 
 def make_leave(actors: Actors, going: Collection[MemberId], heirs: Sequence[DirectoryId]) -> None:
-    """End these members' processes, not their actors: Ray starts those again where they are pinned to."""
+    """Ends these members' processes but not their actors, which Ray restarts where they are pinned."""
     answers_of({each: begin(actors.peers[each], "leave", list(heirs)) for each in going}, LEAVE_TIMEOUT_S)
     for member_id in going:
         actors.restart_application(member_id)
@@ -100,7 +100,7 @@ class Reconciler:
         self._said_last: dict[MemberId, PeerDescription] = {}
         """The last description of each peer that ever answered; it names its node, for example."""
         self._where: dict[MemberId, str] = {}
-        """By member: id of the node on which a place that is not taken yet was tried."""
+        """Id of the node last tried for each place that has no voter yet."""
         self._refused: Counter[str] = Counter()
         self._liveness = plan.LivenessTracker()
         self._lost: frozenset[DirectoryId] = frozenset()
@@ -108,25 +108,25 @@ class Reconciler:
         self.pause_s = PAUSE_S[1]
         """How long the keeper may wait before its next look."""
         self.held: dict[DirectoryId, int] = {}
-        """Index up to which a leader knew each directory to hold what is committed. That never goes from a disk."""
+        """Highest committed index that a leader knew each directory to hold. A directory never loses such entries."""
         self.notes: dict[MemberId, str] = {}
         """Why a vacant place is not filled yet."""
 
     def wish(self, member_id: MemberId, node: str | None) -> None:
-        """This vacant place shall be served on this node; None: anywhere."""
+        """Requests that this vacant place be filled on `node`; None: on any node."""
         if node is None:
             self._wishes.pop(member_id, None)
         else:
             self._wishes[member_id] = node, time.monotonic()
 
     def look(self, said: Descriptions) -> None:
-        """Takes the next steps that the log asks for. `said` was said before the membership is asked for here."""
+        """Takes the next steps that the log requires. `said` must predate the membership, which is fetched here."""
         seen = {member_id: self._seen(member_id, said.get(member_id)) for member_id in self._actors.members}
         view = self.learn(said)
         if view is None:
             return
         for line in view.lines:
-            if line.voter:  # that node was no bad one
+            if line.voter:  # the node that was tried has worked
                 self._where.pop(line.member_id, None)
         view = self._liveness.across_leaders(view, int(time.monotonic() * 1000))
         replace_after_s = self._options.replace_after_s if self._can_replace(view) else None
@@ -146,7 +146,7 @@ class Reconciler:
         for step in steps:
             try:
                 self._take(step, view, said)
-            except (RayError, OSError) as failure:  # the others have nothing to do with it
+            except (RayError, OSError) as failure:  # the other steps are independent of this one
                 LOG.warning("group=%s %s: %s", self._options.group, step, failure)
                 if isinstance(step, plan.Fill):
                     self.notes[step.member_id] = f"{type(failure).__name__}: {failure}"
@@ -162,8 +162,8 @@ class Reconciler:
         self._before = steps
 
     def learn(self, said: Descriptions) -> Membership | None:
-        """The membership as the leader sees it now, and what each directory holds. Who has just not answered is not
-        waited for again, and a cluster that is over has no say."""
+        """Returns the leader's current view of the membership and updates `held`. Skips peers that have just failed to
+        answer, and peers of a superseded cluster."""
         able = {member_id for member_id, each in said.items() if each is not None and not plan.is_superseded(each)}
         view = ask_membership({member_id: peer for member_id, peer in self._actors.peers.items() if member_id in able})
         if view is not None:
@@ -186,7 +186,7 @@ class Reconciler:
         if description is not None:
             self._answered.add(member_id)
             self._said_last[member_id] = description
-        if member_id not in self._actors.peers:  # an application alone: of no use, and its name is wanted
+        if member_id not in self._actors.peers:  # an application without its peer is useless, and blocks its name
             return plan.Seen(state=None, directory_id=None, for_s=float("inf"), answered=True, in_the_way=False)
         return plan.Seen(
             state=state,
@@ -197,10 +197,10 @@ class Reconciler:
         )
 
     def _can_replace(self, view: Membership) -> bool:
-        """Whether a voter that was lost may be replaced unasked: a new member would not have to share a machine.
+        """Whether a lost voter may be replaced automatically: the new member would not have to share a machine.
 
-        Two of three on one machine are a majority. With that machine, what they acknowledged would be gone, which
-        those who are left would have kept.
+        Two of three members on one machine are a majority. Losing that machine would lose the writes that they alone
+        acknowledged, which the remaining members would have kept without the replacement.
         """
         gone = plan.lost(view, self._options.replace_after_s)
         stay = [line.member_id for line in view.lines if line.directory_id not in (None, *gone)]
@@ -263,21 +263,21 @@ class Reconciler:
             self._refused[node_id] += 1
 
     def _look_around(self) -> list[NodeReport]:
-        """Nodes that can run a member; what lies on others is not missing here."""
+        """Surveys the nodes and returns those that can run a member; data on the other nodes does not matter here."""
         reports = survey(live_nodes(), self._options.data_dir, self._options.group)
         return [report for report in reports if report.trouble is None]
 
     def _home_for(
         self, member_id: MemberId, others: Sequence[MemberId], reports: Sequence[NodeReport]
     ) -> RayNode | None:
-        """The node for a new member in this place, beside these others."""
+        """Chooses the node for a new member at this place, given where the `others` run."""
         busy = Counter(str(self._said_last[each]["node_id"]) for each in others if each in self._said_last)
         for node_id, times in self._refused.items():
             busy[node_id] += REFUSED_WEIGHT * times
         return for_vacant_place(member_id, self._wish_for(member_id), self._options.placement, reports, busy)
 
     def _fill(self, member_id: MemberId, view: Membership, said: Descriptions) -> None:
-        """Actors for a vacant place, on an empty directory."""
+        """Creates the actors for a vacant place, on an empty directory."""
         reports = self._look_around()
         node = self._home_for(
             member_id, [line.member_id for line in view.lines if line.directory_id is not None], reports
@@ -300,7 +300,7 @@ class Reconciler:
             self._actors.create(member_id, pin_of(member_id, node, self._options.placement, nodes))
 
     def _set_aside(self, node: RayNode, found: FoundDirectory, said: Descriptions) -> bool:
-        """Make room, if the place is vacant now that it is known what lies there."""
+        """Sets `found` aside if the leader confirms, after the survey, that its place is vacant. True on success."""
         view = self.learn(said)
         line = None if view is None or not view.committed else view.line(found.member_id)
         if line is None or line.directory_id is not None:

@@ -1,4 +1,4 @@
-"""Recording a group: one actor that writes the run, and what sends rows to it.
+"""Records a group: one actor writes the run, and a `RemoteRecorder` in each client process sends it rows.
 
 Never:  what a row means (raft_actors/recording/schema.py), files (recording/recorder.py).
 """
@@ -48,17 +48,17 @@ from raft_actors.recording.writer import RunFacts, RunWriter, new_run_directory
 LOG: Final = logging.getLogger("raft_actors.cluster")
 
 COLLECT_INTERVAL_S: Final = 0.5
-"""How often the members' events and gauges are fetched; what a killed member had not told by then is lost."""
+"""Seconds between two fetches of the members' events and gauges; a killed member loses what was not yet fetched."""
 SEND_INTERVAL_S: Final = 0.25
 SEND_TIMEOUT_S: Final = 5.0
 LAST_ROWS_S: Final = 3 * SEND_INTERVAL_S
-"""Seconds that the end of a run waits for the rows of other processes, and for their word that these were all. Without
-them it is judged wrongly: others may have seen what they wrote."""
+"""Seconds that a closing run waits for other processes to send their last rows and confirm that. Without these rows the
+run is misjudged: other clients may have read the writes that they record."""
 START_TIMEOUT_S: Final = 30.0
 ANSWER_TIMEOUT_S: Final = 10.0
 """How long a new client waits for the recorder."""
 COMPARE_S: Final = 10.0
-"""Between two comparisons of another machine's clock with the run's. What it drifts by then belongs to its bound."""
+"""Seconds between two comparisons of another machine's clock with the run's. The drift adds to its error bound."""
 ROWS_WAITING_MAX: Final = 50_000
 """Rows that one process holds for the recorder; more are dropped and counted."""
 
@@ -68,9 +68,9 @@ class _MemberClock(NamedTuple):
 
     clock: RunClock
     bound_ns: int
-    """How far it may be off."""
+    """The clock's error bound."""
     until_s: float
-    """When it is compared again."""
+    """Monotonic time of the next comparison."""
 
 
 class RunRecorder:
@@ -88,16 +88,16 @@ class RunRecorder:
         self._group = group
         self._writer = RunWriter(new_run_directory(Path(record_dir), group), facts)
         self._seen: dict[MemberId, tuple[int, int]] = {}
-        """Per member: the process and the number of its newest event here."""
+        """Each member's process, and the number of the newest event fetched from it."""
         self._fetched: dict[MemberId, tuple[int, int]] = {}
-        """Per member: the process and the number of the newest rows here that it recorded itself."""
+        """Each member's process, and the number of the newest batch of rows fetched from it."""
         self._dropped: dict[tuple[MemberId, int], dict[str, int]] = {}
-        """Per member and process: how many of those rows it had no room for, by frame."""
+        """Counts of rows that each member process dropped for lack of room, by frame."""
         self._clocks: dict[MemberId, _MemberClock] = {}
         self._sampled: dict[MemberId, tuple[int, PeerRow]] = {}
-        """When, and what each member said of itself last."""
+        """The time and content of each member's last status."""
         self._unfinished: set[str] = set()
-        """Client processes that may hold more rows. Who is still here at the end was killed, or goes on working."""
+        """Client processes that may hold more rows. A process still listed at the end was killed or is still busy."""
         self._injectors = itertools.count(1)
         self._closing = threading.Lock()
         self._stop = threading.Event()
@@ -108,7 +108,7 @@ class RunRecorder:
         return self._writer.clock
 
     def now_ns(self) -> int:
-        """How late it is in the run; for those on other machines."""
+        """Returns the run's current time, for processes on other machines."""
         return self._writer.now_ns()
 
     def directory(self) -> str:
@@ -116,7 +116,7 @@ class RunRecorder:
         return str(self._writer.directory)
 
     def count_injector(self) -> int:
-        """Which fault injector of this run the caller is, from 1."""
+        """Returns the caller's number among this run's fault injectors, starting at 1."""
         return next(self._injectors)
 
     def append(
@@ -128,8 +128,8 @@ class RunRecorder:
         sender: str,
         more_may_come: bool,
     ) -> None:
-        """Rows from a client, how many it had no room for since the ones before, the boot id of its machine, how far
-        its clock may be off, who it is, and whether its end would now cost rows."""
+        """Takes a client's rows. `dropped`: rows it dropped since its last call; `boot`: its machine's boot id;
+        `bound_ns`: its clock's error bound; `more_may_come`: whether rows could be lost if `sender` exited now."""
         (self._unfinished.add if more_may_come else self._unfinished.discard)(sender)
         for frame, lines in written:
             self._writer.note_clock(frame, boot, bound_ns)
@@ -138,8 +138,8 @@ class RunRecorder:
             self._writer.count_dropped(frame, row_count)
 
     def close(self) -> str:
-        """Fetch what the members still have, complete the run, say where it lies. A second call waits for the first:
-        who made it ends this process then."""
+        """Fetches the members' last rows, completes the run and returns its directory. A second call waits for the
+        first, because its caller kills this process afterwards."""
         with self._closing:
             if not self._stop.is_set():
                 self._stop.set()
@@ -157,7 +157,7 @@ class RunRecorder:
         try:
             self._collect()
         except RayError:
-            pass  # the next time finds what is there by then
+            pass  # the next round retries
         except Exception:
             LOG.exception("group=%s cannot fetch what its members have for the run", self._group)
 
@@ -170,7 +170,7 @@ class RunRecorder:
             for each, known in clocks.items()
             if known is not None
         }
-        asked_ns = self._writer.now_ns()  # the answers of others are late where one is paused
+        asked_ns = self._writer.now_ns()  # taken now: a paused member delays reading the others' answers
         statuses = {each: begin(peer, "status") for each, peer in peers.items()}
         for member_id, found in answers_of(events, 1.0, ()).items():
             for event in found:
@@ -183,8 +183,8 @@ class RunRecorder:
                 self._record_sample(member_id, status, asked_ns)
 
     def _clock_of(self, member_id: MemberId, peer: Any) -> _MemberClock | None:
-        """The run's clock as this member needs it, compared now and then where its machine is another one. None: it has
-        not said yet on which machine it is."""
+        """Returns the run's clock adjusted for this member, compared periodically if the member is on another machine.
+        Returns None until the member has reported its machine."""
         known, now_s = self._clocks.get(member_id), time.monotonic()
         if known is not None and now_s < known.until_s:
             return known
@@ -199,7 +199,7 @@ class RunRecorder:
             theirs()
             is_here = boots == {clock.boot_id}
             ahead_ns, bound_ns = (0, 0) if is_here else compare(self._writer.now_ns, theirs)
-        except RayError:  # it does not answer: what it has recorded comes later, too
+        except RayError:  # the member does not answer; its rows are fetched later, too
             return known
         drift_ns = 0 if known is None else abs(known.clock.utc_start_ns - clock.utc_start_ns - ahead_ns)
         found = _MemberClock(clock.shifted(-ahead_ns), bound_ns + drift_ns, now_s + COMPARE_S)
@@ -215,7 +215,7 @@ class RunRecorder:
         written: list[tuple[str, Lines]],
         dropped: dict[str, int],
     ) -> None:
-        """What a member has recorded itself."""
+        """Appends the rows that a member has recorded itself, unless they were already fetched."""
         if (process, number) == self._fetched.get(member_id):
             return
         self._fetched[member_id] = process, number
@@ -274,13 +274,13 @@ class RemoteRecorder:
         self._connection = connection()
         self._clock = clock
         self._bound_ns = 0
-        """How far it may be off."""
+        """The clock's error bound."""
         self._compare_at_s = math.inf
         if clock.boot_id != boot_id():
             self._compare(first=True)
         self._rows = RowBuffer(ROWS_WAITING_MAX)
         self._dropped: Counter[str] = Counter()
-        """Rows that it was told of as dropped."""
+        """Counts of dropped rows already reported to the recorder actor."""
         self._name = secrets.token_hex(6)
         self._more_may_come = False
         """What the recorder was told last."""
@@ -296,7 +296,7 @@ class RemoteRecorder:
         return self._stop.is_set()
 
     def is_for(self, actor: Any) -> bool:
-        """Whether its rows go to this one. Another run of the group has another recorder."""
+        """Whether this recorder sends its rows to `actor`. Each run of a group has its own actor."""
         return not self.closed and connection() == self._connection and bool(self._actor == actor)
 
     def now_ns(self) -> int:
@@ -304,11 +304,11 @@ class RemoteRecorder:
 
     def record(self, frame: str, row: Row) -> None:
         self._rows.offer(frame, row)
-        if not self._more_may_come:  # the first one after a pause goes at once: this process may be killed any time
+        if not self._more_may_come:  # send the first row after a pause at once: this process may be killed any time
             self._wake.set()
 
     def _compare(self, *, first: bool = False) -> None:
-        """Put the clock right; what it had drifted by then counts as its bound."""
+        """Corrects the clock; the drift since the last comparison adds to its error bound."""
         ahead_ns, bound_ns = compare(
             self._clock.now_ns, lambda: int(result_of(self._actor.now_ns.remote(), ANSWER_TIMEOUT_S))
         )
@@ -317,17 +317,17 @@ class RemoteRecorder:
         self._compare_at_s = time.monotonic() + COMPARE_S
 
     def flush(self) -> None:
-        """Send what waits, and return when the recorder has it, and all from before (or does not answer)."""
+        """Sends the buffered rows. Returns when the recorder actor has all rows so far, or does not answer."""
         self._send(is_last=True)
 
     def _send(self, *, is_last: bool) -> None:
-        """`is_last`: no more rows are expected. Else they are, until a turn finds none."""
+        """Sends the buffered rows. Unless `is_last`, announces more rows until a round finds the buffer empty."""
         with self._sending, contextlib.suppress(RayError):
             written, dropped = self._rows.take(), Counter(self._rows.dropped())
             had_more, self._more_may_come = self._more_may_come, bool(written) and not is_last
             news, self._dropped = dropped - self._dropped, dropped
             if connection() != self._connection:
-                return  # the run was one of another Ray, which is gone
+                return  # the run belonged to an earlier Ray connection
             if time.monotonic() >= self._compare_at_s:
                 self._compare()
             if written or news or had_more != self._more_may_come:
@@ -337,7 +337,7 @@ class RemoteRecorder:
                 result_of(sent, SEND_TIMEOUT_S)
 
     def close(self) -> None:
-        """Send what waits, and end the thread."""
+        """Sends the buffered rows and stops the thread."""
         self._stop.set()
         self._wake.set()
         self._thread.join(SEND_TIMEOUT_S)
@@ -354,26 +354,26 @@ class RemoteRecorder:
 
 
 _HERE: WeakSet[RemoteRecorder] = WeakSet()
-"""The recorders of this process: who completes a run sends its own rows first."""
+"""The recorders of this process. A process that completes a run flushes them first."""
 
 
 def _tell_the_rest() -> None:
-    """At the end of a process its last rows are sent, with those of what is only ended now."""
+    """Runs at process exit: closes the clients, which may record more rows, and then sends the last rows."""
     close_all()
     for recorder in list(_HERE):
         recorder.flush()
 
 
-atexit.register(_tell_the_rest)  # before Ray's own end, which was registered when it was imported
+atexit.register(_tell_the_rest)  # runs before Ray's exit handler, which was registered on import
 os.register_at_fork(after_in_child=_HERE.clear)  # their threads stayed in the parent, which has their rows
 
 
 def recorder_options(group: str) -> dict[str, Any]:
-    return detached(recorder_name(group), max_restarts=0) | {"max_concurrency": 4}  # a second life would be another run
+    return detached(recorder_name(group), max_restarts=0) | {"max_concurrency": 4}  # a restart would begin another run
 
 
 def start_recorder(group: str, began: str, members: int, record_dir: str, config: dict[str, Any]) -> None:
-    """The group's recorder, on this driver's node, where its user looks for the run. `began`: as `start_group` says.
+    """Starts the recorder on this driver's node, where the user looks for the run. `began`: `start_group`'s result.
 
     Returns when it records. Raises `RecorderSilent`.
     """
@@ -393,7 +393,7 @@ def start_recorder(group: str, began: str, members: int, record_dir: str, config
 
 
 def count_injector(group: str) -> int:
-    """Which fault injector of the group's run this process is; 1 where no recorder answers."""
+    """Returns this process's number among the run's fault injectors; 1 if no recorder answers."""
     with contextlib.suppress(RayError):
         if connection() is not None and (asked := begin_named(recorder_name(group), "count_injector")) is not None:
             return int(result_of(asked, ANSWER_TIMEOUT_S))
@@ -401,7 +401,7 @@ def count_injector(group: str) -> int:
 
 
 def find_recorder(group: str) -> RemoteRecorder | None:
-    """This process's way to the group's recorder, the same for all its clients; None where nothing is recorded.
+    """Returns the `RemoteRecorder` shared by this process's clients of the group; None if it is not recorded.
 
     Raises `RecorderSilent`.
     """
@@ -414,7 +414,7 @@ def find_recorder(group: str) -> RemoteRecorder | None:
             return known
         clock = None if actor is None else result_of(actor.clock.remote(), ANSWER_TIMEOUT_S)
     except ActorDiedError:
-        return None  # the run ended with it, and says so
+        return None  # the run ended with its actor, and is marked incomplete
     except RayError as failure:
         raise RecorderSilent(
             f"the recorder of group {group!r} does not answer ({type(failure).__name__}): try again, or start the "
@@ -424,8 +424,8 @@ def find_recorder(group: str) -> RemoteRecorder | None:
 
 
 def stop_recorder(group: str, timeout_s: float = 15.0) -> str | None:
-    """Complete the run and end its actor; where it lies. None: nothing was recorded, or another process does the same,
-    and was first."""
+    """Completes the run, kills its actor and returns the run's directory. Returns None if nothing was recorded, or if
+    another process stopped the recorder first."""
     actor = find_actor(recorder_name(group))
     if actor is None:
         return None
@@ -435,7 +435,7 @@ def stop_recorder(group: str, timeout_s: float = 15.0) -> str | None:
     try:
         directory: str = ray.get(actor.close.remote(), timeout=timeout_s)
     except ActorDiedError as failure:
-        if "ray.kill" not in str(failure):  # the line below, elsewhere: that process says what became of the run
+        if "ray.kill" not in str(failure):  # if another process ran the kill below, it reports the run's outcome
             raise
         return None
     finally:

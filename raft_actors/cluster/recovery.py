@@ -1,6 +1,6 @@
-"""A group that has lost its quorum for good goes on as a new cluster, from what one member holds (ADR 14).
+"""Recovers a group that has permanently lost its quorum, as a new cluster built from one member's data (ADR 14).
 
-Never:  a group that still has a quorum; the directory itself (seeder.py). Who calls starts the group, which finds it.
+Never:  a group that still has a quorum; writing the directory (seeder.py); starting the group on it (the caller).
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ LOOK_S: Final = 0.1
 LOOK_TIMEOUT_S: Final = 60.0
 """How long a directory of a large log may take to be read."""
 FOUND_TIMEOUT_S: Final = 3600.0
-"""How long a directory may take to be written anew; a process that dies is told at once."""
+"""How long rewriting a directory may take; a crash of the seeder is reported at once."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holding:
-    """The data of one member; None where it does not say."""
+    """A summary of one member's data; unknown fields are None."""
 
     member: MemberId
     node: str
@@ -50,7 +50,7 @@ class Holding:
     commit_index: int | None = None
     """Its commit index, if it runs."""
     trouble: str | None = None
-    """Why it does not say, or why it stopped."""
+    """Why the data could not be read, or why the member stopped."""
 
     @property
     def last(self) -> EntryId | None:
@@ -68,13 +68,13 @@ class RecoveryPlan:
     member: MemberId
     node: RayNode
     holdings: tuple[Holding, ...]
-    """By member: the data of each with a directory on a live node."""
+    """The data of each member with a directory on a live node, sorted by member."""
     troubles: tuple[str, ...] = ()
     """Nodes that did not answer."""
 
     @property
     def chosen(self) -> Holding | None:
-        """None: an earlier attempt was cut off, and only has to be brought to its end."""
+        """The data to recover from; None if an interrupted attempt only needs to be completed."""
         return next((each for each in self.holdings if each.member == self.member), None)
 
     def risks(self) -> list[str]:
@@ -106,7 +106,7 @@ class RecoveryPlan:
 def plan_recovery(
     group: str, member: MemberId, data_dir: str | None, *, patience_s: float = PATIENCE_S
 ) -> RecoveryPlan:
-    """Look at what there is. Changes nothing.
+    """Inspects the members' data and plans a recovery from `member`. Changes nothing.
 
     Raises `HasQuorum`, `CannotRecover` if the member has no directory on a live node, `RayNotInitialised`,
     `InvalidName`.
@@ -127,14 +127,14 @@ def plan_recovery(
 
 
 def carry_out(plan: RecoveryPlan, options: GroupOptions) -> Genesis:
-    """End what is left of the group, found the new cluster's directory, and set the old one aside; the new record.
+    """Stops the rest of the group, seeds the new directory and sets the old one aside. Returns the new genesis.
 
-    `options`: where the data lies; its settings are not looked at. Started then, the group goes on from there. Raises
-    `HasQuorum` if one came back, `AlreadyThere` if the group is being started, `CannotRecover`, `DirectoryLocked`, and
-    what reading the old directory raises; then the old one is as it was, and the group is ended.
+    `options` locates the data; its settings are ignored. The next start resumes from the new directory. Raises
+    `HasQuorum` if a quorum is back. Raises `AlreadyThere` if the group is being started, `CannotRecover`,
+    `DirectoryLocked`, or an error from reading the old directory; that is then unchanged, and the group is stopped.
     """
-    _refuse_quorum(plan.group, PATIENCE_S)  # the lost ones may have come back since the plan, and elect just now
-    with suppress(UnknownGroup, PeerFailed):  # what its members recorded, they recorded of a cluster that is over
+    _refuse_quorum(plan.group, PATIENCE_S)  # lost members may have returned since the plan, and be electing a leader
+    with suppress(UnknownGroup, PeerFailed):  # failures recorded by the old cluster no longer matter
         stop_group(plan.group, delete_data=False)
     refusal = f"group {plan.group!r} is being started by somebody: shut it down, then recover it again"
     with seeder_of(options, plan.member, there(plan.node.node_id), refusal=refusal) as seeder:
@@ -157,7 +157,7 @@ def _refuse_quorum(group: str, patience_s: float) -> None:
 
 
 def confirmed_membership(group: str, patience_s: float) -> Membership | None:
-    """The membership as the leader sees it whom a majority just confirmed; None if there is none in time."""
+    """Returns the membership from a leader that a majority has just confirmed; None if none is found in time."""
     deadline_s = time.monotonic() + patience_s
     while True:
         peers = peers_of(group)
@@ -171,7 +171,7 @@ def confirmed_membership(group: str, patience_s: float) -> Membership | None:
 
 
 def _node_of(member: MemberId, reports: Sequence[NodeReport], group: str, data_dir: str | None) -> RayNode:
-    """Where its directory lies."""
+    """Returns the node that holds the member's directory."""
     one, several = what_lies_there(reports)
     if member in several:
         addresses = " and ".join(sorted(node.address for node, _ in several[member]))

@@ -1,10 +1,10 @@
 """Seeds a group's first directory on its node, while no other process can start that group.
 
-Never:  what a seeded directory is (raft_actors/storage/seeding.py), who may ask for one (recovery.py, backup.py).
+Never:  what a seeded directory is (raft_actors/storage/seeding.py), when seeding is allowed (recovery.py, backup.py).
 
-Creating the keeper by name is the mutex of starting a group (keeper.py), and this holds it: who starts the group
-meanwhile finds a keeper that has not started yet, and waits. It dies with the driver that made it, and with it the
-mutex; what it leaves then, the next attempt removes or brings to its end (seeding.py).
+The keeper's name is the mutex for starting a group (keeper.py), and the seeder holds it: a concurrent starter sees a
+keeper that has not finished starting, and waits. The seeder dies with its driver, which releases the mutex; the next
+attempt removes or completes its leftovers (seeding.py).
 """
 
 from __future__ import annotations
@@ -81,14 +81,14 @@ class Seeder:
     # -- from a backup ------------------------------------------------------------------------------------------------
 
     def begin(self, header: bytes, places: tuple[MemberId, ...]) -> None:
-        """A directory for the state of a backup with this header. Raises what `SeedWriter` does."""
+        """Begins a directory for the backup with this header. Raises the errors of `SeedWriter`."""
         said = header_of(header)
         self._refuse_what_is_there()
         with named_failures(self._place.path):
             self._seeding = SeedWriter(self._place, said.genesis, places, said.meta)
 
     def write(self, number: int, chunk: bytes) -> None:
-        """The next bytes of the state, in order."""
+        """Writes the next chunk of the state. Chunks must arrive in order."""
         assert self._seeding is not None, "a state of nothing that was begun"
         assert number == self._written, f"chunk {number} of a state of which {self._written} are written"
         self._written += 1
@@ -96,7 +96,7 @@ class Seeder:
             self._seeding.write(chunk)
 
     def finish(self) -> None:
-        """All of it was written, and was good: bring it to its place."""
+        """Completes the directory and moves it into place. Call it once the whole state is written and verified."""
         seeding, self._seeding = self._seeding, None
         assert seeding is not None, "an end of nothing that was begun"
         with named_failures(self._place.path), seeding:
@@ -120,22 +120,21 @@ class Seeder:
     # -- from the old directory of a member ---------------------------------------------------------------------------
 
     def recover(self) -> Genesis:
-        """A new cluster from what lies in the member's place, which is set aside then; its record.
+        """Seeds a new cluster from the member's directory, then sets that directory aside. Returns the new genesis.
 
-        Raises `CannotRecover`, `DirectoryLocked`, and what opening it raises. Done again after it was cut off, it goes
-        on where it was.
+        Raises `CannotRecover`, `DirectoryLocked` and the errors of opening it. A retry completes an interrupted call.
         """
         with named_failures(self._place.path):
             return seed_in_place_of(self._place, lambda: _unlocked(self._place), self._first())
 
     def _first(self) -> Command | None:
-        """The application's first command, which stands in the log before all others."""
+        """Returns the application's first command, which precedes all other commands of the new cluster."""
         command: bytes | None = self._options.application.first_command()
         return None if command is None else Command(data=join_batches([raw_batch([command])]))
 
 
 def _unlocked(place: SeedTarget) -> FileStorage:
-    """The member's directory, once a process that was told to end has left it."""
+    """Opens the member's directory, waiting for an exiting process to release the lock."""
     deadline_s = time.monotonic() + LOCK_WAIT_S
     while True:
         try:
@@ -148,7 +147,7 @@ def _unlocked(place: SeedTarget) -> FileStorage:
 
 @contextmanager
 def named_failures(path: str) -> Iterator[None]:
-    """Turns an error of the operating system into one that says where. Ours pass."""
+    """Converts an OSError to a `StorageFailed` that names the path. A `RaftActorsError` passes unchanged."""
     try:
         yield
     except RaftActorsError:
@@ -163,15 +162,15 @@ def named_failures(path: str) -> Iterator[None]:
 # -- the driver's half ----------------------------------------------------------------------------------------------
 
 
-RaySeeder: Any = ray.remote(concurrency_groups={"admin": 2}, max_concurrency=1)(Seeder)  # one: in order
+RaySeeder: Any = ray.remote(concurrency_groups={"admin": 2}, max_concurrency=1)(Seeder)  # calls run in order
 
 
 @contextmanager
 def seeder_of(options: GroupOptions, member_id: MemberId, where: dict[str, Any], *, refusal: str) -> Iterator[Any]:
-    """The seeder of this group while the body runs, where these actor options put it.
+    """Runs the group's seeder for the duration of the block, placed by the actor options in `where`.
 
-    Raises `AlreadyThere`, with `refusal` as its sentence, if the group has a keeper that is not just ending. The group
-    cannot be started meanwhile.
+    Raises `AlreadyThere` with the message `refusal` if the group has a keeper that is not shutting down. The group
+    cannot be started during the block.
     """
     deadline_s = time.monotonic() + NAME_WAIT_S
     name = keeper_name(options.group)

@@ -30,7 +30,7 @@ LOG: Final = logging.getLogger("raft_actors.cluster")
 POLL_S: Final = 0.05
 ASK_TIMEOUT_S: Final = 5.0
 END_FAULTS_S: Final = 15.0
-"""For the fault injector to end what lasts, on machines too that do not answer, and to write down what it did."""
+"""Seconds that the fault injector gets to end its active faults, even on silent machines, and to record them."""
 NAME_WAIT_S: Final = 10.0
 """How long Ray may take to forget the keeper that was ended."""
 
@@ -39,10 +39,10 @@ NOT_DELETED: Final = "no data was deleted: nobody is left who knows where it lie
 
 
 def stop_group(group: str, *, delete_data: bool, timeout_s: float = 30.0) -> None:
-    """Clean `kill()` of every member. The keeper stops first: it would bring them back (schedule 12). It ends last: as
-    long as it has the group's name the group cannot be started, and members that are ending are not taken over.
+    """Shuts every member down with `kill()`. The keeper is stopped first, or it would revive them (schedule 12). It is
+    killed last: while it holds the group's name, no start can succeed and adopt members that are shutting down.
 
-    What is dead already is no error. Raises `UnknownGroup`, and `PeerFailed` with what the members recorded.
+    A dead actor is not an error. Raises `UnknownGroup`, and `PeerFailed` with the failures that members recorded.
     """
     require_ray()
     check_group(group)
@@ -54,13 +54,13 @@ def stop_group(group: str, *, delete_data: bool, timeout_s: float = 30.0) -> Non
     try:
         failures += _end_what_is_kept(group, keeper, delete_data=delete_data, timeout_s=timeout_s)
         if find_actor(keeper_name(group)) in (None, keeper):
-            failures += _end_beside(group)  # made meanwhile by others: the next group would take it for its own
+            failures += _end_beside(group)  # the next group would adopt a recorder or injector created meanwhile
     finally:
         if keeper is not None:
             end_keeper(group, keeper)
         end_clients(group)
     successor = find_actor(keeper_name(group))
-    if successor not in (None, keeper):  # ours may have had to go early: this one then saw members that were ending
+    if successor not in (None, keeper):  # our keeper may have been killed early, so its successor saw dying members
         ray.kill(successor, no_restart=False)
     if failures:
         raise PeerFailed(
@@ -69,9 +69,9 @@ def stop_group(group: str, *, delete_data: bool, timeout_s: float = 30.0) -> Non
 
 
 def _end_what_is_kept(group: str, keeper: Any, *, delete_data: bool, timeout_s: float) -> list[str]:
-    """The members, and their data if that is wanted; what went wrong. The keeper, if there is one, is stopped.
+    """Stops the keeper, if any, kills the members, and deletes their data if requested. Returns the failures.
 
-    Ray may start it anew meanwhile. Then it brings back whom it misses, and so all of them are ended once more.
+    If Ray restarts the keeper meanwhile, it revives the missing members, so all members are killed once more.
     """
     place = _place_of(group, keeper) if delete_data else None
 
@@ -84,7 +84,7 @@ def _end_what_is_kept(group: str, keeper: Any, *, delete_data: bool, timeout_s: 
     if keeper is not None and life is None:
         end_keeper(group, keeper)
     failures, left = _end_members(group, timeout_s), delete()
-    # If its name is another's by now, another process has ended this group, and the members are those of the next one.
+    # If another keeper has the name, another process has ended this group, and the members belong to the next group.
     if life is not None and answer_of(keeper.stop.remote(), timeout_s) != life and _has_its_name(group, keeper):
         end_keeper(group, keeper)
         failures += _end_members(group, timeout_s)
@@ -98,7 +98,7 @@ def _has_its_name(group: str, keeper: Any) -> bool:
 
 
 def end_keeper(group: str, keeper: Any) -> None:
-    """Returns when its name is free."""
+    """Kills the keeper and waits until its name is free."""
     ray.kill(keeper, no_restart=True)
     deadline_s = time.monotonic() + NAME_WAIT_S
     while _has_its_name(group, keeper) and time.monotonic() < deadline_s:
@@ -106,7 +106,7 @@ def end_keeper(group: str, keeper: Any) -> None:
 
 
 def _end_members(group: str, timeout_s: float) -> list[str]:
-    """End the actors of all members; a sentence for each that did not end cleanly."""
+    """Kills the actors of all members. Returns a message for each member that did not shut down cleanly."""
     for member_id in members_with_actors(group):
         server = find_actor(server_name(group, member_id))
         if server is not None:
@@ -115,7 +115,7 @@ def _end_members(group: str, timeout_s: float) -> list[str]:
 
 
 def _end_beside(group: str) -> list[str]:
-    """The fault injector and the recorder, if there are any; what kept the run from being complete."""
+    """Stops the fault injector and the recorder, if any. Returns the failures that left the run incomplete."""
     _end_faults(group)
     try:
         stop_recorder(group)
@@ -134,8 +134,8 @@ def _end_faults(group: str) -> None:
 
 
 def _place_of(group: str, keeper: Any) -> RunningOptions | None:
-    """Where the members' data lies: `data_dir`. The keeper knows, also one that Ray is just starting again; else a
-    member. None: no member says it."""
+    """Returns options with the group's `data_dir`. Asks the keeper, waiting for it if it is restarting, and otherwise
+    the members. Returns None if none of them answers."""
     deadline_s = time.monotonic() + ASK_TIMEOUT_S
     while keeper is not None and time.monotonic() < deadline_s:
         options: RunningOptions | None = answer_of(keeper.options.remote(), ASK_TIMEOUT_S)
@@ -147,7 +147,7 @@ def _place_of(group: str, keeper: Any) -> RunningOptions | None:
 
 
 def _kill_peers(peers: Mapping[MemberId, Any], timeout_s: float) -> list[str]:
-    """End them cleanly; by force and soon those that do not answer at all: Ray may never have started them."""
+    """Shuts the peers down cleanly. Kills silent peers after a short wait: Ray may never have started them."""
     asked = {member_id: begin(peer, "describe") for member_id, peer in peers.items()}
     begun = [ref for ref in asked.values() if ref is not None]
     answered = ray.wait(begun, num_returns=len(begun), timeout=ASK_TIMEOUT_S)[0] if begun else []
@@ -173,7 +173,7 @@ def _kill_peers(peers: Mapping[MemberId, Any], timeout_s: float) -> list[str]:
 
 
 def _delete(group: str, data_dir: str | None, timeout_s: float) -> list[str]:
-    """Delete all directories of the group on all live nodes; a sentence for each that could not be."""
+    """Deletes the group's directories on all live nodes. Returns a message for each failure."""
     asked = {node.node_id: _delete_here.options(**there(node.node_id)).remote(data_dir, group) for node in live_nodes()}
     answers = answers_of(asked, timeout_s, ["a node did not answer: data may be left there"])
     return [trouble for troubles in answers.values() for trouble in troubles]

@@ -4,21 +4,21 @@ Algorithm", cited as Raft §; Ongaro, "Consensus: Bridging Theory and Practice",
 Here:   the rules, their state, and the invariants they rest on. The standard library alone.
 Never:  a clock, random numbers, a thread, a file, a socket, Ray. Time arrives in events; jitter is drawn by the shell.
 
-The contract. `step.step(state, event)` is the one door; no other code writes to a `State`. It never blocks or raises,
-except AssertionError for a broken invariant, after which the state must not be used any more. Read in this order:
+The contract. `step.step(state, event)` is the entry point; no other code writes to a `State`. It never blocks, and
+raises only AssertionError for a broken invariant, after which the state must not be used. Read in this order:
 
 what exists         types, entries, messages, events, effects
 what a peer knows   log, configuration, progress, state
-the door            step: which rule an event goes to
+the entry point     step: which rule an event goes to
 what rules share    persistence (writes, and what waits for them), roles (Raft §5.1)
 Raft                election (§5.2), replication and following (§5.3, §5.4), snapshotting (§7)
 the dissertation    reads (§6.4), membership (§4), transfer (§3.10)
-ours                incarnations (processes that start again), log_time (time that the group agrees on)
+our additions       incarnations (process restarts), log_time (time that the group agrees on)
 what must be true   invariants of a state and of a step; outbox: nothing leaves before its write is durable
 
 "Schedule 4", "bug B5" and "RF3" in comments are explained in docs/KNOWN-BUGS.md.
 
-Nothing is imported here: a server needs the words alone (types, entries), and the rules would lengthen its start.
+This file imports nothing: a server needs only types and entries, and importing the rules would slow its start.
 """
 
 if not __debug__:

@@ -25,25 +25,25 @@ class Configurations:
 
     @property
     def in_force(self) -> Configuration:
-        """The newest one."""
+        """The newest configuration."""
         return self._history[-1][1]
 
     @property
     def in_force_index(self) -> LogIndex:
-        """Index of the entry that carries the one in force."""
+        """Index of the entry that carries the configuration in force."""
         return self._history[-1][0]
 
     def uncommitted(self, commit_index: LogIndex) -> int:
-        """How many of them are above the commit index."""
+        """Returns the number of configurations above the commit index."""
         return sum(index > commit_index for index, _ in self._history)
 
     @property
     def before(self) -> Configuration | None:
-        """The one before the one in force, or None."""
+        """The previous configuration, or None."""
         return self._history[-2][1] if len(self._history) > 1 else None
 
     def at(self, index: LogIndex) -> tuple[LogIndex, Configuration]:
-        """Which one was in force at an entry that is not below the log's base, and where it stands."""
+        """Returns the configuration in force at `index` (not below the log's base), with its own index."""
         return next(each for each in reversed(self._history) if each[0] <= index)
 
     def appended(self, entries: Iterable[Entry]) -> bool:
@@ -66,12 +66,12 @@ class Configurations:
         return changed
 
     def compacted(self, to: LogIndex) -> None:
-        """The log begins after this committed index: forget all before the one in force there."""
+        """Forget the configurations older than the one in force at `to`, the log's new, committed base."""
         while len(self._history) > 1 and self._history[1][0] <= to:
             del self._history[0]
 
     def reset(self, base_index: LogIndex, base: Configuration) -> bool:
-        """Begin anew with a snapshot's. True when another configuration is in force now."""
+        """Replace the history with a snapshot's configuration. True if the configuration in force changes."""
         changed = base != self.in_force
         self._history = [(base_index, base)]
         return changed
@@ -79,10 +79,10 @@ class Configurations:
     def may_campaign(self, directory_id: DirectoryId, commit_index: LogIndex) -> bool:
         """Whether the peer on this directory may ask for votes.
 
-        A voter in force may. So may one that the newest configuration removed while that is not known to be
-        committed (dissertation §4.2.2): with two members, the removed one may hold the only copy of the entry that
-        removes it, and no other peer could ever be elected. It then does not count itself. A peer that never was a
-        voter under its present directory never campaigns, which is why requests may be obeyed from anyone.
+        A voter in force may. So may a voter that the newest configuration removed, until the removal is known to be
+        committed (dissertation §4.2.2): with two members, it may hold the only copy of the entry that removes it, and
+        no other peer could ever be elected. It then does not count its own vote. A peer that never was a voter under
+        its present directory never campaigns, which is why requests from any sender may be obeyed.
         """
         if self.in_force.is_voter(directory_id):
             return True
@@ -90,7 +90,7 @@ class Configurations:
         return before is not None and before.is_voter(directory_id) and self.in_force_index > commit_index
 
     def others(self, member_id: MemberId) -> tuple[Member, ...]:
-        """The members in force other than this one, as far as there is somebody to talk to."""
+        """Returns the members in force, except `member_id` and vacant places."""
         return tuple(member for member in self.in_force.served() if member.member_id != member_id)
 
 

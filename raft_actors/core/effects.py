@@ -7,11 +7,11 @@ The ordering promise. Effects begin in list order. `Persist` is asynchronous: th
 their `seq` and reports `Durable(seq)`. An effect with a field `after` must not leave before write `after` is durable;
 nothing else orders disk and network (dissertation §10.2.1). core/outbox.py is the class that keeps this promise.
 
-What `after` is. For every reply: the newest write issued so far, so that a reply can never promise what a crash could
-take back, be it a vote, a term, or entries of an *earlier* request whose write is still on its way (the duplicate that
-needs no write of its own). For a candidate's request: the same. For a leader's AppendEntries and for pre-votes: the
-write of the (term, vote) that made them legal, so that a leader's disk runs beside its followers' disks. So for
-InstallSnapshot, whose snapshot is durable.
+What `after` is. A reply waits for the newest write issued so far, so it never promises what a crash could undo: a vote,
+a term, or entries of an *earlier* request whose write is still in flight (a duplicate request needs no write of its
+own). So does a candidate's request. AppendEntries and pre-votes wait only for the write of the (term, vote) that made
+them legal, so the leader's disk works in parallel with its followers' disks. So does InstallSnapshot, whose snapshot is
+already durable.
 """
 
 from __future__ import annotations
@@ -85,10 +85,10 @@ class SendReply:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Compact:
-    """Entries up to and including `to`, the index of a durable snapshot, may go from the disk, and older snapshots.
+    """Delete the entries up to and including `to`, the index of a durable snapshot, and older snapshots.
 
-    The disk takes it in turn with the writes, so that what it forgets is there. An application that has not applied so
-    far cannot go on from entries any more, and starts over from the newest snapshot.
+    The disk does this in order with the writes, so the entries to delete are already written. An application that has
+    not applied up to `to` can no longer continue from the log, and restores the newest snapshot.
     """
 
     to: LogIndex
@@ -96,12 +96,12 @@ class Compact:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FetchSnapshot:
-    """A leader offers what the log can no longer be caught up with: fetch it, write it, say `SnapshotStored`.
+    """Fetch the snapshot that the leader offers instead of compacted entries; write it; report `SnapshotStored`.
 
-    Comes again with every heartbeat until it is there or another leader offers another; one is fetched at a time. Its
-    file must not get its name before write `after` is durable: who finds a snapshot at a start has to know the term in
-    which it was committed, or would believe a leader of an earlier one. The same goes for one of our own application,
-    and the newest write issued when it is asked.
+    Repeats with every heartbeat until the snapshot is stored or a new leader offers another; one fetch runs at a time.
+    The file must not get its name before write `after` is durable: a peer that restarts from a snapshot must know the
+    term in which it was committed, or it would accept a leader of an earlier term. Likewise, a snapshot of our own
+    application waits for the newest write issued when it is taken.
     """
 
     source: MemberId
@@ -152,9 +152,9 @@ class Dropped:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestartElectionTimer:
-    """Draw a new election timeout and fire `ElectionTimedOut(generation)` after it; the timer before is void.
+    """Draw a new election timeout and fire `ElectionTimedOut(generation)` after it; cancels the previous timer.
 
-    `turn`: the leader is known to be gone, so fire soon instead, as one of a row: 0 is the first.
+    `turn` is set when the leader is known to be gone: the voters' timers then fire soon, staggered, turn 0 first.
     """
 
     generation: int
@@ -170,7 +170,7 @@ class StopElectionTimer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoleChanged:
-    """Role, term or known leader changed. The heartbeat daemon beats while it is not follower."""
+    """Role, term or known leader changed. The heartbeat daemon runs in every role but follower."""
 
     role: Role
     term: Term
@@ -194,7 +194,7 @@ class ConfigurationChanged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProposalStarted:
-    """The proposal is in the leader's log at (index, term). Whether it commits, the applied entries tell."""
+    """The proposal is in the leader's log at (index, term). The applied entries show whether it commits."""
 
     proposal_id: int
     index: LogIndex
@@ -202,7 +202,7 @@ class ProposalStarted:
 
 
 class ProposalRefusal(Enum):
-    """Why a proposal was not appended; definite, it never will be."""
+    """Why a proposal was not appended. The refusal is definite: the proposal never will be."""
 
     NOT_LEADER = "not_leader"
     OVERLOADED = "overloaded"
@@ -227,7 +227,7 @@ class ReadConfirmed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadRefused:
-    """Not (or no longer) leader, or too many reads wait (`leader` is then ourselves)."""
+    """This peer does not lead, or too many reads wait (`leader` then names this peer)."""
 
     read_id: int
     leader: MemberId | None
@@ -237,8 +237,8 @@ class ReadRefused:
 class ChangeStarted:
     """The new configuration is in the leader's log at (index, term), and in force there.
 
-    It is made when that entry is committed: when the commit index reaches it while this peer leads, or by whatever the
-    log says at that place later.
+    The change is done once that entry is committed: the commit index reaches it while this peer leads, or else the
+    entry that the log later holds at that index decides.
     """
 
     question_id: int
@@ -247,29 +247,29 @@ class ChangeStarted:
 
 
 class ChangeRefusal(Enum):
-    """Why a change of the membership was not appended; definite, it never will be."""
+    """Why a membership change was not appended. The refusal is definite: the change never will be."""
 
     NOT_LEADER = "not_leader"
     TRANSFERRING = "transferring"
     """Leadership is about to move."""
     OTHER_CONFIGURATION = "other_configuration"
-    """It was made for another one than the one in force (schedule 12)."""
+    """The change was made for a configuration that is not in force (schedule 12)."""
     CHANGE_NOT_COMMITTED = "change_not_committed"
-    """One at a time (bug D4)."""
+    """The previous change is not committed yet; only one may be pending (bug D4)."""
     TERM_NOT_COMMITTED = "term_not_committed"
-    """The leader has no committed entry of its own term yet (D1). One is on its way: ask again soon."""
+    """The leader has appended an entry of its own term, but not committed it yet (D1). Retry soon."""
     ALREADY_MEMBER = "already_member"
-    """That directory, or that place with another directory, which has to be removed first."""
+    """The directory or the place is already listed. A directory that holds the place must be removed first."""
     NOT_MEMBER = "not_member"
     ALREADY_VOTER = "already_voter"
     LAGS = "lags"
-    """Too far behind to be a voter, or not heard of lately (D8)."""
+    """The member is too far behind to be a voter, or has not answered recently (D8)."""
     LAST_VOTER = "last_voter"
-    """It would leave no voter (D12)."""
+    """The change would leave no voter (D12)."""
     NOT_HEARD_YET = "not_heard_yet"
-    """The leader is new, and too few of the voters that it would leave have answered it so far: ask again soon."""
+    """The leader is new, and too few of the remaining voters have answered it so far. Retry soon."""
     WOULD_STALL = "would_stall"
-    """Too few of the voters that it would leave answer: nothing would be committed any more, this change included."""
+    """Too few of the remaining voters answer: nothing could be committed any more, this change included."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -285,20 +285,20 @@ class TransferEnd(Enum):
     """How a transfer of leadership ended."""
 
     MOVED = "moved"
-    """A later term began after the target was told to campaign: very likely its own."""
+    """A later term began after the target was told to campaign; the target very likely started it."""
     NOT_LEADER = "not_leader"
     ANOTHER_UNDER_WAY = "another_under_way"
     NO_SUCH_VOTER = "no_such_voter"
-    """The target is no other voter of the configuration in force; or there is no other."""
+    """The target is the leader itself or not a voter in force, or there is no other voter."""
     GIVEN_UP = "given_up"
-    """The target did not lead in time; this leader goes on."""
+    """The target did not take over in time; this peer remains leader."""
     STEPPED_DOWN = "stepped_down"
     """This peer ceased to lead for another reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransferEnded:
-    """The transfer is over. `done`: this peer leads no more, because another campaigned when it was told to."""
+    """The transfer is over. `done`: this peer no longer leads, because the target campaigned as told."""
 
     question_id: int
     done: bool
@@ -306,7 +306,7 @@ class TransferEnded:
 
 
 Answer: TypeAlias = ChangeStarted | ChangeRefused | TransferEnded
-"""To a question of another process (events.Question)."""
+"""The core's answer to another process's question (events.Question)."""
 
 Effect: TypeAlias = (
     Persist

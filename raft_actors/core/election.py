@@ -1,8 +1,8 @@
-"""Leader election: who may ask for votes, who gives one, and when an election ends.
+"""Leader election: when a peer campaigns, when it grants a vote, and when an election ends.
 
 Here:   Raft §5.2 and §5.4.1, pre-vote (dissertation §9.6) with stickiness (§4.2.3), check quorum (§6.2).
-Never:  clocks and random numbers: the shell draws timeouts and says what time it is; news of processes that end or
-        start again (incarnations.py).
+Never:  clocks and random numbers: the shell draws timeouts and supplies the time; reports of processes that end or
+        restart (incarnations.py).
 
 Why pre-vote, stickiness and check quorum come together. Pre-vote keeps a peer that was away from raising the term.
 Stickiness keeps a peer with a hiccup from deposing a healthy leader. Stickiness alone would protect a leader that can
@@ -49,13 +49,13 @@ def election_timed_out(state: State, generation: int, now_ms: int, out: list[Eff
     state.votes.clear()
     change_role(state, Role.PRE_CANDIDATE, out, why="election timeout")
     _ask(state, _other_voters(state), out)
-    _count_vote(state, state.directory_id, now_ms, out)  # promises nothing, so it need not be durable
+    _count_vote(state, state.directory_id, now_ms, out)  # a pre-vote promises nothing, so it need not be durable
 
 
 def become_candidate(state: State, out: list[Effect], *, why: str) -> None:
     """ "Increment currentTerm, vote for self, reset election timer, send RequestVote RPCs" (Fig. 2, Candidates).
 
-    After a pre-vote, or because the leader of this term hands over (dissertation §3.10).
+    Called after a successful pre-vote, or when the leader of this term hands over (dissertation §3.10).
     """
     state.leader = None
     state.current_term = Term(state.current_term + 1)
@@ -69,20 +69,20 @@ def become_candidate(state: State, out: list[Effect], *, why: str) -> None:
 
 
 def ask_again(state: State, out: list[Effect]) -> None:
-    """Repeat the requests for votes that were lost: with each heartbeat, not at once, since calls to a dead process
-    fail at once and would be repeated without end."""
+    """Retry lost vote requests. Runs once per heartbeat: calls to a dead process fail at once, so immediate retries
+    would loop without end."""
     if state.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
         _ask(state, [voter for voter in _other_voters(state) if state.asked.get(voter) is None], out)
 
 
 def vote_request_lost(state: State, rpc_id: RpcId, to: MemberId) -> None:
-    """This call brought no answer. If it is the present campaign's, the next heartbeat repeats it."""
+    """Record an unanswered call. If it belongs to the current campaign, the next heartbeat retries it."""
     if state.asked.get(to) == rpc_id:
         state.asked[to] = None
 
 
 def _ask(state: State, voters: list[MemberId], out: list[Effect]) -> None:
-    """Send PreVote or RequestVote, whichever the campaign has come to."""
+    """Send PreVote as a pre-candidate, RequestVote as a candidate."""
     request: PreVote | RequestVote
     if state.role is Role.PRE_CANDIDATE:
         request = PreVote(term=state.current_term, last_entry=state.log.last, campaign=state.campaign)
@@ -95,7 +95,7 @@ def _ask(state: State, voters: list[MemberId], out: list[Effect]) -> None:
 
 
 def own_vote_durable(state: State, now_ms: int, out: list[Effect]) -> None:
-    """The disk moved on: a candidate counts its own vote only now (dissertation §10.2.1, bug A1)."""
+    """Count a candidate's own vote once it is durable, and no sooner (dissertation §10.2.1, bug A1)."""
     if state.role is Role.CANDIDATE and state.durable_seq >= state.hard_state_seq:
         _count_vote(state, state.directory_id, now_ms, out)
 
@@ -119,12 +119,12 @@ def _count_vote(state: State, directory_id: DirectoryId, now_ms: int, out: list[
 
 
 def _other_voters(state: State) -> list[MemberId]:
-    """Whom to ask. A non-voter may be a voter by now without us knowing, but then its vote is not ours to count."""
+    """Returns the voters to ask. A non-voter may have been promoted unknown to us, but we could not count its vote."""
     return [member.member_id for member in state.configurations.others(state.member_id) if member.voter]
 
 
 def _become_leader(state: State, now_ms: int, out: list[Effect]) -> None:
-    """Raft §5.2, §8: next_index at the log's end, a no-op if anything may be uncommitted, and a first word to all.
+    """Set next_index to the log's end, append a no-op if needed, and send the first heartbeats (Raft §5.2, §8).
 
     The no-op is written when the leader does not know that its whole log is committed. If it does know, its commit
     index is the group's true one already (Leader Completeness, §5.4): reads need no entry, and a quiet first election
@@ -154,7 +154,7 @@ def _become_leader(state: State, now_ms: int, out: list[Effect]) -> None:
 
 
 def handle_pre_vote(state: State, request: PreVote, now_ms: int) -> PreVoteReply:
-    """Would we vote for it? Changes nothing: no term, no vote, no timer (dissertation §9.6; bug A11)."""
+    """Say whether the sender would get our vote. Changes no term, vote or timer (dissertation §9.6; bug A11)."""
     granted = (
         request.term >= state.current_term
         and at_least_as_up_to_date(request.last_entry, state.log.last)
@@ -166,7 +166,7 @@ def handle_pre_vote(state: State, request: PreVote, now_ms: int) -> PreVoteReply
 def _hears_leader(state: State, now_ms: int) -> bool:
     """Stickiness (dissertation §4.2.3): a leader of our own term was heard within the minimum election timeout.
 
-    A leader hears itself; it stops when check quorum makes it step down (schedule 13).
+    A leader counts as hearing itself until check quorum makes it step down (schedule 13).
     """
     if state.role is Role.LEADER:
         return True
@@ -213,8 +213,8 @@ def handle_request_vote_reply(
 ) -> None:
     """Count a vote of the present term (bug A5: a grant of an older term counts for nothing).
 
-    The question leaves when our own vote is durable, so what comes before is no answer to it, and must not make us
-    lead in a term that a crash could take back.
+    RequestVote is sent only once our own vote is durable. An earlier reply cannot answer it, and must not make us
+    leader in a term that a crash could undo.
     """
     asked = state.role is Role.CANDIDATE and state.durable_seq >= state.hard_state_seq
     if asked and reply.vote_granted and reply.term == state.current_term:

@@ -12,14 +12,14 @@ from typing import Final, TypeAlias
 from raft_actors.core.types import VACANT, DirectoryId, EntryId, LogIndex, MemberId, Term
 
 ENTRY_OVERHEAD_BYTES: Final = 64
-"""What one entry costs beside its payload, on the wire and on the disk, rounded up; only used to cap and to count."""
+"""An entry's overhead on the wire and on disk, rounded up; used only for limits and accounting."""
 
 MEMBER_BYTES: Final = 32
 """What one member of a configuration entry costs, rounded up."""
 
 
 COUNT_MAX: Final = 2**62
-"""Highest index and stamp that are taken from outside: what is counted on from there still fits its eight bytes."""
+"""Highest index or stamp accepted from outside; it leaves room to keep counting within eight bytes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,7 +47,7 @@ class Member:
 
     @property
     def vacant(self) -> bool:
-        """Whether no directory serves it."""
+        """Whether the place has no directory."""
         return self.directory_id == VACANT
 
 
@@ -70,7 +70,7 @@ class Configuration:
         if any(member.vacant and member.voter for member in self.members):
             raise ValueError("a vacant place cannot be a voter")
         voters = tuple(member for member in self.members if member.voter)
-        object.__setattr__(self, "_served", served)  # these are asked for with every message, so they are kept
+        object.__setattr__(self, "_served", served)  # cached, because every message needs these
         object.__setattr__(self, "_voters", voters)
         object.__setattr__(self, "_voting", frozenset(member.directory_id for member in voters))
 
@@ -107,13 +107,13 @@ class Entry:
     stamp_ms: int
     """Log time when the leader made the entry (log_time.py): never falls along a log, is no wall time."""
     lease_ms: int = 0
-    """Room in the format for how long leases still run when the entry is made (docs/adr/0018); 0 for now."""
+    """Reserved in the format for the remaining lease time when the entry is made (docs/adr/0018); 0 for now."""
     head: bytes = field(default=b"", init=False, repr=False, compare=False)
-    """What stands before the command's data wherever the entry is written. Empty until raft_actors/codec.py has made or
-    read it; the core never looks inside."""
+    """The encoded header that precedes the command's data wherever the entry is written. Empty until
+    raft_actors/codec.py encodes or decodes the entry; opaque to the core."""
 
     def keep_head(self, head: bytes) -> None:
-        """Note the head, so that it is made once in the entry's life. The entry stays equal to one without."""
+        """Cache the header, so that it is encoded only once. Does not affect equality."""
         object.__setattr__(self, "head", head)
 
     @property
@@ -128,7 +128,7 @@ class Entry:
 
     @property
     def size_bytes(self) -> int:
-        """What the entry counts against byte limits: its payload and a fixed overhead."""
+        """The entry's size for byte limits: its payload plus a fixed overhead."""
         match self.payload:
             case Command(data=data):
                 return ENTRY_OVERHEAD_BYTES + len(data)
@@ -142,8 +142,8 @@ class Entry:
 class Genesis:
     """The record every member of a group starts from; it stands at index 0 of every log.
 
-    It is computed from what all members said (the same directories give the same record), never
-    drawn, so two starters cannot make two clusters of one set of directories.
+    It is derived from the members' answers, never random: the same directories give the same record, so two processes
+    that bootstrap one set of directories cannot create two clusters.
     """
 
     cluster_id: bytes
@@ -168,7 +168,7 @@ class SnapshotMeta:
     configuration_id: EntryId
     """The newest configuration entry that is covered; the genesis when there was none."""
     configuration: Configuration
-    """What that entry says: in force at `last`."""
+    """That entry's configuration, which is in force at `last`."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.configuration_id.index <= self.last.index or self.last.index == 0:

@@ -18,7 +18,7 @@ from raft_actors.core.types import DirectoryId, Incarnation, LogIndex, MemberId,
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RequestReceived:
-    """Another peer asks. Exactly one `SendReply` or `Refuse` with this `request_id` follows, in this step or later."""
+    """A peer sent a request. Exactly one `SendReply` or `Refuse` with this `request_id` follows, now or later."""
 
     now_ms: int
     request_id: RequestId
@@ -36,7 +36,7 @@ class ReplyReceived:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RequestFailed:
-    """No answer to our request `rpc_id` in time: refused, lost, or past its deadline. It may have been obeyed."""
+    """Our request `rpc_id` was refused, was lost, or timed out. The receiver may still have executed it."""
 
     now_ms: int
     rpc_id: RpcId
@@ -57,7 +57,7 @@ class HeartbeatDue:
 
     now_ms: int
     entry_due_ms: int | None = None
-    """Log time at which the state machine wants another entry, whatever is in it; None: it waits for nothing."""
+    """Log time at which the state machine needs another entry, of any content; None if nothing is due."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,18 +70,18 @@ class Durable:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Proposed:
-    """Someone wants `data` in the log, as one entry: `ProposalStarted` or `ProposalRefused` in this step."""
+    """A caller proposes `data` as one log entry. `ProposalStarted` or `ProposalRefused` follows in this step."""
 
     now_ms: int
     proposal_id: int
     data: bytes
     is_urgent: bool = False
-    """It may use the room that is kept for what must not wait behind a load, such as a renewal (schedule 25)."""
+    """Whether it may use the room reserved for commands that must not wait under load, like renewals (schedule 25)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadRequested:
-    """Someone wants to read at the newest state. Answered by `ReadConfirmed` or `ReadRefused`, now or later."""
+    """A caller requests a linearizable read. `ReadConfirmed` or `ReadRefused` follows, now or later."""
 
     now_ms: int
     read_id: int
@@ -107,7 +107,7 @@ class HelloReceived:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IncarnationEnded:
-    """The server beside a peer says that this peer's process is gone. Needs no answer (incarnations.py)."""
+    """Another peer's process has ended, as its co-located server reports. Needs no answer (incarnations.py)."""
 
     now_ms: int
     cluster_id: bytes
@@ -123,14 +123,14 @@ class StepDownRequested:
     now_ms: int
     why: str
     hold_off_ms: int
-    """How long it does not campaign again, so that a peer that cannot serve does not win again and again."""
+    """How long the peer then refrains from campaigning, so that a peer that cannot serve is not re-elected."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotStored:
-    """A snapshot is durable in a file here: one of our own application, or one that a leader offered.
+    """A snapshot is durable in a local file, either taken from our own application or fetched from a leader.
 
-    Long after it was begun, perhaps: what it means is decided when it is told (schedule 5 a).
+    Storing may take long, so the core decides what the snapshot means only when this event arrives (schedule 5 a).
     """
 
     now_ms: int
@@ -139,9 +139,9 @@ class SnapshotStored:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AddMember:
-    """This place shall belong to the group, served by this directory as a non-voter: it is fed, and counts nowhere.
+    """Add a directory at a place as a non-voter: it receives entries, but counts towards no majority.
 
-    The place is new, or vacant. A new one may be added vacant.
+    The place must be new or vacant. A new place may itself be added as vacant.
     """
 
     member: Member
@@ -153,23 +153,23 @@ class AddMember:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Promote:
-    """This non-voter shall be a voter."""
+    """Make this non-voter a voter."""
 
     directory_id: DirectoryId
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveMember:
-    """This directory shall not belong to the group any more, voter or not, the leader's own included."""
+    """Remove this directory from the group. It may be a non-voter, a voter, or the leader itself."""
 
     directory_id: DirectoryId
     keep_place: bool = False
-    """Its place stays, vacant, for another directory."""
+    """Whether its place stays in the group, vacant, for another directory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemovePlace:
-    """This vacant place shall not belong to the group any more."""
+    """Remove this vacant place from the group."""
 
     member_id: MemberId
 
@@ -179,7 +179,7 @@ Change: TypeAlias = AddMember | Promote | RemoveMember | RemovePlace
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeRequested:
-    """Someone wants another configuration: `ChangeStarted` or `ChangeRefused` in this step (membership.py)."""
+    """A caller requests a change. `ChangeStarted` or `ChangeRefused` follows in this step (membership.py)."""
 
     now_ms: int
     question_id: int
@@ -190,12 +190,12 @@ class ChangeRequested:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransferRequested:
-    """Someone wants another leader. `TransferEnded` follows, now or later (transfer.py)."""
+    """A caller requests a leadership transfer. `TransferEnded` follows, now or later (transfer.py)."""
 
     now_ms: int
     question_id: int
     to: DirectoryId | None
-    """None: the voter that holds most of the log."""
+    """The target; None picks the voter that holds most of the log."""
 
 
 Question: TypeAlias = ChangeRequested | TransferRequested

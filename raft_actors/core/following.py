@@ -29,8 +29,8 @@ def handle_append_entries(
     if request.term < state.current_term:  # 1. "Reply false if term < currentTerm"
         return _reply(state, request, success=False)
     follow(state, envelope, now_ms, out)
-    # 2. "... if log doesn't contain an entry at prevLogIndex". What lies below our base it once contained: all of that
-    # was committed, and the leader has no other (Leader Completeness, Raft §5.4).
+    # 2. "... if log doesn't contain an entry at prevLogIndex". Entries below our base count as contained: they were
+    # committed, so the leader has the same entries (Leader Completeness, Raft §5.4).
     if not state.log.covers(request.prev_entry):
         conflict = state.log.last_at_or_before(request.prev_entry.index, request.prev_entry.term)
         return _reply(state, request, success=False, conflict=conflict)
@@ -45,10 +45,10 @@ def handle_append_entries(
 
 
 def _take_entries(state: State, request: AppendEntries, out: list[Effect]) -> None:
-    """3. and 4. of Fig. 2. Truncate only at a real conflict: a late copy must not cut off what came after it.
+    """Apply rules 3 and 4 of Fig. 2. Truncates only at a conflict: a late duplicate must not cut off newer entries.
 
-    A request that brings nothing new causes no write, and its answer still waits for the newest write issued: the
-    entries that it covers may be on their way to the disk on behalf of an earlier copy (effects.py).
+    A request without new entries causes no write, but its reply still waits for the newest write issued: an earlier
+    copy of the request may have appended the entries, and that write may still be in flight (effects.py).
     """
     known = state.log.first_conflict(request.entries)
     fresh = request.entries[known:]
@@ -60,7 +60,7 @@ def _take_entries(state: State, request: AppendEntries, out: list[Effect]) -> No
 
 
 def _refusal(state: State, envelope: Envelope, request: AppendEntries) -> DropReason | None:
-    """What no correct leader of our cluster sends. It is dropped and counted: the fault is not ours."""
+    """Returns why to drop a request that no correct leader sends, or None. It is counted; the sender is at fault."""
     prev = request.prev_entry
     if prev.index < 0 or request.leader_commit < 0 or not 0 <= prev.term <= request.term:
         return DropReason.MALFORMED
@@ -77,7 +77,7 @@ def _refusal(state: State, envelope: Envelope, request: AppendEntries) -> DropRe
 
 
 def _follows(entries: Sequence[Entry], line: Sequence[EntryId], term: Term) -> bool:
-    """Whether these entries can stand in a log of this term. `line`: their places, behind that of the one before."""
+    """Whether a log of this term can hold these entries. `line`: the previous entry's id, then their ids."""
     for before, after in pairwise(line):
         if after.index != before.index + 1 or not before.term <= after.term <= term:
             return False
@@ -85,7 +85,7 @@ def _follows(entries: Sequence[Entry], line: Sequence[EntryId], term: Term) -> b
         return False
     if max(entries[-1].stamp_ms, line[-1].index) > COUNT_MAX:
         return False
-    # A configuration without voters, once in force, would leave nobody to count.
+    # A configuration without voters could never form a majority.
     return all(not isinstance(entry.payload, Configuration) or entry.payload.voters() for entry in entries)
 
 
@@ -96,7 +96,7 @@ def _conflict_with_committed(state: State, request: AppendEntries, line: list[En
             break
         if entry_id.index >= state.log.base.index and not state.log.matches(entry_id):
             return DropReason.CONFLICTS_WITH_COMMITTED
-    known = state.log.first_conflict(request.entries)  # nor does log time fall from what we hold to what is new
+    known = state.log.first_conflict(request.entries)  # log time must not fall from our entries to the new ones
     if state.log.covers(line[0]) and known < len(request.entries):
         before = line[known].index
         if request.entries[known].stamp_ms < state.log.stamp_at(before):

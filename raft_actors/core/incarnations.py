@@ -1,4 +1,4 @@
-"""Processes that end and start again: what the others conclude when they hear of it.
+"""Process exits and restarts: what the other peers conclude when they learn of them.
 
 Here:   start counters, the end of the leader's process, whose turn it is to campaign then.
 Never:  votes (election.py): news of an end only lets an election begin sooner than silence would (docs/adr/0020).
@@ -13,11 +13,11 @@ from raft_actors.core.types import Incarnation, MemberId
 
 
 def note_incarnation(state: State, incarnation: Incarnation, out: list[Effect]) -> bool:
-    """Learn how often a listed directory was started. False: it is an older start than one already heard of.
+    """Record a listed directory's start counter. Returns False if a newer incarnation is already known.
 
-    A start counter not above the one known changes nothing (schedule 13). A higher one means that the process
-    is new: as a follower it starts from probing, and if it led us, no peer does any more, so the election that the old
-    leader's silence would bring after a timeout may begin at once.
+    A start counter not above the known value changes nothing (schedule 13). A higher counter means a new process. If
+    the process was our follower, we probe it again. If it was our leader, the group has no leader now, so the election
+    may begin without waiting for the timeout.
     """
     directory_id, start_count = incarnation.directory_id, incarnation.start_count
     leader = state.leader
@@ -29,7 +29,7 @@ def note_incarnation(state: State, incarnation: Incarnation, out: list[Effect]) 
     if start_count == known:
         return True
     if state.configurations.in_force.find_directory(directory_id) is not None:
-        # only listed ones, so that strangers cannot grow the table
+        # only listed directories, so that unknown senders cannot grow the table
         state.start_counts[directory_id] = start_count
         if known and state.leading is not None and directory_id in state.leading.progress:
             state.leading.progress[directory_id].restart()
@@ -37,12 +37,12 @@ def note_incarnation(state: State, incarnation: Incarnation, out: list[Effect]) 
 
 
 def incarnation_ended(state: State, incarnation: Incarnation, out: list[Effect]) -> None:
-    """The process of a peer is gone, says the server beside it. If it led us, no peer does any more.
+    """Handle a server's report that its peer's process has ended. If that peer was our leader, campaign early.
 
-    True once, this is true for ever: a later process has a higher start counter, durable before it says anything. So a
-    late report takes no successor from us. A wrong one must cost little: the term rises by votes alone, a leader that
-    lives is followed again with its next heartbeat, and if all of its followers were misled it loses one election, not
-    two, because each start of a directory is believed to have ended only once. Its messages are obeyed as before.
+    A true report stays true: a later process has a higher start counter, durable before it sends anything. So a late
+    report never deposes a successor. A false report must cost little: the term rises only through votes, and a live
+    leader regains its followers with its next heartbeat. If all followers were misled, the leader loses one election,
+    not two, because each incarnation's end is believed only once. Its messages are obeyed as before.
     """
     directory_id, start_count = incarnation.directory_id, incarnation.start_count
     leader = state.leader
@@ -56,10 +56,10 @@ def incarnation_ended(state: State, incarnation: Incarnation, out: list[Effect])
 
 
 def _leader_is_gone(state: State, leader: Leader, out: list[Effect], *, why: str) -> None:
-    """Begin the election that its silence would bring after a timeout.
+    """Schedule an election without waiting for the election timeout.
 
-    The voters campaign one after the other, the one behind the leader's place first: at the same moment each would vote
-    for itself, and none would win before a whole timeout has passed.
+    The voters campaign in turn, starting with the member id after the leader's. If they campaigned together, each would
+    vote for itself, and none would win before a full timeout.
     """
 
     def place(member_id: MemberId) -> tuple[bool, MemberId]:

@@ -36,7 +36,7 @@ class Footprint(NamedTuple):
 
     @classmethod
     def of(cls, state: State) -> Footprint:
-        """Take it."""
+        """Returns the footprint of `state`."""
         return cls(
             state.current_term,
             state.voted_for,
@@ -51,7 +51,7 @@ class Footprint(NamedTuple):
 
 
 def check_step(before: Footprint, after: Footprint) -> None:
-    """What no single step may do, whatever the event."""
+    """Assert the invariants of a single step, which hold for every event."""
     assert after.term >= before.term, f"term went back: {before.term} -> {after.term} (Raft §5.1)"
     if after.term == before.term and before.voted_for is not None:
         assert after.voted_for == before.voted_for, f"second vote in term {after.term} (Raft §5.2)"
@@ -72,7 +72,7 @@ def check_step(before: Footprint, after: Footprint) -> None:
 
 
 def check_state(state: State, *, entries_max: int | None = None) -> None:
-    """What is true of every state between two steps. `entries_max`: look at that many of the newest entries only."""
+    """Assert the invariants that hold between steps. `entries_max` limits the check to the newest entries."""
     _check_log(state, entries_max)
     assert (state.role is Role.LEADER) == (state.leading is not None), f"{state.role} and leading={state.leading}"
     assert state.hard_state_seq <= state.write_seq, "the present term's write was never issued"
@@ -123,7 +123,7 @@ def _check_leading(state: State, leading: Leading) -> None:
     assert len(leading.reads) <= state.settings.reads_waiting_max, "too many reads wait"
     for progress in leading.progress.values():
         _check_progress(state, leading, progress, last)
-    reached = state.commit_index >= state.configurations.in_force_index  # else it was by another one's majority
+    reached = state.commit_index >= state.configurations.in_force_index  # else an older configuration committed it
     if reached and state.log.term_at(state.commit_index) == state.current_term:
         copies = sum(
             1
@@ -139,7 +139,7 @@ def _check_leading(state: State, leading: Leading) -> None:
 
 
 def _check_membership(state: State, leading: Leading) -> None:
-    """What membership.py's argument rests on, as far as one leader can see it."""
+    """Assert the premises of membership.py's argument, as far as a single leader can check them."""
     configurations, in_force = state.configurations, state.configurations.in_force
     index = configurations.in_force_index
     made_here = state.log.term_at(index) == state.current_term and index > 0

@@ -3,11 +3,11 @@
 Here:   the entries in memory, and the two searches of the conflict hint.
 Never:  the disk (effects ask for it), commit and apply (replication.py), which configuration is in force.
 
-Forgetting is quick, whatever the number of entries: what is forgotten is put aside, and let go of in small portions
-(`let_go`), since a process stands still while Python frees half a million objects.
+Removing entries is fast, however many there are: they are put aside and freed in small portions (`let_go`), because the
+process stalls while Python frees half a million objects.
 
-The base is the entry before the first one: the genesis (0, 0), or one that a snapshot covers. What was up to the base
-was committed, so two logs of a group never differ there (State Machine Safety, Raft Fig. 3).
+The base is the entry before the first: the genesis (0, 0), or an entry that a snapshot covers. All entries up to the
+base are committed, so two logs of a group never differ there (State Machine Safety, Raft Fig. 3).
 """
 
 from __future__ import annotations
@@ -56,11 +56,11 @@ class Log:
 
     @property
     def size_bytes(self) -> int:
-        """What the entries count against byte limits."""
+        """Total size of the entries, for byte limits."""
         return self.size_of_last(len(self._entries))
 
     def size_of_last(self, count: int) -> int:
-        """What the last `count` entries count against byte limits; all there are, if they are fewer."""
+        """Returns the size in bytes of the last `count` entries, or of all entries if there are fewer."""
         if not self._entries or count <= 0:
             return 0
         return self._ends[-1] - self._end_before(max(0, len(self._entries) - count))
@@ -82,7 +82,7 @@ class Log:
         return self.term_at(entry_id.index) == entry_id.term
 
     def covers(self, entry_id: EntryId) -> bool:
-        """Whether the log holds this entry or once held it: below the base there is only one that it can be."""
+        """Whether the log holds this entry or once held it. Entries below the base are committed, so they match."""
         return entry_id.index < self._base.index or self.matches(entry_id)
 
     def stamp_at(self, index: LogIndex) -> int:
@@ -102,7 +102,7 @@ class Log:
         return self._entries[position]
 
     def read(self, first: LogIndex, last: LogIndex, *, bytes_max: int, entries_max: int) -> tuple[Entry, ...]:
-        """Entries first..last, cut off at the limits, but never fewer than one if there is one (Raft §5.3).
+        """Returns entries first..last within the limits; at least one unless the range is empty (Raft §5.3).
 
         An entry above `bytes_max` travels alone; otherwise it could never be replicated.
         """
@@ -152,7 +152,7 @@ class Log:
         del self._entries[:count], self._ends[:count]
         self._term_starts = [start for start in self._term_starts if start.index > to]
         if self._entries and (not self._term_starts or self._term_starts[0].index > to + 1):
-            self._term_starts.insert(0, self._entries[0].id)  # its term began before
+            self._term_starts.insert(0, self._entries[0].id)  # its term began at or before the new base
 
     def reset(self, base: EntryId, stamp_ms: int) -> None:
         """Forget everything, and go on after the last entry of a snapshot (Raft Fig. 13, 7.)."""
@@ -162,13 +162,13 @@ class Log:
         self._entries, self._ends, self._term_starts = [], [], []
 
     def let_go(self, count: int) -> bool:
-        """Free at most so many of the forgotten entries. To be called now and then; at once again if some are left."""
+        """Free up to `count` removed entries. Call periodically, and again soon if it returns True (more remain)."""
         if self._forgotten:
             del self._forgotten[-count:]
         return bool(self._forgotten)
 
     def first_conflict(self, entries: Sequence[Entry]) -> int:
-        """How many of `entries` the log already holds; entries[that] is missing or conflicts (Raft §5.3)."""
+        """Returns the position in `entries` of the first missing or conflicting entry, or their count (Raft §5.3)."""
         for count, entry in enumerate(entries):
             if not self.covers(entry.id):
                 return count

@@ -3,32 +3,32 @@
 Here:   how a leader counts it, what others keep of it, and the argument for both.
 Never:  which messages carry it (AppendEntries and InstallSnapshot), what is due at which time (the state machine).
 
-Entries are stamped with log time, and what expires does so by those stamps. So a stand-still must not pass for time in
-which clients could have renewed what they hold.
+Entries are stamped with log time, and expiry goes by those stamps. So a stall must not count as time in which clients
+could have renewed their leases.
 
-- *The leader's clock alone makes time pass*, between two looks at it; it looks with each heartbeat and each new entry.
-  A follower counts nothing. What passes between its leader's last word and its own election is not counted.
-- *What a leader says of the time belongs to an entry*, the last one of who hears it: so much time had passed since that
-  entry was stamped. A new leader goes on from there if that is still its last entry, else from its last entry's stamp.
-- *Time that is needed is written down.* While something is due, the leader of an idle store writes an empty entry every
-  `KEPT_MS`: a member that has heard nothing of its reign may lead next, and knows no more than the log. (Time stands
-  still only where every reign is shorter than that, and each next leader heard nothing of the one before.)
-- *A gap between two looks counts for `election_timeout_ms_min` at most.* A leader looks at least with each heartbeat,
-  of which there are four or more in that time: so it was not awake in a longer gap, or not for others. This holds for a
-  leader alone, for a single member, and where all members stand still together: after such a pause the answers of a
-  majority may be read before the first look, and nothing else tells that time was lost.
-- *Time passes up to `election_timeout_ms_min` after a majority last answered*, and then stands until one answers again.
-  The wait for that is not made up for. (A leader that no majority answers for `check_quorum_ms` steps down.)
+- *Only the leader's clock advances log time.* The leader reads it at each heartbeat and each new entry. A follower
+  counts nothing, so the time between its leader's last message and its own election is not counted.
+- *A reported time is tied to an entry*, the receiver's last: it says how much time has passed since that entry was
+  stamped. A new leader continues from that time if its last entry is unchanged, else from its last entry's stamp.
+- *Time that is needed is logged.* While something is due, the leader of an idle store appends an empty entry every
+  `KEPT_MS`: the next leader may have heard nothing from it, and then knows only the log. (Time stands still only if
+  every leadership is shorter than that, and each new leader heard nothing from its predecessor.)
+- *A gap between two clock readings counts for at most `election_timeout_ms_min`.* Four or more heartbeats fall in that
+  time, so a longer gap means that the leader was paused or not serving. This covers a pause of the leader alone, of a
+  single-member group, and of all members together: after such a pause the leader may process a majority's replies
+  before it reads the clock, and nothing else shows that time was lost.
+- *Time advances until `election_timeout_ms_min` after a majority last answered*, then stops until a majority answers
+  again. That wait is never counted. (A leader that no majority answers for `check_quorum_ms` steps down.)
 
-So each stand-still, of any member, costs holders at most `election_timeout_ms_min` of their remaining time.
-Less would let time lag behind where heartbeats are late only because the machine is busy.
+So each stall, of any member, costs lease holders at most `election_timeout_ms_min` of their remaining time. A lower cap
+would make log time lag when heartbeats are late only because the machine is busy.
 
-Between two entries of a log no more log time passes than clocks show (schedule 23). Of each leader this holds: its log
-time is ahead of its last entry's stamp by no more than has passed since that entry was stamped. It does at its
-election, because it went on from that stamp, or from what another leader said, of which it held; and then both grow
-alike. So each entry's stamp is ahead of the one's before it by no more than has passed between the two, and that adds
-up along a log. Time that belonged to no entry could have been told by a leader that lacks the last entry of who hears
-it, and that is ahead of who stamped it.
+Between two entries, log time never advances more than real time (schedule 23). The invariant: a leader's log time
+exceeds its last entry's stamp by at most the real time since that entry was stamped. This holds at the election,
+because the leader continues from that stamp or from the report of another leader that kept the invariant; afterwards
+log time grows no faster than real time. So each stamp exceeds the previous stamp by at most the real time between the
+two, and these bounds add up along the log. A time not tied to an entry could come from a leader that lacks the
+receiver's last entry and runs ahead of the leader that stamped it.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ from raft_actors.core.state import Leading, State, per_voter
 from raft_actors.core.types import EntryId
 
 KEPT_MS: Final = 2_000
-"""So often the leader of an idle store writes the time down while something is due."""
+"""Interval at which the leader of an idle store logs the time while something is due."""
 
 
 def hear_log_time(state: State, last: EntryId, log_time_ms: int) -> None:
-    """A leader whose log has this entry, our last one, says how late it is. Its messages may overtake each other."""
+    """Record the log time of a leader whose log holds `last`, our last entry. Messages may arrive out of order."""
     if last == state.log_time_at:
         state.log_time_ms = max(state.log_time_ms, log_time_ms)
     else:
@@ -52,16 +52,16 @@ def hear_log_time(state: State, last: EntryId, log_time_ms: int) -> None:
 
 
 def begin_log_time(state: State) -> None:
-    """This member leads from now on."""
+    """Set the log time from which a new leader continues."""
     last = state.log.last
     known_ms = state.log_time_ms if state.log_time_at == last else 0
     state.log_time_ms, state.log_time_at = max(known_ms, state.log.last_stamp_ms), last
 
 
 def count_log_time(state: State, leading: Leading, now_ms: int) -> None:
-    """Move log time on to `now_ms` of the leader's clock, as far as the time since the last look counts.
+    """Advance log time by the part of the interval from the last clock reading to `now_ms` that counts.
 
-    An event may have waited since before the last look; then there is nothing to count.
+    An event may have been queued before the last reading; it then adds no time.
     """
     if now_ms <= leading.counted_ms:
         return

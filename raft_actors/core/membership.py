@@ -10,15 +10,15 @@ member. Three rules keep that from happening; each alone is not enough.
 
 1. One voter more or one less (§4.1). Let C and D be the voters of a configuration and of the next. If they differ by
    one voter, any majority of C and any majority of D share a voter: with |D| = |C| + 1, `|C| // 2 + 1 + |D| // 2 + 1`
-   is more than |D|, which holds all there are. A change adds a non-voter (no voter changes), makes a voter of one, or
-   takes one member out; it cannot name two. So neighbours are safe, whichever of the two a peer believes in.
+   exceeds |D|, the number of all voters. A change adds a non-voter (no voter changes), promotes a non-voter, or removes
+   a member; it cannot name two members. So adjacent configurations are safe, whichever a peer uses.
 
-2. One at a time (D4). A leader appends a change only when the one in force is committed. Then a majority of the one in
-   force holds it durably, and the winner of a later election has it or something newer (Leader Completeness, §5.4.1:
-   voters refuse a candidate whose log ends before theirs). What is older than it can win nothing any more, so among the
-   configurations that can win there is this one and its successors.
+2. One change at a time (D4). A leader appends a change only when the configuration in force is committed. A majority of
+   that configuration then holds it durably, and the winner of a later election has it or a newer one (Leader
+   Completeness, §5.4.1: voters refuse a candidate whose log ends before theirs). Older configurations can no longer win
+   an election; only this configuration and its successors can.
 
-3. An entry of the own term first (D1; Ongaro, raft-dev, 10 July 2015). Rules 1 and 2 say nothing of a sibling: S1
+3. An entry of the new term first (D1; Ongaro, raft-dev, 10 July 2015). Rules 1 and 2 do not cover siblings: S1
    appends D = C + 5 in term 1, no majority has it; S2, which never saw it, is elected in term 2 by C and appends
    E = C - 1. D and E both follow C and are two voters apart: a majority of D and one of E need not meet, and S1,
    elected once more in term 3 by a majority of D, would overwrite what a majority of E committed. So before a leader
@@ -29,40 +29,39 @@ member. Three rules keep that from happening; each alone is not enough.
    yet: it writes one as soon as a change waits, and refuses until it is committed.
 
 By induction over the committed configurations, no schedule has two configurations that can win and do not share a
-voter between their majorities. Everything that is counted (votes, copies, rounds of a read, check quorum) is counted
-among the voters of the counter's own configuration in force, by directory (schedule 1), so this is all there is to
-show.
+voter between their majorities. That suffices, because a peer counts everything (votes, copies, rounds of a read, check
+quorum) among the voters of its own configuration in force, by directory (schedule 1).
 
-What a change is for. It names the index of the configuration that it was made for: any other one in force refuses it
-(schedule 12). Ray runs a held call after a heal; the second copy of "remove directory D, add D'" would otherwise undo
-what came after. A change of a change that was truncated is refused by the same number, unless it stands at the same
-index: then its directories decide, since a change names directories, never places alone.
+Stale changes. A change names the index of the configuration it was made for, and is refused under any other
+(schedule 12). Ray runs held calls after a partition heals, so a duplicate of "remove directory D, add D'" could
+otherwise undo later changes. The index also rejects a change made for a truncated configuration, unless the replacement
+has the same index. Then the directories decide, since a change names directories, never places alone.
 
-A member that comes back with another disk is another voter: the old directory is removed first, by the smaller group,
-and then the new one is added. Both at once would be two voters of difference. In between the place is vacant: a line
-without a directory, which is no voter and has no address. It changes no majority; it says in the log that a directory
-has to come there, also when the process that asked for it has ended since (docs/adr/0013).
+A member that returns with another disk is another voter: the smaller group first removes the old directory, then adds
+the new directory. Both at once would change two voters. In between the place is vacant: a line without a directory,
+vote or address. A vacant place changes no majority. It records in the log that the place needs a directory, even if the
+process that requested the replacement has since ended (docs/adr/0013).
 
-Progress (D9). The leader keeps progress for exactly the members of the configuration in force, by directory. A removed
-one is forgotten at the append, a new one starts from nothing at the append, whatever its place held before.
+Progress (D9). The leader keeps progress for exactly the members of the configuration in force, by directory. At the
+append it forgets a removed member and starts a new member from scratch, whatever that place held before.
 
-Removal (D11's other half). A change is committed by the voters that it leaves. If too few of those answer, a removal
-would be in force and never be committed: the group would stand still, though the one before could have gone on. So the
-leader removes a voter only while a majority of the others, itself included if it stays, has answered it lately. A new
-leader has heard no voter yet. It takes no silence for an answer, and refuses until it knows: to replace a leader
-beside a dead voter, leadership moves first, and the successor is asked at once.
+Removal (D11's other half). The remaining voters must commit a removal. If too few of them answer, the removal stays in
+force but never commits, and the group stalls although the previous configuration could have continued. So the leader
+removes a voter only if a majority of the remaining voters (itself included, if it stays) has answered recently. A new
+leader has heard from no voter yet, and refuses until enough have answered. That case arises when a leader is replaced
+while another voter is dead: leadership moves first, and the successor is asked at once.
 
 Promotion (D8). A voter that lacks half the log stops the group the moment another one is lost: the majority then needs
 it, and it cannot follow. So the leader promotes a member only if it confirmed that it is within `promotion_lag_max`
 entries of the commit index, and answered within the shortest election timeout. A guess is no confirmation.
 
-The leader's own removal (§4.2.2, D6). It leads on until the entry is committed, for until then the others may need it
-to replicate the entry; it does not count itself (schedule 1 b), for the new configuration does not. Then it tells the
-others what is committed and stops leading. It will not campaign: its removal is known to be committed (schedule 7).
-If it stops early, before the entry is committed, it may campaign, since it may hold the only copy that can win.
+The leader's own removal (§4.2.2, D6). The leader stays until the entry is committed, because the others may need it to
+replicate the entry. It does not count itself (schedule 1 b), as the new configuration excludes it. It then broadcasts
+the commit index and steps down. It will not campaign: it knows that its removal is committed (schedule 7). If it steps
+down before the entry is committed, it may campaign, since it may hold the only log that can win.
 
-A removed follower is told nothing: it is forgotten at the append. It asks for pre-votes now and then, and gets none,
-since the others hear their leader or hold more (§4.2.3, D7).
+A removed follower is not notified: the leader forgets it at the append. It keeps asking for pre-votes and gets none,
+because the others hear their leader or have newer logs (§4.2.3, D7).
 """
 
 from __future__ import annotations
@@ -84,7 +83,7 @@ from raft_actors.core.types import VACANT
 
 
 def after_change(configuration: Configuration, change: Change) -> Configuration | ChangeRefusal:
-    """The configuration that follows, which differs by one line, or why there is none."""
+    """Returns the next configuration, which differs by one line, or the reason to refuse the change."""
     match change:
         case AddMember(member=member):  # a place is taken by one directory at a time
             line = configuration.find(member.member_id)
@@ -104,7 +103,7 @@ def after_change(configuration: Configuration, change: Change) -> Configuration 
             line = configuration.find_directory(directory_id)
             if line is None:
                 return ChangeRefusal.NOT_MEMBER
-            if configuration.voters() == (line,):  # without one, nothing would ever be committed again (bug D12)
+            if configuration.voters() == (line,):  # without a voter, nothing could be committed again (bug D12)
                 return ChangeRefusal.LAST_VOTER
             vacant = Member(member_id=line.member_id, directory_id=VACANT, voter=False)
             return _with(configuration, vacant if keep_place else None, instead_of=line)
@@ -112,7 +111,7 @@ def after_change(configuration: Configuration, change: Change) -> Configuration 
             line = configuration.find(member_id)
             if line is None:
                 return ChangeRefusal.NOT_MEMBER
-            if not line.vacant:  # made for a place that was: whoever wants it gone removes the directory
+            if not line.vacant:  # the place was filled meanwhile: the caller must remove its directory
                 return ChangeRefusal.ALREADY_MEMBER
             return _with(configuration, None, instead_of=line)
         case _:
@@ -120,14 +119,14 @@ def after_change(configuration: Configuration, change: Change) -> Configuration 
 
 
 def _with(configuration: Configuration, new: Member | None, *, instead_of: Member | None) -> Configuration:
-    """One line comes, goes, or takes another's place: no change does more (rule 1)."""
+    """Add, remove or replace a single line; no change does more (rule 1)."""
     lines = [line for line in configuration.members if line != instead_of]
     if new is not None:
         lines.append(new)
     return Configuration(members=tuple(sorted(lines, key=lambda line: line.member_id)))
 
 
-# -- the leader appends one ------------------------------------------------------------------------------------------
+# -- the leader appends a change -------------------------------------------------------------------------------------
 
 
 def change_membership(state: State, request: ChangeRequested, out: list[Effect]) -> None:
@@ -139,7 +138,7 @@ def change_membership(state: State, request: ChangeRequested, out: list[Effect])
     following = _judge(state, leading, request)
     if isinstance(following, ChangeRefusal):
         if following is ChangeRefusal.TERM_NOT_COMMITTED and state.log.last.term != state.current_term:
-            append_as_leader(state, leading, Noop(), request.now_ms, out)  # what it waits for is not on its way yet
+            append_as_leader(state, leading, Noop(), request.now_ms, out)  # the entry that rule 3 waits for
             feed_all(state, leading, out)
         out.append(ChangeRefused(question_id=question_id, reason=following, leader=state.leader_hint))
         return
@@ -150,7 +149,7 @@ def change_membership(state: State, request: ChangeRequested, out: list[Effect])
 
 
 def _judge(state: State, leading: Leading, request: ChangeRequested) -> Configuration | ChangeRefusal:
-    """The rules of the argument, in the order in which a caller can do something about them."""
+    """Check the rules in the module docstring, in the order in which a caller can act on them."""
     if leading.transfer is not None:
         return ChangeRefusal.TRANSFERRING
     in_force_index = state.configurations.in_force_index
@@ -163,7 +162,7 @@ def _judge(state: State, leading: Leading, request: ChangeRequested) -> Configur
     following = after_change(state.configurations.in_force, request.change)
     if isinstance(following, ChangeRefusal):
         return following
-    match request.change:  # a leader whose configuration is committed is a voter, so who is promoted is another member
+    match request.change:  # the configuration is committed, so the leader is a voter and never promotes itself
         case Promote(directory_id=directory_id) if _lags(state, leading.progress[directory_id], request.now_ms):
             return ChangeRefusal.LAGS
         case RemoveMember():
@@ -173,13 +172,13 @@ def _judge(state: State, leading: Leading, request: ChangeRequested) -> Configur
 
 
 def _lags(state: State, progress: Progress, now_ms: int) -> bool:
-    """Bug D8. While it is probed, nothing is confirmed: it may have answered nothing yet, or restarted."""
+    """Whether the member lags (bug D8). A probed member has confirmed nothing: it may be new, or have restarted."""
     far = progress.match_index + state.settings.promotion_lag_max < state.commit_index
     return far or progress.probing or _is_silent(state, progress, now_ms)
 
 
 def _why_it_stalls(state: State, leading: Leading, following: Configuration, now_ms: int) -> ChangeRefusal | None:
-    """The voters that are left have to commit it (D11)."""
+    """Returns a refusal if too few of the remaining voters answer to commit the removal (D11), else None."""
     voters = following.voters()
     others = [leading.progress[voter.directory_id] for voter in voters if voter.directory_id != state.directory_id]
     needed = majority(len(voters)) - (len(voters) - len(others))
@@ -190,12 +189,12 @@ def _why_it_stalls(state: State, leading: Leading, following: Configuration, now
 
 
 def _is_silent(state: State, progress: Progress, now_ms: int) -> bool:
-    """It has not answered lately, though it could have."""
+    """Whether the member has not answered for the minimum election timeout."""
     return now_ms - progress.last_answer_ms >= state.settings.election_timeout_ms_min
 
 
 def _keep_progress(state: State, leading: Leading, now_ms: int) -> None:
-    """Keep progress of the members in force, by directory. A new one is probed, with the entry that adds it first."""
+    """Track the members in force, by directory. A new member is probed first with the entry that adds it."""
     first = state.configurations.in_force_index
     leading.progress = {
         member.directory_id: leading.progress.get(member.directory_id) or Progress.begin(member, first, now_ms)

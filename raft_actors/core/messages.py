@@ -4,10 +4,10 @@ Here:   Raft Fig. 2 (RequestVote, AppendEntries) and Fig. 13 (InstallSnapshot), 
         (TimeoutNow), and the envelope around them.
 Never:  what to do with them (election.py, replication.py, transfer.py), their bytes (raft_actors/envelopes.py).
 
-"Servers retry RPCs if they do not receive a response in a timely manner" (Raft §5.1). Each request whose call failed is
-made again with the next heartbeat, as long as the sender still wants it. A call that has not ended is not repeated: Ray
-may hold it and run it later, and a copy would take another slot of the call window (raft_actors/peer/window.py).
-Heartbeats alone go out whatever became of those before.
+"Servers retry RPCs if they do not receive a response in a timely manner" (Raft §5.1). A failed request is retried with
+the next heartbeat, if the sender still needs it. A call in flight is not retried: Ray may hold it and run it later, and
+a duplicate would take another slot of the call window (raft_actors/peer/window.py). Only heartbeats are sent regardless
+of earlier calls.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ class PreVote:
     """The asker's present term; it is not raised before a majority agreed."""
     last_entry: EntryId
     campaign: int
-    """Which campaign of this incarnation asks; echoed, so that an answer to an earlier one counts for nothing."""
+    """The sender's campaign number in this incarnation; echoed, so that replies to earlier campaigns are ignored."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PreVoteReply:
-    """A voter's answer. Its term is adopted by the asker, which is what dissolves Ruaft's deadlock RF3."""
+    """A voter's answer. The pre-candidate adopts a higher term from it, which avoids Ruaft's deadlock RF3."""
 
     term: Term
     vote_granted: bool
@@ -92,8 +92,8 @@ class AppendEntriesReply:
 class InstallSnapshot:
     """Leader to a member that lacks entries which the leader no longer has (Raft Fig. 13, InstallSnapshot RPC).
 
-    It says what there is; the state is fetched beside it. Sent with every heartbeat until it is installed, and so the
-    heartbeat of such a member.
+    The message only describes the snapshot; the member fetches the data separately. The leader sends it with every
+    heartbeat until the snapshot is installed, so it also serves as that member's heartbeat.
     """
 
     term: Term
@@ -107,23 +107,23 @@ class InstallSnapshot:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InstallSnapshotReply:
-    """A follower's answer, at once: how far it is. It may hold an older snapshot that the leader's log goes on from."""
+    """A follower's immediate progress report. It may hold an older snapshot from which the leader's log continues."""
 
     term: Term
     request_term: Term
     """Term of the request, as in AppendEntriesReply."""
     match_index: LogIndex
-    """The follower's commit index, durable: what is committed, the leader has, too. 0 to a leader of the past."""
+    """The follower's commit index, durable; the leader holds all committed entries too. 0 for a stale leader."""
     beat: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TimeoutNow:
-    """Leader to the voter that shall lead after it: campaign at once, without pre-vote (dissertation §3.10)."""
+    """Leader to its chosen successor: campaign at once, without pre-vote (dissertation §3.10)."""
 
     term: Term
     last_entry: EntryId
-    """The leader's log end, which the voter holds; a log that ends elsewhere was not meant, or not any more."""
+    """The leader's last entry. A voter whose log ends elsewhere does not campaign: the message is stale or stray."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,7 +141,7 @@ Message: TypeAlias = Request | Reply
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Envelope:
-    """A message, and who says it on behalf of which cluster."""
+    """A message with its cluster, sender and addressee."""
 
     cluster_id: bytes
     sender: MemberId
@@ -151,5 +151,5 @@ class Envelope:
 
     @property
     def directory_id(self) -> DirectoryId:
-        """The directory that makes the promise; what counting goes by."""
+        """The sender's directory, by which votes and copies are counted."""
         return self.incarnation.directory_id

@@ -29,14 +29,14 @@ class Outbox:
     _held: deque[Outgoing] = field(default_factory=deque)
 
     def push(self, message: Outgoing) -> list[Outgoing]:
-        """Take a message; return it if it may leave at once. It may overtake held ones: nothing orders messages."""
+        """Returns the message if it may leave now, else holds it. It may overtake held messages: order is free."""
         if message.after <= self.durable_seq:
             return [message]
         self._held.append(message)
         return []
 
     def durable(self, seq: WriteSeq) -> list[Outgoing]:
-        """Everything up to write `seq` is on the disk: return what waited for no more than that."""
+        """Record that all writes up to `seq` are durable, and return the messages that this releases."""
         assert seq >= self.durable_seq, f"write {seq} done after {self.durable_seq}"
         self.durable_seq = seq
         free = [message for message in self._held if message.after <= seq]

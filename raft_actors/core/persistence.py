@@ -42,7 +42,7 @@ def persist_hard_state(state: State, out: list[Effect]) -> None:
 
 
 def append_to_log(state: State, entries: Sequence[Entry], out: list[Effect]) -> None:
-    """Append in memory, ask the disk, and put a carried configuration in force."""
+    """Append in memory, issue the write, and put any configuration among the entries in force."""
     state.log.append(entries)
     _persist(state, Append(entries=tuple(entries)), out)
     state.pending_writes.append(PendingWrite(seq=state.write_seq, last_index=entries[-1].index))
@@ -51,10 +51,10 @@ def append_to_log(state: State, entries: Sequence[Entry], out: list[Effect]) -> 
 
 
 def truncate_log(state: State, from_index: LogIndex, out: list[Effect]) -> None:
-    """Truncate in memory, ask the disk, and take back a configuration that goes with it.
+    """Truncate in memory, issue the write, and roll back any truncated configuration.
 
-    What is cut off is not durable any more, and no older write still on its way makes it so: its bytes may get there,
-    but they are not the bytes of the present log (the ABA of asynchronous appends, bug B10).
+    The truncated indexes stop counting as durable, even when an older write in flight completes: its bytes may reach
+    the disk, but they are not those of the current log (the ABA of asynchronous appends, bug B10).
     """
     assert from_index > state.commit_index, f"truncating {from_index}, committed is {state.commit_index}"
     state.log.truncate_from(from_index)
@@ -68,10 +68,10 @@ def truncate_log(state: State, from_index: LogIndex, out: list[Effect]) -> None:
 
 
 def reset_log(state: State, snapshot: SnapshotMeta, out: list[Effect]) -> None:
-    """The log continues after a snapshot, and its configuration is in force (Raft Fig. 13, 7. and 8.).
+    """Reset the log to a snapshot, and put the snapshot's configuration in force (Raft Fig. 13, 7. and 8.).
 
-    The snapshot's file is durable, and a start would reset the log to it by itself (ADR 10): so it is durable up to
-    there now, and no older write still on its way changes that.
+    The snapshot's file is durable, and recovery would reset the log to it anyway (ADR 10). So the log is durable up to
+    the snapshot now, and no older write in flight changes that.
     """
     state.log.reset(snapshot.last, snapshot.stamp_ms)
     _persist(state, Reset(base=snapshot.last), out)
@@ -103,7 +103,7 @@ def commit(state: State, index: LogIndex, out: list[Effect]) -> None:
 
 
 def envelope(state: State, to: MemberId, message: Message) -> Envelope:
-    """Sign a message."""
+    """Wrap a message in an envelope from this peer."""
     return Envelope(
         cluster_id=state.cluster_id,
         sender=state.member_id,
@@ -114,7 +114,7 @@ def envelope(state: State, to: MemberId, message: Message) -> Envelope:
 
 
 def send_request(state: State, to: MemberId, message: Request, out: list[Effect], *, after: WriteSeq) -> RpcId:
-    """Ask a peer; effects.py says what `after` must be."""
+    """Send a request to a peer; effects.py says what `after` must be."""
     state.last_rpc_id = RpcId(state.last_rpc_id + 1)
     out.append(SendRequest(rpc_id=state.last_rpc_id, envelope=envelope(state, to, message), after=after))
     return state.last_rpc_id

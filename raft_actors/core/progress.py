@@ -1,6 +1,6 @@
-"""What a leader knows of one other member, and what it has under way to it (Raft Fig. 2, nextIndex and matchIndex).
+"""A leader's view of one other member, and the appends in flight to it (Raft Fig. 2, nextIndex and matchIndex).
 
-Here:   `Progress`, and how it changes with what is heard of the member, or not.
+Here:   `Progress`, and how replies, lost requests and restarts change it.
 Never:  what is sent (replication.py), the log.
 """
 
@@ -14,59 +14,58 @@ from raft_actors.core.types import DirectoryId, LogIndex, MemberId, RpcId
 
 @dataclass(slots=True, kw_only=True)
 class Progress:
-    """Two modes. Probing: `next_index` is a guess, at most one append is under way. Replicating: the guess was
-    confirmed, appends follow each other without waiting, `next_index` runs ahead of the answers."""
+    """Replication to one member, in two modes. Probing: `next_index` is a guess, and at most one append is in flight.
+    Replicating: the guess is confirmed, appends are pipelined, and `next_index` runs ahead of the replies."""
 
     member_id: MemberId
     directory_id: DirectoryId
     next_index: LogIndex
     """Next entry to send."""
     match_index: LogIndex = LogIndex(0)
-    """The member's log is known to hold, durably, what the leader's holds up to here. Rises within an incarnation."""
+    """Highest index up to which the member's durable log is known to match ours. Rises within an incarnation."""
     last_answer_ms: int
-    """When it last answered this leadership, or, where it never did, when it could first have been asked (check quorum,
-    dissertation §6.2)."""
+    """When the member last answered this leader; until then, when tracking began (check quorum, dissertation §6.2)."""
     probing: bool = True
     appends: set[RpcId] = field(default_factory=set)
-    """Requests under way that moved or test `next_index`; heartbeats are not among them."""
+    """Requests in flight that advanced or test `next_index`; excludes heartbeats."""
     acked_beat: int = 0
-    """Highest round of the read index that it answered (dissertation §6.4)."""
+    """Highest read-index round that the member answered (dissertation §6.4)."""
     restarted: bool = False
-    """Its process changed during this leadership: `match_index` no longer says all that it once acknowledged."""
+    """Whether the member restarted during this leadership; `match_index` may then be below what it acknowledged."""
 
     @classmethod
     def begin(cls, member: Member, next_index: LogIndex, now_ms: int) -> Progress:
-        """Nothing is known of it yet; `next_index` is the optimistic guess."""
+        """Returns the initial progress of a member; `next_index` is an optimistic guess."""
         return cls(
             member_id=member.member_id, directory_id=member.directory_id, next_index=next_index, last_answer_ms=now_ms
         )
 
     @property
     def has_answered(self) -> bool:
-        """Whether it ever answered this leadership: every message is of a round, from 1 on."""
+        """Whether the member has answered this leader. Every message carries a round, and rounds start at 1."""
         return self.acked_beat > 0
 
     def answered(self, rpc_id: RpcId, beat: int, now_ms: int) -> None:
-        """What every answer says, whatever it answers: it is there, and in this round it took us for the leader."""
+        """Record what any reply shows: the member is alive, and accepted us as leader in round `beat`."""
         self.appends.discard(rpc_id)
         self.last_answer_ms = now_ms
         self.acked_beat = max(self.acked_beat, beat)
 
     def lost(self, rpc_id: RpcId) -> None:
-        """No answer to this request in time. If it was an append: probe from what is known, with the next heartbeat."""
+        """Record a failed request. After a lost append, the next heartbeat probes from the known match."""
         if rpc_id in self.appends:
             self.appends.discard(rpc_id)
             if not self.probing:
                 self.probe(LogIndex(self.match_index + 1))
 
     def probe(self, next_index: LogIndex) -> None:
-        """Fall back to guessing: something sent ahead was lost, or follows an entry that the member lacks."""
+        """Fall back to probing: a pipelined append was lost, or follows an entry that the member lacks."""
         self.probing = True
         self.next_index = next_index
         self.appends.clear()
 
     def restart(self) -> None:
-        """Its process is new: what is under way to the one before ends with that one's slots."""
+        """Probe a restarted member afresh. Calls in flight to its old process end when their slots are freed."""
         self.match_index = LogIndex(0)
         self.restarted = True
         self.probe(self.next_index)

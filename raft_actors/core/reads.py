@@ -39,7 +39,7 @@ def request_read(state: State, read_id: int, now_ms: int, out: list[Effect]) -> 
 
 
 def abandon_read(state: State, read_id: int) -> None:
-    """Its caller no longer waits for it."""
+    """Forget a read whose caller no longer waits."""
     if state.leading is not None:
         state.leading.reads = deque(read for read in state.leading.reads if read.read_id != read_id)
 
@@ -52,7 +52,7 @@ def confirm_reads(state: State, leading: Leading, now_ms: int, out: list[Effect]
         confirmed = majority_reached(per_voter(state, leading, leading.beat, lambda progress: progress.acked_beat))
         while leading.reads and leading.reads[0].beat <= confirmed:
             read = leading.reads.popleft()
-            # A read that arrived before the commit index was known takes the present one: newer is never wrong.
+            # A read that arrived before the commit index was known uses the current index: newer is always safe.
             read_index = state.commit_index if read.read_index is None else read.read_index
             out.append(ReadConfirmed(read_id=read.read_id, read_index=read_index))
     if leading.reads and leading.reads[0].beat > leading.beat:

@@ -3,12 +3,11 @@
 Here:   proposals, AppendEntries, heartbeats, back-up by conflict hint, the commit rule; offers of a snapshot.
 Never:  the follower's side (following.py), who became leader and why (election.py), reads (reads.py).
 
-Pacing. A member is probed until a guess is confirmed (one append under way), then fed (a few under way, `next_index`
-running ahead). A lost append falls back to probing from what is known, and is tried again with the next heartbeat, so
-an unreachable member costs one message per heartbeat; a refused one says where to go on, and that is sent at once. A
+Pacing. The leader probes a member until a guess is confirmed (one append in flight), then pipelines (a few in flight,
+`next_index` running ahead). After a lost append it probes from the known match with the next heartbeat, so an
+unreachable member costs one message per heartbeat. A rejection says where to resume, and the leader resends at once. A
 member that lacks entries from before the log's base is offered the newest snapshot instead, with each heartbeat, until
-it is at the base or beyond. How many Ray calls may be open beyond that is the transport's business
-(raft_actors/peer/window.py).
+it reaches the base. The transport separately limits the number of open Ray calls (raft_actors/peer/window.py).
 """
 
 from __future__ import annotations
@@ -54,9 +53,9 @@ def _has_room(state: State, proposed: Proposed) -> bool:
 
 
 def append_when_due(state: State, leading: Leading, entry_due_ms: int | None, now_ms: int, out: list[Effect]) -> None:
-    """Append an empty entry when log time reaches what the state machine waits for: it knows the time by stamps alone,
-    and clients may write nothing (schedule 23). Until then append one every `KEPT_MS`: the next leader may know no more
-    of the time than the log (log_time.py)."""
+    """Append an empty entry when log time reaches `entry_due_ms`: the state machine learns the time only from stamps,
+    and clients may write nothing (schedule 23). Until then, append an empty entry every `KEPT_MS`: the next leader may
+    know the time only from the log (log_time.py)."""
     count_log_time(state, leading, now_ms)
     if entry_due_ms is None or leading.transfer is not None:
         return
@@ -68,8 +67,8 @@ def append_when_due(state: State, leading: Leading, entry_due_ms: int | None, no
 def unsettled_bytes(state: State) -> int:
     """Bytes of the entries that no majority holds, or that our own disk has yet to write.
 
-    The second matters where it is slower than the others': they commit without it, and what it has to write would pile
-    up in memory.
+    The latter matters when the leader's disk is the slow one: the followers commit without it, and its unwritten
+    entries would pile up in memory.
     """
     settled = min(state.commit_index, state.durable_index)
     return state.log.size_of_last(state.log.last.index - settled)
@@ -102,13 +101,13 @@ def advance_commit_index(state: State, leading: Leading, out: list[Effect]) -> N
 
 
 def feed_all(state: State, leading: Leading, out: list[Effect]) -> None:
-    """The log has grown."""
+    """Send newly appended entries to every member."""
     for progress in leading.progress.values():
         feed(state, leading, progress, out)
 
 
 def feed(state: State, leading: Leading, progress: Progress, out: list[Effect]) -> None:
-    """Send what the member lacks, as far as its mode allows. A snapshot is offered with heartbeats alone."""
+    """Send the entries that the member lacks, as far as its mode allows. Only heartbeats offer snapshots."""
     if progress.probing:
         if not progress.appends and state.log.base.index < progress.next_index <= state.log.last.index:
             _send_append(state, leading, progress, out)
@@ -118,10 +117,10 @@ def feed(state: State, leading: Leading, progress: Progress, out: list[Effect]) 
 
 
 def broadcast(state: State, leading: Leading, now_ms: int, out: list[Effect]) -> None:
-    """One message to every other member, as a new round: heartbeat, commit index, read-index beat, or probe.
+    """Start a new round with one message to every other member: heartbeat, commit index, read-index beat, or probe.
 
-    Heartbeats go even where appends are under way (Raft §5.2: they "prevent election timeouts"), and start from what
-    the member is known to hold, so that they cannot be refused because an append has not arrived yet.
+    Heartbeats are sent even while appends are in flight (Raft §5.2: they "prevent election timeouts"). They start from
+    the member's known match, so they cannot be rejected because an append has not arrived yet.
     """
     assert now_ms >= leading.since_ms, "the clock went back"
     count_log_time(state, leading, now_ms)
@@ -160,7 +159,7 @@ def _offer_snapshot(state: State, leading: Leading, progress: Progress, out: lis
 
 
 def _send_heartbeat(state: State, leading: Leading, progress: Progress, out: list[Effect]) -> None:
-    """What the member is known to hold may be from before our base. The genesis is held by everybody (following.py)."""
+    """Send a heartbeat from `match_index`, or if that is compacted from the genesis, which all hold (following.py)."""
     known = progress.match_index >= state.log.base.index
     prev = state.log.entry_id_at(progress.match_index) if known else GENESIS_ID
     _send(state, leading, progress, prev, (), out)
@@ -174,7 +173,7 @@ def _send(
     entries: tuple[Entry, ...],
     out: list[Effect],
 ) -> RpcId:
-    """A leader does not wait for its own disk (dissertation §10.2.1): only for the write that made it leader."""
+    """Send AppendEntries. It waits only for the write of our term and vote, not the entries (dissertation §10.2.1)."""
     message = AppendEntries(
         term=state.current_term,
         prev_entry=prev_entry,
@@ -197,11 +196,11 @@ def handle_follower_reply(
     now_ms: int,
     out: list[Effect],
 ) -> DropReason | None:
-    """Raft §5.3: a success moves match_index, a failure backs up. Returned is why the answer counts for nothing, if so.
+    """Advance match_index on success, back up on failure (Raft §5.3). Returns why the reply is dropped, or None.
 
-    Only an answer in our present term counts, to a request of our present term (bug B5), by a directory that we feed.
-    To the offer of a snapshot a member answers how far it is: that is a success, too. While it is too little, the next
-    heartbeat offers again.
+    A reply counts only if both it and its request are of the current term (bug B5) and we track its directory. A reply
+    to a snapshot offer reports the member's progress and counts as a success. While the member is still too far behind,
+    the next heartbeat repeats the offer.
     """
     leading = state.leading
     if leading is None or reply.request_term != state.current_term or reply.term != state.current_term:
@@ -232,7 +231,7 @@ def handle_follower_reply(
 
 
 def _confirm_match(state: State, progress: Progress, match_index: LogIndex) -> None:
-    """The member holds our log up to here. If that confirms the guess of `next_index`, probing ends."""
+    """Record that the member holds our log up to `match_index`. Probing ends if that confirms `next_index`."""
     progress.match_index = max(progress.match_index, match_index)
     tested = max(progress.next_index - 1, state.log.base.index)
     if progress.probing and match_index >= tested:
@@ -244,9 +243,9 @@ def _confirm_match(state: State, progress: Progress, match_index: LogIndex) -> N
 def _back_up(state: State, progress: Progress, prev_index: LogIndex, conflict: EntryId) -> bool:
     """ "The leader can decrement nextIndex to bypass all of the conflicting entries in that term" (Raft §5.3, end).
 
-    The hint is the follower's newest entry that can still match; we skip our own entries that cannot match it. A
-    failure that is older than what we know since does not move the guess (bug B7), and False is returned:
-    sending again at once what was just refused would never end.
+    The hint is the follower's newest entry that can still match; we skip our own entries that cannot match it. A stale
+    rejection does not move the guess (bug B7) and returns False: resending at once what was just rejected would loop
+    for ever.
     """
     stale = prev_index <= progress.match_index or (progress.probing and prev_index != progress.next_index - 1)
     if stale:
@@ -254,6 +253,6 @@ def _back_up(state: State, progress: Progress, prev_index: LogIndex, conflict: E
     index = min(conflict.index, LogIndex(prev_index - 1))
     if index >= state.log.base.index:
         index = state.log.last_at_or_before(index, conflict.term).index
-    # Else it ends before our base: `next_index` says so, and the snapshot is offered.
+    # Otherwise the follower's log ends before our base. `next_index` reflects that, so the snapshot is offered.
     progress.probe(LogIndex(max(index, progress.match_index) + 1))
     return True

@@ -1,4 +1,4 @@
-"""Terms and roles: who may become what, and the ways back to follower (Raft §5.1, Fig. 4).
+"""Terms and roles: the legal role changes, and the ways back to follower (Raft §5.1, Fig. 4).
 
 Here:   role changes against their table, the election timer, higher terms, following a leader, stepping down.
 Never:  how an election is won (election.py).
@@ -49,13 +49,13 @@ def change_role(state: State, to: Role, out: list[Effect], *, why: str) -> None:
 
 
 def restart_election_timer(state: State, out: list[Effect], *, turn: int | None = None) -> None:
-    """Void the running timer and start another; `turn` as in `RestartElectionTimer`."""
+    """Cancel the running timer and start another; `turn` as in `RestartElectionTimer`."""
     state.timer_generation += 1
     out.append(RestartElectionTimer(generation=state.timer_generation, turn=turn))
 
 
 def stop_election_timer(state: State, out: list[Effect]) -> None:
-    """Void the running timer; leaders have none."""
+    """Cancel the running timer; leaders have none."""
     state.timer_generation += 1
     out.append(StopElectionTimer(generation=state.timer_generation))
 
@@ -63,8 +63,7 @@ def stop_election_timer(state: State, out: list[Effect]) -> None:
 def adopt_term(state: State, term: Term, out: list[Effect]) -> None:
     """ "If RPC request or response contains term T > currentTerm: set currentTerm = T, convert to follower" (Fig. 2).
 
-    The election timer goes on unless we led: a stream of candidates that get no vote must not keep it from firing
-    (bug A16).
+    The election timer restarts only if we led: a stream of rejected candidates must not keep it from firing (bug A16).
     """
     assert term > state.current_term, f"adopting {term} in term {state.current_term}"
     state.current_term = term
@@ -74,7 +73,7 @@ def adopt_term(state: State, term: Term, out: list[Effect]) -> None:
 
 
 def become_follower(state: State, out: list[Effect], *, why: str) -> None:
-    """Without a leader yet. If we led, the reads that wait for a round are refused, and a transfer is over."""
+    """Become a follower with no known leader. A former leader refuses its waiting reads and ends any transfer."""
     led = state.leading
     state.leading = None
     state.leader = None
@@ -98,7 +97,7 @@ def is_second_leader(state: State, envelope: Envelope) -> bool:
 
 
 def follow(state: State, envelope: Envelope, now_ms: int, out: list[Effect]) -> None:
-    """A legitimate leader of our term or a later one spoke: follow it, and start the silence anew (Raft §5.2)."""
+    """Follow the sender, a legitimate leader of our term or later, and restart the election timer (Raft §5.2)."""
     if envelope.message.term > state.current_term:
         adopt_term(state, envelope.message.term, out)
     if state.role is not Role.FOLLOWER or state.leader is None or state.leader.incarnation != envelope.incarnation:

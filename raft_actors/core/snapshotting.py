@@ -1,25 +1,25 @@
-"""Snapshots: offered, stored, taken over, and what the log then forgets (Raft §7, Fig. 13; dissertation §5).
+"""Snapshots: offers, installation, and log compaction (Raft §7, Fig. 13; dissertation §5).
 
 Here:   the receiver rules of InstallSnapshot; what a snapshot that became durable means.
-Never:  the leader's offer (replication.py); the state, when one is taken, how it is fetched and written
+Never:  the leader's offer (replication.py); a snapshot's data, when it is taken, how it is fetched and written
         (raft_actors/peer/snapshots.py).
 
-The argument. A snapshot holds committed entries only. So a peer that knows its last entry to be committed, or holds
-it, has everything that is in it (Log Matching, Raft §5.3), and says so without fetching anything. All others
-fetch it, which may take long; meanwhile the log goes on, and a snapshot that is durable at last changes only what is
-still true then (schedule 5 a):
+The argument. A snapshot holds committed entries only. So a peer that holds the snapshot's last entry, or knows that it
+is committed, has everything in the snapshot (Log Matching, Raft §5.3), and says so without fetching. Any other peer
+fetches the snapshot, which may take long. The log may change meanwhile, so the peer decides again once the snapshot is
+durable (schedule 5 a):
 
-- its last entry is committed here, or held: it becomes the newest snapshot; nothing acknowledged is touched. If it was
-  held and not known to be committed, it is committed.
-- else the log ends below it, or differs there. (A leader's never does.) Nothing that this peer acknowledged to a leader
-  of the snapshot's or a later term can be behind that place: such a leader holds the snapshot's last entry, and
-  AppendEntries matches what is before. So the log is reset, and the reset is durable before anything is answered.
+- If the peer holds or has committed the snapshot's last entry, the snapshot becomes its newest, and no acknowledged
+  entry is touched. The commit index rises to that entry if it was lower.
+- Otherwise the log ends before that entry, or conflicts with it. (A leader's never does.) This peer cannot have
+  acknowledged a later entry to a leader of the snapshot's term or later: such a leader holds the snapshot's last entry,
+  and AppendEntries matches the prefix. So the log is reset, and the reset is durable before any reply.
 
-A follower answers with its commit index: it may have installed an older snapshot than the newest by now, and the
-leader's log may begin there. Asked for the newest alone, it would fetch one after the other under load, for ever.
+A follower replies with its commit index: it may have just installed an older snapshot, and the leader's log may begin
+there. If only the newest snapshot counted, a follower under load would fetch one after another for ever.
 
-What is acknowledged is durable: the file was before the core heard of it, the log or the reset before the answer leaves
-(`SendReply.after`).
+Everything acknowledged is durable: the file before the core learns of it, and the log or the reset before the reply
+leaves (`SendReply.after`).
 
 The log begins at the snapshot before the newest (ADR 10), which leaves slow members a snapshot's worth of entries.
 """
@@ -41,7 +41,7 @@ from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Role
 def handle_install_snapshot(
     state: State, envelope: Envelope, request: InstallSnapshot, now_ms: int, out: list[Effect]
 ) -> InstallSnapshotReply | DropReason:
-    """Raft Fig. 13, receiver implementation; the chunks of 2. to 5. are the shell's."""
+    """Raft Fig. 13, receiver implementation; the shell handles the chunks of steps 2 to 5."""
     refusal = _refusal(state, envelope, request)
     if refusal is not None:
         return refusal
@@ -62,7 +62,7 @@ def handle_install_snapshot(
 
 
 def _refusal(state: State, envelope: Envelope, request: InstallSnapshot) -> DropReason | None:
-    """What no correct leader of our cluster sends."""
+    """Returns why to drop a request that no correct leader of our cluster sends, or None."""
     snapshot, place = request.snapshot, request.snapshot.configuration_id
     if not 0 < snapshot.last.term <= request.term or not 0 <= place.term <= snapshot.last.term:
         return DropReason.MALFORMED
@@ -88,9 +88,9 @@ def _refusal(state: State, envelope: Envelope, request: InstallSnapshot) -> Drop
 
 
 def snapshot_of(state: State, last: EntryId) -> SnapshotMeta | None:
-    """What the state after the entry `last` stands for; None if that entry is not committed here, or not held any more.
+    """Returns the metadata of a snapshot up to `last`; None if that entry is not committed here or no longer held.
 
-    A peer that restarted may know less than its application: what that applied was committed, but its log may lack it.
+    A restarted peer may know less than its application: the applied entries are committed, but its log may lack them.
     """
     if not 0 < last.index <= state.commit_index or not state.log.matches(last):
         return None
@@ -109,13 +109,13 @@ def snapshot_of(state: State, last: EntryId) -> SnapshotMeta | None:
 
 
 def snapshot_stored(state: State, snapshot: SnapshotMeta, out: list[Effect]) -> None:
-    """Decide anew what it means: the log may be elsewhere than when it was begun."""
+    """Handle a durable snapshot against the current log, which may have changed since the snapshot was begun."""
     assert snapshot.last.term <= state.current_term, f"{snapshot.last} was offered in a term that we never had"
     newest = state.snapshot
     if newest is not None and snapshot.last.index <= newest.last.index:
         return
     if state.leading is not None and snapshot.last.index > state.commit_index:
-        return  # begun before it led: a leader commits by counting, and will take a newer one
+        return  # begun before this peer led: a leader commits by counting, and will take a newer snapshot
     if state.log.covers(snapshot.last):
         commit(state, snapshot.last.index, out)
         state.snapshot = snapshot
@@ -123,13 +123,13 @@ def snapshot_stored(state: State, snapshot: SnapshotMeta, out: list[Effect]) -> 
             _compact(state, newest.last.index, out)
     elif snapshot.last.index > state.commit_index:
         if state.role is not Role.FOLLOWER:
-            become_follower(state, out, why="took over a snapshot")  # its log is another, and perhaps who may vote
+            become_follower(state, out, why="took over a snapshot")  # the log changes, and perhaps the voters
         reset_log(state, snapshot, out)
         state.snapshot = snapshot
         out.append(StateReplaced(snapshot=snapshot))
         commit(state, snapshot.last.index, out)
         out.append(Compact(to=snapshot.last.index))
-    # Else it is of no correct leader: it differs from what is committed (Leader Completeness, Raft §5.4).
+    # Otherwise no correct leader sent it: it conflicts with committed entries (Leader Completeness, Raft §5.4).
 
 
 def _compact(state: State, to: LogIndex, out: list[Effect]) -> None:

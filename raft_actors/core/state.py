@@ -1,7 +1,7 @@
 """What a peer knows (Raft Fig. 2, "State").
 
-Here:   `State`, `Leading` and what they are made of; how a state begins; one number from each voter.
-Never:  changes: those of term and role stand in roles.py, those that need the disk in persistence.py.
+Here:   `State`, `Leading` and their parts; restoring a state from disk; collecting one number per voter.
+Never:  state changes: roles.py changes term and role, persistence.py makes the changes that need the disk.
 """
 
 from __future__ import annotations
@@ -43,17 +43,17 @@ class WaitingRead:
 
 @dataclass(slots=True, kw_only=True)
 class Transfer:
-    """Leadership on its way to another voter (dissertation §3.10)."""
+    """A leadership transfer in progress (dissertation §3.10)."""
 
     question_id: int
     to: DirectoryId
     since_ms: int
     term: Term
-    """In which we lead."""
+    """The term in which we lead."""
     told: bool = False
-    """It was told to campaign, at least once."""
+    """Whether TimeoutNow was sent to the target at least once."""
     asked: RpcId | None = None
-    """The call that tells it, while it is under way."""
+    """The TimeoutNow call in flight, if any."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -65,18 +65,18 @@ class Leading:
     """The log's end at the election: once committed up to here, the commit index is the group's true one."""
     since_ms: int
     counted_ms: int
-    """Up to which moment of the leader's clock log time is counted (log_time.py)."""
+    """The leader's clock reading up to which log time is counted (log_time.py)."""
     beat: int = 0
     """Round of the newest messages."""
     reads: deque[WaitingRead] = field(default_factory=deque)
-    """In order of arrival, so `beat` never falls along it."""
+    """Waiting reads in order of arrival, so their `beat` never decreases."""
     transfer: Transfer | None = None
-    """While there is one, the log does not grow."""
+    """The transfer in progress, if any. The log does not grow during a transfer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leader:
-    """Whom we take for the leader of the present term. It may be unlisted."""
+    """The peer that we believe leads the current term. Our configuration may not list it."""
 
     member_id: MemberId
     incarnation: Incarnation
@@ -118,7 +118,7 @@ class State:
     hard_state_seq: WriteSeq = WriteSeq(0)
     """The write that carries the present (term, vote)."""
     durable_index: LogIndex = LogIndex(0)
-    """Entries of the present log up to here are durable here."""
+    """Highest index up to which the current log is durable on this peer's disk."""
     pending_writes: deque[PendingWrite] = field(default_factory=deque)
 
     # Volatile on every peer.
@@ -128,9 +128,9 @@ class State:
     log_time_ms: int = 0
     """Log time as a leader counted it, perhaps this member (log_time.py); 0 after a start."""
     log_time_at: EntryId = GENESIS_ID
-    """The last entry of the log then. With another one the time means nothing."""
+    """The log's last entry when `log_time_ms` was recorded. The time is valid only while that entry is the last."""
     snapshot: SnapshotMeta | None = None
-    """The newest one that is durable here and covers nothing but what is known to be committed."""
+    """The newest snapshot that is durable here and covers only entries known to be committed."""
     timer_generation: int = 0
     last_heard_ms: int | None = None
     """When a leader of the present term was last heard; None when none was, or when it is known to be gone."""
@@ -142,7 +142,7 @@ class State:
     votes: set[DirectoryId] = field(default_factory=set)
     """Directories of the voters that granted the present campaign: a set, so that a duplicate counts once."""
     asked: dict[MemberId, RpcId | None] = field(default_factory=dict)
-    """The voters that the present campaign asks, each with the newest call to it; None: that brought no answer."""
+    """The newest call to each voter in the current campaign; None if that call failed."""
     campaign_not_before_ms: int = 0
     leading: Leading | None = None
     last_rpc_id: RpcId = RpcId(0)
@@ -160,9 +160,9 @@ class State:
         base: EntryId = GENESIS_ID,
         snapshot: SnapshotMeta | None = None,
     ) -> State:
-        """A follower from what its disk held. What was committed after its snapshot, only a leader can say.
+        """Returns a follower restored from disk. Only a leader can tell it what was committed after its snapshot.
 
-        `snapshot` is the newest good one; the log holds its last entry, or begins there.
+        `snapshot` is the newest intact snapshot; the log holds its last entry, or begins there.
         """
         covered, base_stamp_ms = LogIndex(0), 0
         configurations = Configurations(LogIndex(0), genesis.configuration)
@@ -190,7 +190,7 @@ class State:
 
     @property
     def directory_id(self) -> DirectoryId:
-        """Under which we vote and are counted."""
+        """The identity under which this peer votes and is counted."""
         return self.incarnation.directory_id
 
     @property
@@ -200,7 +200,7 @@ class State:
 
 
 def per_voter(state: State, leading: Leading, ours: int, theirs: Callable[[Progress], int]) -> list[int]:
-    """One number for each voter in force, whose answers alone count; ours only if we are one (schedule 1)."""
+    """Returns one number per voter in force. `ours` is included only if this peer is a voter (schedule 1)."""
     directory_id, progress = state.incarnation.directory_id, leading.progress
     return [
         ours if voter.directory_id == directory_id else theirs(progress[voter.directory_id])

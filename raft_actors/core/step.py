@@ -1,7 +1,7 @@
-"""The one door of the core: match an event to its rule, and check the step.
+"""The core's only entry point: dispatch an event to its rule, and check the step.
 
-Here:   what every message goes through first (is it for us, from whom, which term), the dispatch, the check.
-Never:  rules. The name before the dot says in which file one stands.
+Here:   the checks that every message passes first (addressee, sender, term), the dispatch, the invariant check.
+Never:  rules. Each call names the module that holds the rule.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ from raft_actors.core.types import RpcId
 def step(state: State, event: Event) -> list[Effect]:
     """Advance one peer by one event. The only function that writes to a `State`.
 
-    Effects begin in list order; effects.py says what waits for the disk. Raises AssertionError alone.
+    Effects begin in list order; effects.py says what waits for the disk. Raises only AssertionError.
     """
     before = Footprint.of(state)
     out: list[Effect] = []
@@ -72,7 +72,7 @@ def step(state: State, event: Event) -> list[Effect]:
 
 
 def _settle(state: State, now_ms: int, out: list[Effect]) -> None:
-    """What a leader does as soon as it may, whatever brought it about."""
+    """Run the leader's actions that any event may have enabled."""
     if state.leading is not None:
         reads.confirm_reads(state, state.leading, now_ms, out)
         transfer.hand_over(state, state.leading, now_ms, out)
@@ -127,19 +127,18 @@ def _dispatch(state: State, event: Event, out: list[Effect]) -> None:
 
 
 def _beat(state: State, now_ms: int, entry_due_ms: int | None, out: list[Effect]) -> None:
-    """A heartbeat interval is over. A candidate asks again; a leader sees whether a majority still answers, then speaks
-    to all."""
+    """Handle a heartbeat interval: a candidate retries lost requests; a leader checks its quorum, then broadcasts."""
     election.ask_again(state, out)
     if state.leading is not None:
         election.check_quorum(state, state.leading, now_ms, out)
-    if state.leading is not None:  # check quorum may have ended it
+    if state.leading is not None:  # check quorum may have made us step down
         replication.append_when_due(state, state.leading, entry_due_ms, now_ms, out)
         replication.broadcast(state, state.leading, now_ms, out)
         transfer.hand_over(state, state.leading, now_ms, out, again=True)
 
 
 def _why_ignored(state: State, said: Envelope | HelloReceived, out: list[Effect]) -> DropReason | None:
-    """Why a message is not listened to at all, or None. Notes the sender's incarnation on the way.
+    """Returns why a message is ignored, or None. Also records the sender's incarnation.
 
     The sender need not be listed: a follower that lags does not know its leader's configuration yet (dissertation
     §4.1). Whether its answers *count* is decided where something is counted.
@@ -156,7 +155,7 @@ def _why_ignored(state: State, said: Envelope | HelloReceived, out: list[Effect]
 
 
 def _receive_request(state: State, event: RequestReceived, out: list[Effect]) -> None:
-    """Exactly one reply or refusal leaves for each request, behind the writes that its rule issued."""
+    """Send exactly one reply or refusal per request. A reply waits for the writes that its rule issued."""
     envelope = event.envelope
     answer = _why_ignored(state, envelope, out) or _answer(state, envelope, event.now_ms, out)
     if isinstance(answer, DropReason):
@@ -192,7 +191,7 @@ def _receive_reply(state: State, event: ReplyReceived, out: list[Effect]) -> Non
 
 
 def _take_reply(state: State, event: ReplyReceived, out: list[Effect]) -> DropReason | None:
-    """Adopt a higher term from any answer (Fig. 2, All Servers), then let the rule decide what it is worth."""
+    """Adopt a higher term from any reply (Fig. 2, All Servers); otherwise pass the reply to its rule."""
     envelope, directory_id, now_ms = event.envelope, event.envelope.directory_id, event.now_ms
     match envelope.message:
         case PreVote() | RequestVote() | AppendEntries() | InstallSnapshot() | TimeoutNow():
@@ -202,7 +201,7 @@ def _take_reply(state: State, event: ReplyReceived, out: list[Effect]) -> DropRe
         case AppendEntriesReply() | InstallSnapshotReply() as reply:
             return replication.handle_follower_reply(state, envelope, reply, event.rpc_id, now_ms, out)
         case TimeoutNowReply():
-            transfer.timeout_now_lost(state, event.rpc_id)  # who campaigns answers in a later term
+            transfer.timeout_now_lost(state, event.rpc_id)  # a target that campaigns replies with a later term
         case _ if not state.configurations.in_force.is_voter(directory_id):
             return DropReason.NOT_A_VOTER
         case PreVoteReply() as reply:
@@ -213,7 +212,7 @@ def _take_reply(state: State, event: ReplyReceived, out: list[Effect]) -> DropRe
 
 
 def _request_lost(state: State, rpc_id: RpcId) -> None:
-    """This request brought nothing that counts; what it asked or told may be sent again."""
+    """Record that a request got no usable reply, so that it may be retried."""
     transfer.timeout_now_lost(state, rpc_id)
     if state.leading is not None:
         for progress in state.leading.progress.values():

@@ -1,16 +1,16 @@
 """Handing leadership over to a member that is told to campaign at once (dissertation §3.10).
 
-Here:   the leader's side (whom, when to tell it, when to give up) and the member's side of TimeoutNow.
+Here:   the leader's side (the target, when to tell it, when to give up) and the target's side of TimeoutNow.
 Never:  votes and terms (election.py): a transfer is an election like any other, only begun at a good moment.
 
 Why it is safe: it adds no way to become leader. The target asks for votes in a new term and needs a majority that
 holds no newer log than its own, as always (Raft §5.4.1). All that TimeoutNow takes away is the waiting: the silence of
 an election timeout and the pre-vote, both of which only protect a leader that wants to stay.
 
-Why it ends well: the leader takes no commands and no changes meanwhile, so the target reaches the log's end and stays
-there. TimeoutNow names that end, and who has another one does not obey: a copy that Ray held through a partition does
-not depose a leader that went on. One shortest election timeout after it began, a leader that still leads takes commands
-again ("abort the transfer and resume", §3.10): the target has failed, or will not win.
+Why it terminates: the leader accepts no commands or changes meanwhile, so the target reaches the log's end and stays
+there. TimeoutNow names that end, and a member whose log ends elsewhere does not campaign: a copy that Ray held through
+a partition cannot depose a leader that moved on. After the minimum election timeout, a leader that still leads accepts
+commands again ("abort the transfer and resume", §3.10): the target has failed, or will not win.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def transfer_leadership(state: State, question_id: int, to: DirectoryId | None, 
 
 
 def _target(state: State, leading: Leading, to: DirectoryId | None) -> DirectoryId | TransferEnd:
-    """The one that was named, or the one with the most of our log; a voter in force in any case, and not ourselves."""
+    """Returns the named target, or else the best replicated; it must be a voter in force other than this peer."""
     if leading.transfer is not None:
         return TransferEnd.ANOTHER_UNDER_WAY
     others = [
@@ -56,9 +56,9 @@ def _target(state: State, leading: Leading, to: DirectoryId | None) -> Directory
 
 
 def hand_over(state: State, leading: Leading, now_ms: int, out: list[Effect], *, again: bool = False) -> None:
-    """Tell the target when it holds all of our log (§3.10, 2. and 3.); give up after one shortest election timeout.
+    """Send TimeoutNow once the target has our log (§3.10, 2. and 3.); give up after the minimum election timeout.
 
-    `again`: also if it was told before and nothing came of that call. At most once a heartbeat.
+    `again` allows a retry if the previous call had no effect. It is set at most once per heartbeat.
     """
     transfer = leading.transfer
     if transfer is None:
@@ -76,7 +76,7 @@ def hand_over(state: State, leading: Leading, now_ms: int, out: list[Effect], *,
 
 
 def timeout_now_lost(state: State, rpc_id: RpcId) -> None:
-    """This call brought no campaign: no answer, or a refusal. The next heartbeat may try again."""
+    """Record that a TimeoutNow call was lost or refused. The next heartbeat may retry it."""
     if state.leading is not None and state.leading.transfer is not None and state.leading.transfer.asked == rpc_id:
         state.leading.transfer.asked = None
 
@@ -87,9 +87,9 @@ def timeout_now_lost(state: State, rpc_id: RpcId) -> None:
 def handle_timeout_now(
     state: State, envelope: Envelope, request: TimeoutNow, now_ms: int, out: list[Effect]
 ) -> TimeoutNowReply | DropReason:
-    """ "The target server starts a new election", as a voter in force that the leader described rightly (§3.10).
+    """ "The target server starts a new election" (§3.10), if it is a voter in force with the leader's term and log.
 
-    The answer carries the new term, so the old leader follows it at once; it waits for the own vote to be durable.
+    The reply carries the new term, so the old leader steps down at once. It is sent once our own vote is durable.
     """
     last = request.last_entry
     if not 0 <= last.term <= request.term or not 0 <= last.index <= COUNT_MAX:
@@ -97,7 +97,7 @@ def handle_timeout_now(
     if is_second_leader(state, envelope):
         return DropReason.SECOND_LEADER
     of_our_term = request.term == state.current_term
-    if request.term >= state.current_term:  # who leads our term or a later one spoke, as with AppendEntries
+    if request.term >= state.current_term:  # the sender leads our term or a later one, as with AppendEntries
         follow(state, envelope, now_ms, out)
     campaigns = (
         of_our_term

@@ -1,4 +1,4 @@
-"""The small vocabulary of the core: who, when and where in the log; and the few numbers that its rules need."""
+"""The core's basic types: identities, terms and log positions, and the few settings that its rules need."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ MemberId = NewType("MemberId", int)
 """A place in the group, 0, 1, 2 ...; it outlives the disk that serves it. Used for addresses, never for counting."""
 
 DirectoryId = NewType("DirectoryId", bytes)
-"""16 random bytes, drawn when a data directory is first opened: who holds the promises. Used for every count."""
+"""16 random bytes, drawn when a data directory is first opened. Identifies the promising disk in every count."""
 
 Term = NewType("Term", int)
 """Raft's logical clock (Raft §5.1). 0 is before the first election."""
@@ -30,7 +30,7 @@ RequestId = NewType("RequestId", int)
 DIRECTORY_ID_BYTES: Final = 16
 
 VACANT: Final = DirectoryId(bytes(DIRECTORY_ID_BYTES))
-"""Stands in a configuration at a place that waits for a directory. None is ever drawn as this (docs/adr/0013)."""
+"""The directory id of a vacant place in a configuration. No real directory ever gets it (docs/adr/0013)."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -42,7 +42,7 @@ class EntryId:
 
 
 GENESIS_ID: Final = EntryId(Term(0), LogIndex(0))
-"""What stands before the first entry of every log of a group."""
+"""The position before the first entry of every log of a group."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,7 +65,7 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CoreSettings:
-    """Limits and times of the rules; the reasons stand in raft_actors/config.py."""
+    """Limits and timeouts of the rules; raft_actors/config.py explains the values."""
 
     election_timeout_ms_min: int = 600
     check_quorum_ms: int = 1200

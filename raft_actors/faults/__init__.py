@@ -1,6 +1,6 @@
-"""Faults between the parts of a group: what may happen to messages, processes, disks, said once for worlds and for Ray.
+"""Fault injection for a group's messages, processes and disks: one model for simulated worlds and for Ray.
 
-What needs Ray is found when it is first asked for, so that the plan loads without it.
+Names that need Ray are imported on first use, so that the plan loads without Ray.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Faults at will, from any driver: `raft_actors.faults.connect(name)`.
+"""Injects faults from any driver: `raft_actors.faults.connect(name)`.
 
-Never:  how they are done (injector.py, node_agent.py).
+Never:  how faults are carried out (injector.py, node_agent.py).
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ Only: TypeAlias = Literal["peer", "server"]
 """One of a member's two processes."""
 
 TALK_S: Final = 15.0
-"""How long the injector may take until all processes obey."""
+"""Seconds that the injector may take to bring a change to all processes."""
 FOR_S: Final = 60.0
-"""A fault of a process ends by itself after so long, unless it is told otherwise."""
+"""Default duration of a process fault, in seconds."""
 POLL_S: Final = 0.02
 
 
 class Faults(Words[str | None]):
-    """The fault injector of one group. Every word returns when all processes that are awake obey it.
+    """A handle to a group's fault injector. A rule change returns once all responsive processes have applied it.
 
-    A member is its number, its server `"s0"`, a client its label (`kv.connect(..., label="c1")`). What happens to
-    messages is said by the words of `Words`: partition, isolate, cut, drop, delay, reorder, duplicate, unreliable,
+    Name a member by its number, its server as `"s0"`, a client by its label (`kv.connect(..., label="c1")`). Message
+    faults are inherited from `Words`: partition, isolate, cut, drop, delay, reorder, duplicate, unreliable,
     long_reordering, long_delays. They return the fault's id, for `remove`.
     """
 
@@ -66,21 +66,21 @@ class Faults(Words[str | None]):
         return fault
 
     def obey(self, *rules: Rule) -> str | None:
-        """Exactly these rules (raft_actors.faults.rules) are in force now; the id of the one fault that they are."""
+        """Replaces all rules with these (raft_actors.faults.rules). They count as one fault; returns its id."""
         fault: str | None = self._ask("obey", rules)
         return fault
 
     def remove(self, fault: str | None) -> None:
-        """Take back this fault's rules."""
-        if fault is not None:  # as of a profile that was switched off
+        """Removes this fault's rules."""
+        if fault is not None:  # switching a profile off returns None
             self._ask("remove", fault)
 
     def heal(self) -> None:
-        """The network is whole again, and what was held goes."""
+        """Removes all network rules and releases the held messages."""
         self._ask("heal")
 
     def counts(self) -> list[dict[str, Any]]:
-        """Rows per link, method and leg: how many messages, how many bytes, what became of them."""
+        """Returns a row per link, method and leg, with the number of messages, their bytes and their fates."""
         return list(self._ask("counts"))
 
     # -- single messages ----------------------------------------------------------------------------------------------
@@ -96,7 +96,7 @@ class Faults(Words[str | None]):
         ]
 
     def wait_for_held(self, count: int = 1, *, timeout_s: float = 10.0, **where: Unpack[Where]) -> list[HeldCall]:
-        """Messages that `held` finds, once there are `count`. Raises `FaultFailed` if that does not happen in time."""
+        """Waits until `held` finds at least `count` messages and returns them. Raises `FaultFailed` on timeout."""
         deadline_s = time.monotonic() + timeout_s
         while len(found := self.held(**where)) < count:
             if time.monotonic() > deadline_s:
@@ -108,24 +108,24 @@ class Faults(Words[str | None]):
         return found
 
     def let_go(self, *calls: HeldCall) -> None:
-        """These may arrive now, though the link stays cut."""
+        """Delivers these held messages, though the link stays cut."""
         self._ask("end_held", calls, True)
 
     def lose(self, *calls: HeldCall) -> None:
-        """These never arrive."""
+        """Drops these held messages."""
         self._ask("end_held", calls, False)
 
     # -- processes, disks, nodes --------------------------------------------------------------------------------------
 
     def kill(self, *nodes: Node, only: Only | None = None, stay_down: bool = False) -> None:
-        """SIGKILL members' processes, or one of the two of each, or servers ("s0"), all at once. Ray starts them again.
+        """Sends SIGKILL to members (both processes, or `only` one) or servers ("s0"), all at once. Ray restarts them.
 
-        stay_down: the members do not run before `restart`: processes are started, and wait for their data directory.
+        stay_down: keeps the members down until `restart`; their new processes wait for the data directory.
         """
         self._do_all("kill", nodes, only, stay_down)
 
     def remove_actor(self, node: Node, *, only: Only | None = None) -> None:
-        """End a member's actors for good, as Ray does with those that it gives up; the keeper makes them anew."""
+        """Kills a member's actors without a restart, as when Ray gives up on them. The keeper recreates them."""
         self._do("remove_actor", node, only)
 
     def restart(self, *nodes: Node) -> None:
@@ -133,69 +133,69 @@ class Faults(Words[str | None]):
         self._do_all("restart", nodes)
 
     def pause(self, node: Node, *, only: Only | None = None, for_s: float = FOR_S) -> None:
-        """SIGSTOP, until `resume`, or for so long."""
+        """Stops the node's processes with SIGSTOP, until `resume` or for `for_s` seconds."""
         self._do("last", node, "pause", for_s, only)
 
     def resume(self, node: Node) -> bool:
-        """SIGCONT; whether it stood still."""
+        """Ends `pause` with SIGCONT. Returns whether the node was still paused."""
         return bool(self._do("end_fault", node, "pause"))
 
     def slow(
         self, node: Node, *, stop_ms: int = 50, run_ms: int = 50, only: Only | None = None, for_s: float = FOR_S
     ) -> None:
-        """A machine that is too busy: its processes stand still in turn, until `hasten`, or for so long."""
+        """Imitates a busy machine: keeps stopping and resuming the processes, until `hasten` or for `for_s` seconds."""
         self._do("last", node, "slow", for_s, only, stop_ms, run_ms)
 
     def hasten(self, node: Node) -> bool:
-        """End it; whether it lasted still."""
+        """Ends `slow`. Returns whether the fault was still active."""
         return bool(self._do("end_fault", node, "slow"))
 
     def fail_disk(self, node: Node, *, for_s: float = FOR_S) -> None:
-        """Every write of the peer's process to a file fails, until `mend_disk`, for so long, or until it ended."""
+        """Makes the peer's file writes fail, until `mend_disk`, for `for_s` seconds, or until its process ends."""
         self._do("last", node, "fail_disk", for_s, None)
 
     def mend_disk(self, node: Node) -> bool:
-        """End it; whether it lasted still."""
+        """Ends `fail_disk`. Returns whether the fault was still active."""
         return bool(self._do("end_fault", node, "fail_disk"))
 
     def fill_object_store(self, node: Node, *, for_s: float = FOR_S) -> None:
-        """Take and hold the object store of the member's node, until `free_object_store`, or for so long.
+        """Keeps the object store of the member's node full, until `free_object_store` or for `for_s` seconds.
 
-        What others put there waits, and then goes to the file system: Ray refuses nothing.
+        Puts by other processes wait and then spill to the file system: Ray refuses none.
         """
         self._do("last", node, "fill_object_store", for_s, None)
 
     def free_object_store(self, node: Node) -> bool:
-        """End it; whether it lasted still."""
+        """Ends `fill_object_store`. Returns whether the fault was still active."""
         return bool(self._do("end_fault", node, "fill_object_store"))
 
     def wipe(self, node: Node) -> None:
-        """Kill a member and empty its disk. Its next peer, which Ray starts, counts nowhere until it is replaced."""
+        """Kills a member and empties its directory. The restarted peer counts in no quorum until it is replaced."""
         self._do("wipe", node)
 
     def damage(self, node: Node, what: Literal["log", "snapshot"] = "log") -> str:
-        """Kill a member and flip a bit in the first half of one of its files; which, and where."""
+        """Kills a member and flips a bit in the first half of one of its files. Returns the file's name and offset."""
         return str(self._do("damage", node, what))
 
     def kill_node(self, node: Node) -> None:
-        """SIGKILL the raylet on the member's node, and with it, a little later, all that runs there."""
+        """Sends SIGKILL to the raylet on the member's node. The node's other Ray processes die a little later."""
         self._do("kill_node", node)
 
     # -- the run ------------------------------------------------------------------------------------------------------
 
     def faults(self) -> list[dict[str, Any]]:
-        """All faults until now, as rows of a run's frame `faults`; `params["bit"]` says whether one did anything."""
+        """Returns all faults so far as rows of a run's `faults` frame; `params["bit"]` says if a fault took effect."""
         return list(self._ask("faults"))
 
     def check(self) -> None:
-        """Raises `FaultsIneffective` if one certainly did nothing: what ran meanwhile shows nothing then."""
+        """Raises `FaultsIneffective` if a fault definitely had no effect, in which case the run proves nothing."""
         ineffective = self._ask("ineffective")
         if ineffective:
             said = "; ".join(f"{row['fault_id']} {row['kind']} {row['target']}" for row in ineffective)
             raise FaultsIneffective(f"{said}: nothing was touched, the run is void", faults=ineffective)
 
     def followers(self) -> list[Node]:
-        """The nodes that obey now: members, and clients that are connected."""
+        """Returns the nodes that follow the injector now: members and connected clients."""
         return list(self._ask("followers"))
 
     def close(self) -> None:
@@ -205,7 +205,7 @@ class Faults(Words[str | None]):
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _do_all(self, action: str, nodes: Sequence[Node], *arguments: Any) -> None:
-        """Does it to all nodes at once. Raises the first failure when all are done."""
+        """Runs the action on all nodes at once. Raises the first failure after all have finished."""
         refuse_in_a_fork()
         begun = [self._injector.do.remote(action, node, *arguments) for node in nodes]
         failures = []
@@ -238,10 +238,10 @@ class Faults(Words[str | None]):
 
 
 def connect(name: str = "default", *, seed: int = 0, timeout_s: float = 10.0) -> Faults:
-    """The fault injector of a group that was started with `faults=True`; the first call makes it.
+    """Returns the fault injector of a group that was started with `faults=True`. The first call creates it.
 
-    seed: of all its random generators, for the call that makes it. timeout_s: for the members to obey once the
-    injector's process is there, which Ray may take seconds to start. Returns when every member that has an actor obeys.
+    Waits until every running member follows it. seed: seeds its random generators, if this call creates it. timeout_s:
+    how long the members may take once the injector's process is up, which may itself take Ray seconds.
     Raises `FaultsNotEnabled`, `UnknownGroup`, `RayNotInitialised`, `FaultFailed`.
     """
     check_group(name)
@@ -258,10 +258,10 @@ def connect(name: str = "default", *, seed: int = 0, timeout_s: float = 10.0) ->
         injector, was_made = create_or_find(
             faults_name(name), lambda: actor_class.remote(name, options.get("data_dir"), seed, here)
         )
-    except ValueError as refusal:  # the one before ended a moment ago, and Ray has not given its name free
+    except ValueError as refusal:  # the previous injector has just ended, and Ray has not yet released its name
         raise FaultFailed(f"the fault injector of group {name!r} was not made ({refusal}): connect again") from refusal
     if was_made:
-        time.sleep(2 * LOOK_S)  # clients that are there already look for it now and then
+        time.sleep(2 * LOOK_S)  # clients that are already connected poll for the injector
     faults = Faults(name, injector)
     faults.followers()  # answered when its process is there
     deadline_s = time.monotonic() + timeout_s
@@ -273,6 +273,6 @@ def connect(name: str = "default", *, seed: int = 0, timeout_s: float = 10.0) ->
 
 
 def _running(group: str) -> set[Node]:
-    """Members that take part now. One that does not answer, or waits for its directory, follows when it comes up."""
+    """Returns the members that take part now. A member that is silent or waits for its directory subscribes later."""
     takes_part = {PeerState.RUNNING.value, PeerState.RECOVERING.value}
     return {int(row.member_id) for row in member_rows(group, 1.0) if row.peer and row.peer["state"] in takes_part}

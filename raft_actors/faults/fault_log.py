@@ -1,10 +1,10 @@
-"""Which faults there were, from when to when, and whether they took effect.
+"""The record of a run's faults: when each began and ended, and whether it took effect.
 
-Never:  doing them (injector.py, node_agent.py), clocks.
+Never:  injecting faults (injector.py, node_agent.py), clocks.
 
-A fault that does nothing makes a test pass that tests nothing. So each says whether it took effect. Of rules: whether
-each of them touched at least one message in its scope while it held; one that let `CALLS_ENOUGH` pass certainly did
-not. Of what is done to processes, disks and nodes: what was seen afterwards.
+A fault that does nothing lets a test pass without testing anything. A network fault took effect if each of its rules
+touched at least one message in its scope while in force; it definitely did not if a rule let `CALLS_ENOUGH` messages
+pass and touched none. A process, disk or node fault is judged by what was observed afterwards.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from raft_actors.faults.rules import Cut, Message, Part, Rule
 from raft_actors.faults.transit import Report
 
 CALLS_ENOUGH: Final = 200
-"""A rule that has touched none of so many messages in its scope had no effect."""
+"""A rule that touches none of this many messages in its scope is ineffective."""
 PROCESSES_MAX: Final = 4096
-"""Processes with counts of their own; those of older ones are added together."""
+"""Maximum number of processes that are counted separately; the counts of older processes are merged."""
 FAULTS_MAX: Final = 100_000
-"""Faults of one run."""
+"""Maximum number of faults in one run."""
 
 Counts: TypeAlias = Mapping[Message, Mapping[str, int]]
-"""Per link, method and part: columns of `Plan.counts`."""
+"""The columns of `Plan.counts`, per link, method and part."""
 
 
 class Totals:
@@ -77,13 +77,13 @@ class Fault:
     ended_ns: int | None = None
     rules: tuple[Rule, ...] = ()
     before: Counts = field(default_factory=dict)
-    """Counts when its rules came into force; nothing once it has ended."""
+    """The counts when the rules came into force; empty once the fault has ended."""
     offered: int = 0
-    """Messages in the scope of its rules, but for those that do nothing to a message."""
+    """Messages in the scope of the fault's rules, ignoring rules that do nothing to a message."""
     touched: int = 0
-    """Messages to which something happened that its rules say."""
+    """Messages that met a fate which the fault's rules prescribe."""
     took_effect: bool | None = None
-    """None: not known; too few messages came its way, or it does nothing to a message."""
+    """None if unknown: too few messages were in scope, or the fault does nothing to messages."""
 
     def row(self) -> dict[str, object]:
         params = {**self.params, "bit": self.took_effect}
@@ -103,7 +103,7 @@ class FaultLog:
     """All faults of one injector."""
 
     def __init__(self, injector: int = 1) -> None:
-        """`injector`: which one of its run. The first one's ids are f1, f2; its successor's f2.1, f2.2."""
+        """`injector` numbers the injectors of a run. The first issues the ids f1, f2; the second f2.1, f2.2."""
         self._prefix = "f" if injector == 1 else f"f{injector}."
         self.faults: list[Fault] = []
 
@@ -132,7 +132,7 @@ class FaultLog:
         return fault
 
     def look(self, rules: Iterable[Rule], counts: Counts, now_ns: int) -> None:
-        """These rules are in force now, and so much was counted: a fault without any of its rules has ended."""
+        """Updates the open faults from `counts`, and ends each fault that has no rule left in `rules`."""
         in_force = set(rules)
         for fault in self.faults:
             if fault.rules and fault.ended_ns is None:
@@ -149,7 +149,7 @@ class FaultLog:
 
 
 def _measure(fault: Fault, counts: Counts) -> None:
-    """Counts the messages in its scope since it began. It took effect when each of its rules did."""
+    """Counts the messages in the fault's scope since it began. A fault took effect if each of its rules did."""
     fault.offered = fault.touched = 0
     by_rule = {rule: _RuleCounts(column) for rule in fault.rules if (column := touches(rule)) is not None}
     for message, columns in counts.items():
@@ -171,7 +171,7 @@ class _RuleCounts:
 
     column: str
     reached: int = 0
-    """Messages in its scope that no other kind of rule had lost."""
+    """Messages in the rule's scope that no other kind of rule dropped first."""
     touched: int = 0
 
     def count(self, since: Mapping[str, int]) -> None:
@@ -187,5 +187,5 @@ class _RuleCounts:
 
 
 def touches(rule: Rule) -> str | None:
-    """The column of `Plan.counts` that this rule raises."""
+    """Returns the column of `Plan.counts` that this rule increments."""
     return "held" if isinstance(rule, Cut) and rule.held else rule.counted_as

@@ -1,10 +1,10 @@
-"""The fault injector of a group: an actor that holds the plan, and has all processes obey it.
+"""A group's fault injector: an actor that holds the plan and distributes it to all processes.
 
 Never:  what a rule does (rules.py, plan.py), how calls travel (wire.py), what is done to processes (process_faults.py).
 
-A word returns when all processes that are awake obey it: messages that are sent from then on meet the new rules. A
-process is awake while it asks for orders again and again. One that does not is dead or stopped: it gets its orders
-before its first message when it begins anew (wire.py), late when it is resumed (so `resume` waits for it).
+A rule change returns once all awake processes have applied it, so later messages meet the new rules. A process is awake
+while it keeps polling for orders; otherwise it is dead or paused. A restarted process gets its orders before it sends
+its first message (wire.py). A resumed process gets them late, so `resume` waits for that.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ from raft_actors.process import log_to_stderr, prefer_this_process
 
 TICK_S: Final = 0.1
 AWAKE_TICKS: Final = 30
-"""A process that has not asked for so long is not waited for."""
+"""Ticks without a poll after which the injector stops waiting for a process."""
 KNOWN_TICKS: Final = 600
-"""And after that not known any more. Until then orders about its held messages are kept for it."""
+"""Ticks without a poll after which the injector forgets a process and the orders about its held messages."""
 
 LOG: Final = logging.getLogger("raft_actors.faults")
 NEWS_S: Final = 1.0
-"""A question for orders is answered after that at the latest."""
+"""Maximum seconds that a poll for orders waits for a change."""
 WRITE_S: Final = 1.0
-"""A fault that has ended is in the run after that at the latest, though the injector dies."""
+"""Seconds between two writes of ended faults to the run, where they survive a crash of the injector."""
 METHODS: Final = frozenset(
     {
         *RPCS.values(),
@@ -53,7 +53,7 @@ METHODS: Final = frozenset(
         *(kind.method for kind in OperationKind),
     }
 )
-"""Methods that members call of each other, and clients of servers."""
+"""Methods that members call on each other, and that clients call on servers."""
 
 
 @dataclass(slots=True)
@@ -63,35 +63,35 @@ class Subscriber:
     report: Report
     seen_tick: int
     ended: dict[int, bool] = field(default_factory=dict)
-    """Held messages that wait no more, as in `Orders`, until the process reports them no more."""
+    """Held messages to deliver or drop, as in `Orders`. Each stays here until the process stops reporting it."""
 
 
 class Subscribers:
-    """The processes that ask for orders: their last reports, and the held messages that each has to let go or to lose.
+    """The processes that poll for orders: their last reports, and the held messages that each must deliver or drop.
 
-    Time is counted in the injector's own ticks: when its loop stands still for seconds, no subscriber counts as asleep.
+    Time is counted in the injector's own ticks, so a stall of its event loop makes no subscriber look asleep.
     """
 
     def __init__(self, stands_still: Callable[[Node, int], bool]) -> None:
-        """`stands_still`: whether this node's process of that pid was stopped by our own hand: it is not waited for
-        until it goes on, and then at once."""
+        """`stands_still(node, pid)` tells whether the injector has paused that process. The injector does not wait for
+        a paused process, but counts it as awake as soon as it resumes."""
         self._stands_still = stands_still
         self._by_process: dict[str, Subscriber] = {}
         self._tick = 0
         self.members: set[int] = set()
-        """Members that followed at some time."""
+        """Members that have ever subscribed."""
 
     def tick(self) -> None:
-        """`TICK_S` more have passed, by a loop that runs."""
+        """Advances time by `TICK_S` and forgets the subscribers that have been silent too long."""
         self._tick += 1
         for process, subscriber in list(self._by_process.items()):
             if self._stands(subscriber):
-                subscriber.seen_tick = self._tick  # that it does not ask is our doing
+                subscriber.seen_tick = self._tick  # silent only because the injector paused it
             elif self._tick - subscriber.seen_tick >= KNOWN_TICKS:
                 del self._by_process[process]
 
     def take(self, report: Report) -> Subscriber:
-        """Takes a report. Another process of its node that has stopped asking is forgotten."""
+        """Records a report. A new process replaces those of the same node that have stopped polling."""
         if isinstance(report.node, int):
             self.members.add(report.node)
         subscriber = self._by_process.get(report.process)
@@ -107,28 +107,28 @@ class Subscribers:
         return subscriber
 
     def answered(self, subscriber: Subscriber) -> None:
-        """Notes that its question waited here until now, so that it could not ask meanwhile."""
+        """Marks the subscriber as seen: it could not poll again while its last poll was waiting here."""
         subscriber.seen_tick = self._tick
 
     def forget(self, process: str) -> None:
         self._by_process.pop(process, None)
 
     def forget_pid(self, node_id: str, pid: int) -> None:
-        """This process was killed, with all that followed in it: no caller waits for it any more."""
+        """Forgets all subscribers in a killed process, so that no caller waits for them."""
         for process, subscriber in list(self._by_process.items()):
             if (subscriber.report.node_id, subscriber.report.pid) == (node_id, pid):
                 del self._by_process[process]
 
     def of(self, process: str) -> Subscriber | None:
-        """The subscriber that this process is, if it is one."""
+        """Returns this process's subscriber, or None."""
         return self._by_process.get(process)
 
     def awake(self) -> list[Subscriber]:
-        """Subscribers that are waited for."""
+        """Returns the subscribers that a rule change waits for."""
         return [subscriber for subscriber in self.there() if not self._stands(subscriber)]
 
     def there(self) -> list[Subscriber]:
-        """Those, and the ones that stand still by our hand: what they hold is held still."""
+        """Returns the awake subscribers and the paused ones, which still hold their messages."""
         return [subscriber for subscriber in self._by_process.values() if self._asks(subscriber)]
 
     def _asks(self, subscriber: Subscriber) -> bool:
@@ -142,7 +142,7 @@ class FaultInjector:
     """Runs the fault plan of one group. All methods are coroutines on one loop."""
 
     def __init__(self, group: str, data_dir: str | None, seed: int, node_id: str) -> None:
-        """`node_id`: of Ray, where the injector is; that node is never killed."""
+        """`node_id` is the Ray node that the injector runs on; that node is never killed."""
         prefer_this_process()
         log_to_stderr()
         self._group = group
@@ -158,7 +158,7 @@ class FaultInjector:
         self._subscribers = Subscribers(self._process_faults.stands_still)
         self._tasks: list[asyncio.Task[None]] = []
         self._written: set[str] = set()
-        """Ids of the faults that are in the run."""
+        """Ids of the faults already written to the run."""
         self._writing = asyncio.Lock()
 
     # -- subscribers --------------------------------------------------------------------------------------------------
@@ -187,7 +187,7 @@ class FaultInjector:
             self._subscribers.tick()
 
     async def leave(self, process: str) -> None:
-        """It follows no more; what it counted stays."""
+        """Unsubscribes the process and keeps its counts."""
         self._subscribers.forget(process)
 
     def _gone(self, node_id: str, pid: int) -> None:
@@ -197,7 +197,7 @@ class FaultInjector:
         return tuple(subscriber.report.node for subscriber in self._subscribers.awake())
 
     async def _tell(self) -> None:
-        """Has all processes that are awake obey the present rules, and takes a report from each."""
+        """Waits until every awake process has applied the current rules and sent a fresh report."""
         async with self._changed:
             self._version += 1
             version = self._version
@@ -208,25 +208,25 @@ class FaultInjector:
     # -- rules --------------------------------------------------------------------------------------------------------
 
     async def add(self, word: str, rules: tuple[Rule, ...]) -> str | None:
-        """Add rules as `Plan.add` does; returns the fault's id, None where the word took rules back."""
+        """Adds rules as `Plan.add` does. Returns the fault's id, or None if the call only removed rules."""
         return await self._change(word, rules, {"rules": [rule.row() for rule in rules]})
 
     async def obey(self, rules: tuple[Rule, ...]) -> str | None:
-        """Have exactly these rules in force; returns the fault's id, None where there are none."""
+        """Replaces all rules with these. Returns the fault's id, or None if `rules` is empty."""
         return await self._change("rules", rules, {"count": len(rules)}, instead=True)
 
     async def _change(
         self, word: str, rules: tuple[Rule, ...], params: Mapping[str, object], *, instead: bool = False
     ) -> str | None:
-        """`instead`: these rules are all that there are, and the faults before have ended."""
+        """Adds the rules as one fault. With `instead` they replace all other rules, whose faults end."""
 
         def change(plan: Plan) -> None:
             plan.obey(rules) if instead else plan.add(word, *rules)
 
-        change(Plan(self._plan.rules))  # what is refused was never said
+        change(Plan(self._plan.rules))  # a dry run, so that a refused change leaves no trace
         await self._check(rules)
-        await self._tell()  # counts up to here are no doing of the new rules
-        # Nothing is awaited from here to the fault's row, so that no other driver's word comes in between.
+        await self._tell()  # earlier messages must not count for the new rules
+        # Nothing is awaited until the fault is logged, so that no other driver's change can interleave.
         before, rules_before = self._totals.counts(), self._plan.rules
         change(self._plan)
         self._fault_log.look(() if instead else self._plan.rules, before, now_ns())  # what was replaced has ended
@@ -255,19 +255,19 @@ class FaultInjector:
                     raise FaultFailed(f"there is no {node!r} in group {self._group!r}: nothing was changed")
 
     async def _may_be(self, node: Node) -> bool:
-        """Whether it is a member, a server, or a client, which may come later."""
+        """Whether the node is an existing member or server, or any client: a client may connect later."""
         number = place_of(node)
         if not isinstance(number, int) or number in self._subscribers.members:
             return True
         return await asyncio.to_thread(find_actor, peer_name(self._group, MemberId(number))) is not None
 
     async def heal(self) -> None:
-        """No rule is left; what was held goes."""
+        """Removes all rules and releases the held messages."""
         self._plan.heal()
         await self._settle()
 
     async def remove(self, fault_id: str) -> None:
-        """Take back the rules of this fault, but for those that were said again since."""
+        """Removes this fault's rules, except those that a later, still active fault has added again."""
         numbers = [number for number, fault in enumerate(self._fault_log.faults) if fault.fault_id == fault_id]
         if not numbers:
             raise FaultFailed(f"there was no fault {fault_id!r}: nothing was taken back")
@@ -292,7 +292,7 @@ class FaultInjector:
         return sorted(found, key=lambda each: (each.since_ms, each.number))
 
     async def end_held(self, calls: Sequence[HeldCall], arrive: bool) -> None:
-        """Let these arrive, or lose them."""
+        """Delivers these held messages if `arrive`, otherwise drops them."""
         for call in calls:
             subscriber = self._subscribers.of(call.process)
             if subscriber is None:
@@ -301,19 +301,19 @@ class FaultInjector:
         await self._tell()
 
     async def counts(self) -> list[dict[str, int | str]]:
-        """Per link, method and part, as `Plan.counts`: what became of all messages until now."""
+        """Returns the fates of all messages so far, per link, method and part, like `Plan.counts`."""
         await self._tell()
         return self._totals.rows()
 
     # -- processes, disks, nodes --------------------------------------------------------------------------------------
 
     async def do(self, action: str, node: Node, *arguments: Any) -> Any:
-        """Something to this node's processes, disk or machine; see `ProcessFaults.do`."""
+        """Runs an action on this node's processes, disk or machine; see `ProcessFaults.do`."""
         if action == "last":
-            await self._tell()  # what it did before it stands still is no doing of what is said meanwhile
+            await self._tell()  # messages from before a pause must not count for rules added during it
         done = await self._process_faults.do(action, node, *arguments)
         if action == "end_fault":
-            await self._tell()  # a process that goes on obeys what was said meanwhile
+            await self._tell()  # a resumed process applies the rule changes that it missed
         return done
 
     # -- the run ------------------------------------------------------------------------------------------------------
@@ -328,7 +328,7 @@ class FaultInjector:
         return [fault.row() for fault in self._fault_log.ineffective()]
 
     async def close(self) -> list[dict[str, object]]:
-        """End every fault, write all into the group's run if there is one; the rows."""
+        """Ends every fault, writes all faults to the group's run if there is one, and returns their rows."""
         self._plan.heal()
         await self._process_faults.expire()
         await asyncio.gather(self._process_faults.end_all(), self._settle())
@@ -345,7 +345,7 @@ class FaultInjector:
                 LOG.warning("group=%s its faults are not in the run yet: %s", self._group, failure)
 
     async def _write(self, faults: Sequence[Fault]) -> None:
-        """Into the run, if there is one: those of these that are not there."""
+        """Writes these faults to the run, if there is one, skipping those already written."""
         async with self._writing:
             recorder = await asyncio.to_thread(find_recorder, self._group)
             if recorder is None:
@@ -359,7 +359,7 @@ class FaultInjector:
 
 
 def _in_run(row: Mapping[str, object], offset_ns: int) -> dict[str, object]:
-    """The row with times of the run's clock."""
+    """Returns the row with its times converted to the run's clock."""
     times = {name: row[name] for name in ("t_start", "t_end")}
     moved = {name: None if at is None else int(str(at)) + offset_ns for name, at in times.items()}
     return {**row, **moved}
@@ -386,7 +386,7 @@ RayFaultInjector: Any = ray.remote(FaultInjector)
 
 def injector_actor_options(group: str) -> dict[str, Any]:
     return {
-        **detached(faults_name(group), max_restarts=0),  # a second life would know nothing of the first one's faults
+        **detached(faults_name(group), max_restarts=0),  # a restarted injector would have lost its faults
         "max_concurrency": 1000,  # all processes wait for news here
         "enable_task_events": False,
     }

@@ -1,10 +1,10 @@
-"""Faults of processes, disks and memory of one machine, done by an actor on it.
+"""An actor that injects process, disk and memory faults on its own machine. The faults are real, not simulated.
 
-Never:  to whom and when (process_faults.py). All of it is real.
+Never:  choosing the target and the time (process_faults.py).
 
-It ends only processes of Ray's workers and the raylet that started it, each by its pid and only after a look at what it
-is. What lasts is undone when its time is over or the agent's work is (`let_go`); and a process that
-stands still, or whose disk fails, goes on when its time is over, though the agent itself has died.
+The agent kills only Ray workers and the raylet that started it, each by pid and only after checking what the process
+is. A lasting fault is undone when it expires or on `let_go`. A pause or a disk failure expires on time even if the
+agent itself has died.
 """
 
 from __future__ import annotations
@@ -38,27 +38,27 @@ from raft_actors.storage.inspection import member_path
 Undo = Callable[[], None]
 
 GONE_S: Final = 10.0
-"""How long a process may take to be gone after SIGKILL, to stand still after SIGSTOP."""
+"""Seconds that a process may take to exit after SIGKILL, or to stop after SIGSTOP."""
 LOOK_S: Final = 0.005
 LOCK_TIMES: Final = 20
 LOCK_PAUSE_S: Final = 0.05
-"""How often, and after which pause, a process that came back before its directory was locked is killed again."""
+"""Attempts, and the pause between them, to kill a process that restarted before the agent locked its directory."""
 GONE: Final = "gone"
 CHUNK_BYTES: Final = 4 * 1024 * 1024
 
 
 class ActiveFaults:
-    """Lasting faults by their subject, one for each at a time. Each is undone exactly once. Thread-safe."""
+    """Lasting faults by subject, at most one per subject. Each is undone exactly once. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._undo: dict[str, tuple[Undo, threading.Timer | None]] = {}
         self._over_ns: dict[str, int] = {}
-        """When a fault's time was over (ns), until `end` has told it."""
+        """When each fault expired (ns), kept until `end` reports it."""
 
     def begin(self, about: str, do: Callable[[], Undo], for_s: float | None) -> None:
-        """Do it, for so long; what `do` returns undoes it, and is called once. One about the same is undone before, so
-        that `do` finds things as they are without a fault."""
+        """Starts a fault that lasts `for_s` seconds. `do` injects it and returns the undo callback, which runs once. An
+        earlier fault with the same subject is undone first, so that `do` sees the healthy state."""
         with self._lock:
             self.end(about)
             undo = do()
@@ -70,7 +70,7 @@ class ActiveFaults:
             self._undo[about] = undo, timer
 
     def end(self, about: str) -> int | None:
-        """End it now. Nanoseconds since it ended: 0 if it lasted still; None: there was none, or that was told."""
+        """Ends the fault. Returns 0 if it was active, else ns since it expired; None if unknown or already reported."""
         with self._lock:
             over_ns = self._over_ns.pop(about, None)
             if about not in self._undo:
@@ -89,7 +89,7 @@ class ActiveFaults:
             self.end(about)
 
     def _end_this(self, about: str, undo: Undo) -> None:
-        """Its time is over: not that of another one about the same, which began since."""
+        """Expires the fault, unless a newer fault with the same subject has replaced it."""
         with self._lock:
             if self._undo.get(about, (None, None))[0] is undo:
                 self.end(about)
@@ -97,7 +97,7 @@ class ActiveFaults:
 
 
 class NodeAgent:
-    """Does faults on one machine. Thread-safe. A lasting fault belongs to one process, which its pid names."""
+    """Injects faults on one machine. Thread-safe. A lasting fault belongs to one process, identified by its pid."""
 
     def __init__(self, group: str, data_dir: str | None) -> None:
         self._group = group
@@ -107,7 +107,7 @@ class NodeAgent:
     # -- processes ----------------------------------------------------------------------------------------------------
 
     def kill(self, *pids: int) -> bool:
-        """SIGKILL all of them at once; whether all are gone."""
+        """Sends SIGKILL to all these processes at once. Returns whether all are gone."""
         return self._finish([_worker(pid) for pid in pids])
 
     def is_gone(self, pid: int) -> bool:
@@ -128,7 +128,7 @@ class NodeAgent:
         return all(_becomes(process, GONE) for process in processes)
 
     def kill_and_lock(self, member: int, *pids: int) -> bool:
-        """Like `kill`, and let no process of this member run until `unlock`: it waits for its directory."""
+        """Kills the processes and locks the member's directory, so that a restarted process waits until `unlock`."""
         gone = self.kill(*pids)
         if not self.is_locked(member):
             self._take(member)
@@ -138,15 +138,15 @@ class NodeAgent:
         return self._active.lasts(f"lock {member}")
 
     def unlock(self, member: int) -> bool:
-        """Let it run again; whether it was kept down."""
+        """Lets the member run again. Returns whether it was kept down."""
         return self._active.end(f"lock {member}") is not None
 
     def stop(self, for_s: float, *pids: int) -> int:
-        """SIGSTOP, for at most so long; nanoseconds since the first one had it, 0 if not all stand still."""
+        """Sends SIGSTOP, for at most `for_s` seconds. Returns ns since the first signal, or 0 unless all stop."""
         return self._hold_up(lambda process: _stop(process, for_s), for_s, pids)
 
     def slow(self, for_s: float, stop_ms: int, run_ms: int, *pids: int) -> int:
-        """Stop and resume them in turn: processes on a busy machine. Returns as `stop`, when that was seen."""
+        """Keeps stopping and resuming the processes, like a busy machine. Returns like `stop`, once each stops."""
         return self._hold_up(lambda process: _slow(process, for_s, stop_ms / 1000, run_ms / 1000), for_s, pids)
 
     def _hold_up(self, do: Callable[[psutil.Process], Undo], for_s: float, pids: Sequence[int]) -> int:
@@ -158,8 +158,8 @@ class NodeAgent:
         return now_ns() - begun_ns[0] if is_seen else 0
 
     def end(self, what: str, *pids: int) -> int | None:
-        """End what lasts of these: "run" (stopped or slow), "disk", "store". As `ActiveFaults.end`, of the last of
-        them."""
+        """Ends these processes' faults of one subject: "run" (stopped or slow), "disk" or "store". Returns the result
+        of `ActiveFaults.end` for the fault that ended last."""
         ended = [self._active.end(f"{what} {pid}") for pid in pids]
         return min((ago_ns for ago_ns in ended if ago_ns is not None), default=None)
 
@@ -172,12 +172,12 @@ class NodeAgent:
         try:
             return bool(process.rlimit(psutil.RLIMIT_FSIZE)[0] == 0)
         except psutil.NoSuchProcess:
-            return True  # it has written already, and ended of it
+            return True  # the process has already tried to write, and crashed
 
     def wipe(self, member: int, *pids: int) -> bool:
-        """Kill the member and remove all that its directory holds: what runs there next finds an empty disk.
+        """Kills the member and empties its directory, so that its next process finds an empty disk.
 
-        The lock's file stays, so that no other process ends because of it meanwhile. It stays down if it was kept down.
+        The lock file stays, so that its loss crashes no other process. A member that was kept down stays down.
         """
         with self._locked(member, pids) as path:
             for name in os.listdir(path):
@@ -186,10 +186,10 @@ class NodeAgent:
         return True
 
     def damage(self, member: int, what: str, seed: int, *pids: int) -> str:
-        """Kill the member and flip a bit in the first half of a file, one of its "log" or its newest "snapshot"; which
-        and where.
+        """Kills the member and flips a bit in the first half of a "log" segment or of its newest "snapshot". Returns
+        the file's name and the offset.
 
-        It stays down if it was kept down. Where there is no such file, no process is killed.
+        A member that was kept down stays down. If there is no such file, no process is killed.
         """
         _files(self._path(member), what)
         with self._locked(member, pids) as path:
@@ -198,10 +198,10 @@ class NodeAgent:
     # -- memory and the machine ---------------------------------------------------------------------------------------
 
     def fill_object_store(self, for_s: float, capacity_bytes: int, pid: int) -> bool:
-        """Take this node's object store and hold it, on account of this process; whether it is held. What others put
-        there waits, and then goes to the file system.
+        """Fills this node's object store, as a fault of process `pid`. Returns whether the agent holds any objects.
+        Puts by other processes wait and then spill to the file system.
 
-        Each object is also mapped here: what a process looks at is neither evicted nor written to disk.
+        The agent also maps each object, because Ray neither evicts nor spills a mapped object.
         """
         pinned: list[Any] = []
         over = threading.Event()
@@ -218,13 +218,13 @@ class NodeAgent:
             except RayError:
                 break  # no room at all
             if over.is_set():
-                pinned.clear()  # of what came after its end
+                pinned.clear()  # release the objects put after the fault ended
                 break
         return bool(pinned)
 
     def kill_raylet(self, *pids: int) -> bool:
-        """SIGKILL the raylet that started these, and this; whether it is gone. The actors on its node live on for a
-        moment, as after a machine's loss of network."""
+        """Sends SIGKILL to the raylet that started these processes and the agent. Returns whether the raylet is gone.
+        The node's actors live on for a moment, as when a machine loses its network."""
         raylet = _worker(pids[0]).parent()
         if raylet is None or "raylet" not in raylet.name():
             raise FaultFailed(f"process {pids[0]} was not started by a raylet, but by {raylet}: nothing was done")
@@ -238,7 +238,7 @@ class NodeAgent:
 
     @contextlib.contextmanager
     def _locked(self, member: int, pids: tuple[int, ...]) -> Iterator[str]:
-        """Its directory, while no process is at work in it."""
+        """Kills the member and yields the path of its directory, locked against other processes."""
         was_down = self.is_locked(member)
         self.kill_and_lock(member, *pids)
         try:
@@ -255,7 +255,7 @@ class NodeAgent:
         for _ in range(LOCK_TIMES):
             try:
                 self._active.begin(f"lock {member}", partial(self._lock, member), None)
-            except DirectoryLocked as refusal:  # one that came back meanwhile; it writes its name behind its lock
+            except DirectoryLocked as refusal:  # a restarted process holds it; it writes its pid after locking
                 holder = re.match(r"process (\d+)", refusal.details.get("holder") or "")
                 with contextlib.suppress(FaultFailed):
                     if holder is not None:
@@ -291,7 +291,7 @@ def _slow(process: psutil.Process, for_s: float, stop_s: float, run_s: float) ->
 
     def run() -> None:
         period_s = stop_s + run_s
-        while not over.wait(period_s - time.monotonic() % period_s):  # in step with the others: it is the machine
+        while not over.wait(period_s - time.monotonic() % period_s):  # all slowed processes of a machine stop together
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.suspend()
             over.wait(stop_s)
@@ -312,7 +312,7 @@ def _refuse_writes(process: psutil.Process, for_s: float) -> Undo:
     guard = None
     try:
         soft, hard = process.rlimit(psutil.RLIMIT_FSIZE)
-        before = soft or hard, hard  # 0: of an agent that has died
+        before = soft or hard, hard  # a soft limit of 0 was left by an agent that died
         mend = f"import resource; resource.prlimit({process.pid}, resource.RLIMIT_FSIZE, {before})"
         guard = _guard(for_s, shlex.join([sys.executable, "-c", mend]))
         process.rlimit(psutil.RLIMIT_FSIZE, (0, hard))
@@ -329,7 +329,7 @@ def _refuse_writes(process: psutil.Process, for_s: float) -> Undo:
 
 
 def _go_on(process: psutil.Process, guard: psutil.Process | None = None) -> None:
-    """SIGCONT if it is there, and the end of its guard."""
+    """Sends SIGCONT if the process still exists, and ends its guard."""
     with contextlib.suppress(psutil.NoSuchProcess):
         process.resume()
     _dismiss(guard)
@@ -342,7 +342,7 @@ def _dismiss(guard: psutil.Process | None) -> None:
 
 
 def _guard(for_s: float, undo: str) -> psutil.Process:
-    """A process that runs this command if the agent dies first. It is no child of a worker: Ray ends those."""
+    """Starts a process that runs `undo` after `for_s` if the agent dies. Detached: Ray kills a worker's children."""
     script = f"(sleep {for_s:.3f}; {undo}) >/dev/null 2>&1 & echo $!"
     said = subprocess.run(["/bin/sh", "-c", script], start_new_session=True, stdout=subprocess.PIPE, check=True)
     return psutil.Process(int(said.stdout))
@@ -361,7 +361,7 @@ def _gone(pid: int) -> TargetGone:
 
 
 def _worker_if_there(pid: int) -> psutil.Process | None:
-    """A process of a Ray worker, also one that is just ending; None: it is gone."""
+    """Returns the process of a Ray worker, even if it is exiting; None if it is gone."""
     try:
         process = psutil.Process(pid)
     except psutil.NoSuchProcess:
@@ -373,7 +373,7 @@ def _worker_if_there(pid: int) -> psutil.Process | None:
 
 
 def _command(process: psutil.Process) -> str:
-    """How it was started; empty: it is ending, and has no memory any more in which that would stand."""
+    """Returns the command line, which is empty once an exiting process has released its memory."""
     try:
         return " ".join(process.cmdline())
     except psutil.NoSuchProcess:
@@ -381,7 +381,7 @@ def _command(process: psutil.Process) -> str:
 
 
 def _becomes(process: psutil.Process, state: str) -> bool:
-    """Whether that is seen of it within `GONE_S`."""
+    """Whether the process reaches this state within `GONE_S`."""
     deadline_s = time.monotonic() + GONE_S
     while (seen := _state(process)) != state and time.monotonic() < deadline_s:
         time.sleep(LOOK_S)
@@ -389,7 +389,7 @@ def _becomes(process: psutil.Process, state: str) -> bool:
 
 
 def _state(process: psutil.Process) -> str:
-    """The state's name in `psutil`. A process is gone with its last thread and its locks, though not yet reaped."""
+    """Returns the `psutil` status. An unreaped process is `GONE` once its last thread and its locks are."""
     try:
         state = str(process.status())
         return GONE if state == psutil.STATUS_ZOMBIE and process.num_threads() <= 1 else state
@@ -398,7 +398,7 @@ def _state(process: psutil.Process) -> str:
 
 
 def _files(path: str, what: str) -> list[str]:
-    """Names of those that can be damaged, in order. Raises `FaultFailed` where there are none."""
+    """Returns the sorted names of the files that can be damaged. Raises `FaultFailed` if there are none."""
     suffix = {"log": SEGMENT_SUFFIX, "snapshot": SNAPSHOT_SUFFIX}[what]
     names = sorted(name for name in os.listdir(path) if name.endswith(suffix))
     names = [name for name in names if os.path.getsize(os.path.join(path, name)) > 0]
@@ -409,7 +409,7 @@ def _files(path: str, what: str) -> list[str]:
 
 def _flip(path: str, what: str, rng: Random) -> str:
     names = _files(path, what)
-    name = names[-1] if what == "snapshot" else rng.choice(names)  # a start reads the newest good one alone
+    name = names[-1] if what == "snapshot" else rng.choice(names)  # startup reads only the newest good snapshot
     with open(os.path.join(path, name), "r+b") as file:
         size_bytes = os.fstat(file.fileno()).st_size
         offset = rng.randrange(max(1, size_bytes // 2))

@@ -1,11 +1,11 @@
-"""The one fault model: what becomes of a message on its way, decided from rules and from randomness that is passed in.
+"""The fault model: decides each message's fate from the rules and from a random generator that the caller passes in.
 
 Never:  which rules there are (rules.py), carrying a message, clocks, a random generator of its own. The carrier does
         what a message's fate says: the simulated network, and the wire between real actors.
 
-Which rule holds. A message is cut when any cut, isolation or partition cuts it; a cut that loses comes before one that
-holds. Of the other kinds the newest rule that matches has the last word, kind by kind, and the kinds add up: delayed
-by one rule, reordered by another. A cut comes before a drop, a drop before everything else.
+Precedence: a message is cut if any cut, isolation or partition matches it, and a cut that drops overrides a cut that
+holds. Within each other kind the newest matching rule wins, and the kinds combine: one rule may delay a message and
+another reorder it. A cut comes before a drop, a drop before everything else.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from raft_actors.faults.rules import (
 Said = TypeVar("Said")
 
 RULES_MAX: Final = 256
-"""A plan that grows for ever is a mistake of the planner: rules with the same scope replace each other."""
+"""Maximum rules in a plan. Rules with the same scope replace each other, so endless growth is the caller's mistake."""
 
 LINKS_MAX: Final = 4096
-"""Rows of `counts()`. A run with more links and methods counts the later ones together."""
+"""Maximum rows of `counts()`. Further links and methods are counted together."""
 
 _INTACT: Final = Fate((0,))
 _LOST: Final = Fate(())
@@ -67,7 +67,7 @@ class _LinkRules:
 
     counts: _LinkCounts
     known: bool = False
-    """Whether what stands below is of the present rules."""
+    """Whether the fields below reflect the current rules."""
     healthy: bool = True
     cut: bool = False
     held: bool = False
@@ -79,19 +79,19 @@ class _LinkRules:
 
 
 class Words(Generic[Said]):
-    """The words that add rules, for a plan here and for the injector's. Each returns what `add` does.
+    """The methods ("words") that add rules, shared by `Plan` and `Faults`. Each returns the result of `add`.
 
-    A word takes the place of an earlier one with the same scope. Nodes are written as in rules.py.
+    A new rule replaces an earlier rule of the same kind and scope. Nodes are named as in rules.py.
     """
 
     __slots__ = ()
 
     def add(self, word: str, *rules: Rule) -> Said:
-        """Have these rules in force, in the place of those with their scopes, and of the profile that `word` names."""
+        """Adds these rules, replacing rules of the same kind and scope and the rules of the profile named `word`."""
         raise NotImplementedError
 
     def partition(self, *sides: Sequence[Node], held: bool = False, method: str | None = None) -> Said:
-        """Nothing passes between the sides, e.g. `partition([0, 1, "c1"], [2, "c2"])`; a node on none reaches all.
+        """Cuts all links between the sides, e.g. `partition([0, 1, "c1"], [2, "c2"])`. An unlisted node reaches all.
 
         held: messages wait for the heal, as Ray's calls do, rather than being lost. Raises `ValueError` for a node on
         two sides.
@@ -115,9 +115,9 @@ class Words(Generic[Said]):
         held: bool = False,
         method: str | None = None,
     ) -> Said:
-        """Nothing passes in this direction; None: from, or to, all nodes. Only this method and leg, if they are named.
+        """Cuts the link from `src` to `dst`; None means all nodes. `method` and `part` narrow the cut.
 
-        Real messages that are `held` can be looked at one by one, let go and lost (`Faults.held`).
+        On Ray, `held` messages can be inspected, delivered and dropped one by one (`Faults.held`).
         """
         return self.add("cut", Cut(src=src, dst=dst, part=part, held=held, method=method))
 
@@ -129,7 +129,7 @@ class Words(Generic[Said]):
         told_ms: Range | None = None,
         **where: Unpack[Where],
     ) -> Said:
-        """Lose this share of the requests, and of the replies; a leg that is left out keeps the rule that it has."""
+        """Drops the given fractions of requests and of replies. An omitted leg keeps its current rule."""
         shares = ((Part.REQUEST, request), (Part.REPLY, reply))
         return self.add(
             "drop",
@@ -141,25 +141,25 @@ class Words(Generic[Said]):
         )
 
     def delay(self, ms: Range, *, part: Part | None = None, **where: Unpack[Where]) -> Said:
-        """Make each message late by between the two, in milliseconds: they overtake each other by as much."""
+        """Delays each message by a random number of milliseconds in the range `ms`, which may reorder messages."""
         return self.add("delay", Delay(part=part, ms=ms, **where))
 
     def reorder(
         self, probability: float, *, late_ms: Range = (1, 100), part: Part | None = None, **where: Unpack[Where]
     ) -> Said:
-        """Make this share of the messages late, so that later ones overtake them."""
+        """Delays this fraction of the messages, so that later messages overtake them."""
         return self.add("reorder", Reorder(part=part, probability=probability, late_ms=late_ms, **where))
 
     def duplicate(
         self, probability: float, *, late_ms: Range = (0, 0), part: Part | None = None, **where: Unpack[Where]
     ) -> Said:
-        """Have this share of the messages arrive twice."""
+        """Delivers this fraction of the messages twice."""
         return self.add("duplicate", Duplicate(part=part, probability=probability, late_ms=late_ms, **where))
 
     # -- the profiles of labrpc, the network of MIT's labs ------------------------------------------------------------
 
     def unreliable(self, on: bool = True) -> Said:
-        """Requests up to 26 ms late, one request and one reply in ten lost: 81 % of the calls succeed."""
+        """Delays requests by up to 26 ms and drops one request and one reply in ten: 81 % of the calls succeed."""
         rules = (
             Delay(part=Part.REQUEST, ms=(0, 26), profile="unreliable"),
             Drop(part=Part.REQUEST, probability=0.1, told_ms=(27, 27), profile="unreliable"),
@@ -168,13 +168,13 @@ class Words(Generic[Said]):
         return self.add("unreliable", *(rules if on else ()))
 
     def long_reordering(self, on: bool = True) -> Said:
-        """Two replies in three come 200 to 2,199 ms late, 700 in the mean."""
+        """Delays two replies in three by 200 to 2,199 ms, 700 on average."""
         late = Reorder(part=Part.REPLY, probability=2 / 3, late_ms=(200, 2199), profile="long_reordering")
         return self.add("long_reordering", *((late,) if on else ()))
 
     def long_delays(self, on: bool = True) -> Said:
-        """Calls over a cut link fail after up to 7 s; switched off, after up to 0.1 s. Without a word on it (and after
-        a heal) their callers are told nothing."""
+        """Makes calls over a cut link fail after up to 7 s, or with `on=False` after up to 0.1 s. By default, and after
+        a heal, their callers are not notified."""
         return self.add("long_delays", Unavailable(told_ms=(0, 6999) if on else (0, 99), profile="long_delays"))
 
 
@@ -183,14 +183,14 @@ class Plan(Words[tuple[Rule, ...]]):
     """Rules in force, and counts of what they did. A word returns the rules that it adds, for `remove`."""
 
     rules: tuple[Rule, ...] = ()
-    """Oldest first. Frozen values: they may travel between processes, and `obey` takes them there."""
+    """The rules, oldest first. They are immutable, and can be sent to another process and passed to `obey` there."""
     _links: dict[Message, _LinkRules] = field(default_factory=dict)
     _others: _LinkCounts = field(default_factory=_LinkCounts)
     """Counts of links beyond LINKS_MAX."""
 
     def fate(self, message: Message, rng: Random, size_bytes: int = 0) -> Fate:
-        """Decide about one message. The same rules, messages and random numbers give the same fates; its size is
-        counted."""
+        """Decides a message's fate, and counts the message and its size. The same rules, messages and random numbers
+        give the same fates."""
         link = self._links.get(message)
         if link is None:
             link = self._new_link(message)
@@ -214,15 +214,15 @@ class Plan(Words[tuple[Rule, ...]]):
         return rules
 
     def heal(self) -> None:
-        """No rule is left; what was held may go. Counts stay."""
+        """Removes all rules, so that no message is held any more. Keeps the counts."""
         self.obey(())
 
     def remove(self, *rules: Rule) -> None:
-        """Take back these rules; one that is not in force any more does not matter."""
+        """Removes these rules, ignoring any that are no longer in force."""
         self.obey(rule for rule in self.rules if rule not in rules)
 
     def obey(self, rules: Iterable[Rule]) -> None:
-        """From now on these rules are in force, oldest first, and no others."""
+        """Replaces all rules with these, given oldest first."""
         rules = tuple(rules)
         if len(rules) > RULES_MAX:
             raise ValueError(f"{len(rules)} rules; a plan has at most {RULES_MAX}: heal, or remove some")

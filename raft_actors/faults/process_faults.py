@@ -1,4 +1,4 @@
-"""Faults of processes, disks and nodes: which process that is, which agent does it, when it ends, whether it took.
+"""Process, disk and node faults: finds the target and its agent, and tracks each fault's end and effect.
 
 Never:  signals and files (node_agent.py): an agent knows pids, and nothing of faults.
 """
@@ -27,14 +27,14 @@ from raft_actors.faults.rules import Node, place_of
 from raft_actors.names import peer_name, server_name
 
 ASK_S: Final = 3.0
-"""How long an actor may take to say what its process is."""
+"""Seconds that an actor may take to report its pid and node."""
 AGENT_S: Final = 30.0
-"""How long what is done to processes and disks may take."""
+"""Seconds that an agent may take to inject a fault."""
 END_S: Final = 5.0
-"""How long their end may."""
+"""Seconds that an agent may take to end a fault."""
 LOOK_S: Final = 0.1
 LOOK_AT_DISK_S: Final = 1.0
-"""How long a node may take to say whether a process is there: other faults wait meanwhile."""
+"""Seconds that an agent may take to report whether a process exists. Other faults wait meanwhile."""
 ACTIONS: Final = frozenset({"kill", "remove_actor", "restart", "last", "end_fault", "wipe", "damage", "kill_node"})
 LASTING: Final = {
     "pause": ("run", "stop"),
@@ -42,12 +42,12 @@ LASTING: Final = {
     "fail_disk": ("disk", "fail_disk"),
     "fill_object_store": ("store", "fill_object_store"),
 }
-"""Kinds of faults that last: what they are about, of which there is one at a time, and the agent's action."""
+"""Maps each kind of lasting fault to its subject and the agent's method. Faults of one subject replace each other."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Process:
-    """One of a member's two, on its machine."""
+    """A member's peer or server process, and its Ray node."""
 
     pid: int
     node_id: str
@@ -55,7 +55,7 @@ class _Process:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _ActiveFault:
-    """A lasting fault of one process. A fault of both processes of a member has two of these, which may end apart."""
+    """A lasting fault of one process. A fault of a whole member has two of these, which may end separately."""
 
     fault: Fault
     process: _Process
@@ -63,7 +63,7 @@ class _ActiveFault:
 
 
 class ProcessFaults:
-    """Faults of one group's processes. One is named as in a plan: a peer by its number, its server "s0"."""
+    """Faults of one group's processes. Names are as in a plan: a peer is its number, its server "s0"."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class ProcessFaults:
         spared_node_id: str,
         gone: Callable[[str, int], None],
     ) -> None:
-        """`spared_node_id`: the node of Ray that is never killed; `gone` is told node and pid of killed processes."""
+        """The Ray node `spared_node_id` is never killed. `gone(node_id, pid)` is called for each killed process."""
         self._group = group
         self._data_dir = data_dir
         self._fault_log = fault_log
@@ -83,16 +83,16 @@ class ProcessFaults:
         self._spared_node_id = spared_node_id
         self._tell_gone = gone
         self._agents: dict[str, Any] = {}
-        """Agents by node of Ray."""
+        """Agents by Ray node id."""
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """Only one fault at a time is done to a member."""
+        """A lock per member, so that actions on a member run one at a time."""
         self._active: dict[tuple[str, Node], _ActiveFault] = {}
         """Lasting faults by their subject and the process."""
         self._down: dict[int, Fault] = {}
         """Members that are kept down."""
 
     async def do(self, action: str, node: Node, *arguments: Any) -> Any:
-        """One of `ACTIONS`, to this node."""
+        """Runs one of `ACTIONS` on this node."""
         if action not in ACTIONS:
             raise FaultFailed(f"{action!r} is nothing that can be done to {node}")
         async with self._turns[_member(node)]:
@@ -120,7 +120,7 @@ class ProcessFaults:
         fault = await self._begin("kill", node, processes, {"only": only, "stay_down": stay_down})
         if stay_down:
             await self._do(fault, processes, "kill_and_lock", _member(node), ends=False)
-            self._is_up(_member(node))  # as far as an earlier fault kept it down
+            self._is_up(_member(node))  # ends an earlier fault that kept the member down
             self._down[_member(node)] = fault
         else:
             await self._do(fault, processes, "kill")
@@ -128,7 +128,7 @@ class ProcessFaults:
         return True
 
     async def remove_actor(self, node: Node, only: str | None) -> bool:
-        """End its actors for good, so that the keeper has to make them anew."""
+        """Kills the node's actors without a restart, so that the keeper has to recreate them."""
         processes = await self._processes(node, only)
         fault = await self._begin("remove_actor", node, processes, {"only": only})
         for each in processes:
@@ -162,7 +162,7 @@ class ProcessFaults:
         return True
 
     async def damage(self, node: Node, what: str) -> str:
-        """Kill the member and flip a bit of its log or its newest snapshot; where."""
+        """Kills the member and flips a bit in its log or its newest snapshot. Returns the file's name and offset."""
         processes = await self._processes(node, None)
         fault = await self._begin("damage", node, processes, {"what": what})
         seed = self._rng.getrandbits(64)
@@ -187,7 +187,7 @@ class ProcessFaults:
         return True
 
     def _gone(self, processes: Mapping[Node, _Process]) -> None:
-        """These were killed, and what lasted of them has ended."""
+        """Reports these processes as killed and ends their "run" and "disk" faults."""
         for process in processes.values():
             self._tell_gone(process.node_id, process.pid)
         self._over([*self._take("run", processes), *self._take("disk", processes)], now_ns())
@@ -212,25 +212,25 @@ class ProcessFaults:
         try:
             done = await self._do(fault, processes, action, for_s, *arguments, ends=False)
         except BaseException:
-            fault.ended_ns = None  # not before it was undone, as far as it was done
+            fault.ended_ns = None  # the fault ends only when any partial effect is undone
             with contextlib.suppress(FaultFailed):
                 await self._end(what, processes)
             raise
         if what == "disk":
             fault.took_effect = None  # it hits the next write
-        if what == "run":  # on a busy machine a second after it was asked for: what it cost counts from here
+        if what == "run":  # a busy machine may stop the process a second late; the fault counts from then
             fault.began_ns = now_ns() - int(done)
             lasts()
         return True
 
     async def end_fault(self, node: Node, kind: str) -> bool:
-        """End it; whether it lasted still."""
+        """Ends the node's fault of this kind. Returns whether it was still active."""
         what, _ = LASTING[kind]
         meant = _parts(node, None if what == "run" else "peer")
         return await self._end(what, [each for each in meant if self._find(kind, each) is not None])
 
     async def _end(self, what: str, nodes: Iterable[Node]) -> bool:
-        """End what lasts of these, if anything does; whether it lasted still."""
+        """Ends these nodes' faults with the subject `what`. Returns whether any was still active."""
         ended = self._take(what, nodes)
         if not ended:
             return False
@@ -244,7 +244,7 @@ class ProcessFaults:
         return bool(ago_ns == 0)
 
     async def _look_at_disks(self, active: Iterable[_ActiveFault]) -> None:
-        """A process that wrote to a failing disk has ended of it. Whether one that lives on wrote is not known."""
+        """Marks a disk fault as effective if its process has died. Whether a survivor tried to write is unknown."""
 
         async def look(fault: Fault, process: _Process) -> None:
             with contextlib.suppress(FaultFailed):
@@ -259,22 +259,22 @@ class ProcessFaults:
         return [self._active.pop((what, node)) for node in nodes if (what, node) in self._active]
 
     def _over(self, ended: Sequence[_ActiveFault], at_ns: int) -> None:
-        """A fault has ended when nothing of it lasts."""
+        """Sets the end time of each of these faults that is no longer active in any process."""
         for fault in {id(active.fault): active.fault for active in ended}.values():
             if all(active.fault is not fault for active in self._active.values()):
                 fault.ended_ns = at_ns
 
     async def expire(self) -> None:
-        """Learn when that ended whose time is over."""
+        """Ends the expired faults, and asks their agents when they actually ended."""
         for (what, node), active in list(self._active.items()):
             if now_ns() >= active.until_ns:
                 async with self._turns[_member(node)]:
                     if self._active.get((what, node)) is active:
-                        with contextlib.suppress(FaultFailed):  # then its guard ended it, or its machine's end
+                        with contextlib.suppress(FaultFailed):  # the guard process ended the fault, or the node died
                             await self._end(what, [node])
 
     async def end_all(self) -> None:
-        """End whatever lasts, on all machines at once; one that does not answer is not waited for long."""
+        """Ends all lasting faults, on all machines at once, with a short timeout for unresponsive agents."""
         ended = list(self._active.values())
         self._active.clear()
         await self._look_at_disks(ended)
@@ -290,17 +290,17 @@ class ProcessFaults:
     async def _begin(
         self, kind: str, node: Node, processes: Mapping[Node, _Process], params: Mapping[str, Any]
     ) -> Fault:
-        """It begins now: there is an agent on that machine, which may have taken a second to be made."""
+        """Logs the fault's start once the machine's agent is ready; creating the agent may take a second."""
         await self._ask(_machine(processes), "__ray_ready__")
         return self._fault_log.begin(kind, str(node), params, now_ns())
 
     async def _do(
         self, fault: Fault, processes: Mapping[Node, _Process], action: str, *arguments: Any, ends: bool = True
     ) -> Any:
-        """Have the agent of their machine do it, and note whether it took. Raises `FaultFailed` where it did not.
+        """Has the machine's agent run the action, and records whether it took effect. Raises `FaultFailed` if not.
 
-        If the process was gone before (`TargetGone`) there was no fault: the caller knows, and the run is not void. Nor
-        is it if it is not known whether the fault was done.
+        If the process was already gone (`TargetGone`), there was no fault: the caller learns that, and the run stays
+        valid. The run also stays valid if the action's outcome is unknown.
         """
         pids = [process.pid for process in processes.values()]
         try:
@@ -330,7 +330,7 @@ class ProcessFaults:
                 raise failure.cause from None
             raise
         except RayError as failure:
-            if isinstance(failure, ActorDiedError):  # else its handle keeps it alive, and what it holds
+            if isinstance(failure, ActorDiedError):  # otherwise the handle keeps the agent and its faults alive
                 self._agents.pop(node_id, None)
             raise FaultUnanswered(f"nobody there does it ({type(failure).__name__}): is that raylet gone?") from None
 
@@ -345,7 +345,7 @@ class ProcessFaults:
         return (peer_name if isinstance(node, int) else server_name)(self._group, MemberId(_member(node)))
 
     async def _processes(self, node: Node, only: str | None) -> dict[Node, _Process]:
-        """Finds the processes that are meant: by asking them, or from the pause that we began if they stand still."""
+        """Finds the target processes by asking their actors, or, if they are paused, from the record of the pause."""
         found = {}
         for each in _parts(node, only):
             found[each] = self._stopped(each) or await self._ask_process(each)
@@ -364,7 +364,7 @@ class ProcessFaults:
 
 
 def _parts(node: Node, only: str | None) -> list[Node]:
-    """The processes that are meant, the peer first."""
+    """Returns the names of the target processes, the peer first."""
     member = _member(node)
     peer, server = member, f"s{member}"
     if only is None:
@@ -377,7 +377,7 @@ def _machine(processes: Mapping[Node, _Process]) -> str:
 
 
 async def _is_lost(node_id: str) -> bool:
-    """Whether Ray comes to say so of this node, which takes 15 s."""
+    """Whether Ray declares this node dead within `AGENT_S`. Ray takes 15 s to notice."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(AGENT_S):
             while node_id in {row["NodeID"] for row in await asyncio.to_thread(ray.nodes) if row["Alive"]}:

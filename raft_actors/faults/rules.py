@@ -2,11 +2,11 @@
 
 Never:  which of several rules holds (plan.py), random numbers, carrying a message.
 
-A call has two legs, each a message of its own with its own fate: the request, and the reply, whose `src` is who
-answers. Rules speak of legs: `Cut(src=0, dst=1)` stops the requests of 0 to 1, and the replies of 0 to requests of 1.
-A member is its number, its server `"s<number>"`, a client its label. They are places: a rule for member 2 is for its
-server too, so `Isolate(node=2)` keeps clients away from it. What passes between a member and its own server never sees
-the network: only a rule that names the server touches it.
+A call has two legs, each a message with its own fate: the request, and the reply, whose `src` is the callee. Rules
+apply to legs: `Cut(src=0, dst=1)` stops 0's requests to 1, and 0's replies to requests from 1. A member is named by its
+number, its server `"s<number>"`, a client by its label. A rule for member 2 also covers its server, so
+`Isolate(node=2)` keeps clients away too. Messages between a member and its own server never cross the network: only a
+rule that names the server touches them.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ Node: TypeAlias = int | str
 """A member's number, `"s0"` for the server of member 0, or a client's label."""
 
 Range: TypeAlias = tuple[int, int]
-"""Smallest and largest value, both possible."""
+"""Minimum and maximum, both inclusive."""
 
 UNTOLD_MS: Final[Range] = (1000, 4000)
-"""When a caller learns that there will be no answer where nothing tells him: his connection is given up."""
+"""Milliseconds until a lost call fails if no rule notifies the caller: the connection times out."""
 
 
 class CallLost(Exception):
@@ -50,19 +50,19 @@ class Fate:
     """The fate of a message."""
 
     delays_ms: tuple[int, ...]
-    """One for each copy that arrives; none: it is lost."""
+    """The delay of each copy that arrives; empty if the message is lost."""
     held_until_healed: bool = False
-    """It waits while `Plan.holds` says so; the delays begin then. So does Ray: a call that was made during a partition
-    is executed after it."""
+    """Whether the message waits while `Plan.holds` is true; the delays start afterwards. Ray behaves like this: a call
+    made during a partition runs after the heal."""
     told_after_ms: int | None = None
-    """When the caller of a lost message learns that there will be no answer; None: nothing tells him (UNTOLD_MS)."""
+    """When the caller of a lost message learns that no answer will come; None: only by a timeout (UNTOLD_MS)."""
 
 
 # -- rules -----------------------------------------------------------------------------------------------------------
 
 
 class Where(TypedDict, total=False):
-    """For which messages a rule is; what is left out is for all."""
+    """Selects the messages that a rule applies to. An omitted field matches all."""
 
     src: Node | None
     dst: Node | None
@@ -74,13 +74,13 @@ class Rule:
     """A scope; each kind of rule adds what happens in it."""
 
     counted_as: ClassVar[str | None] = None
-    """Column of `Plan.counts` for messages that it touches; None: nothing happens to a message by it."""
+    """The column of `Plan.counts` for the messages that the rule touches; None if it does nothing to messages."""
     src: Node | None = None
     dst: Node | None = None
     method: str | None = None
     part: Part | None = None
     profile: str = ""
-    """Name of the profile that it is a part of."""
+    """Name of the profile that the rule belongs to."""
 
     def matches(self, message: Message) -> bool:
         return (
@@ -116,7 +116,7 @@ class Cut(Rule):
 
     counted_as = "cut"
     held: bool = False
-    """It waits for the heal, rather than being lost."""
+    """Whether messages wait for the heal instead of being lost."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,7 +134,7 @@ class Isolate(Cut):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Partition(Cut):
-    """Nothing passes from one side to another. Who is on no side reaches all: such a partition is a partial one."""
+    """Nothing passes from one side to another. A node on no side reaches all, which makes the partition partial."""
 
     sides: tuple[tuple[Node, ...], ...]
 
@@ -152,17 +152,17 @@ class Partition(Cut):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drop(Rule):
-    """Some are lost."""
+    """Drops messages at random."""
 
     counted_as = "dropped"
     probability: float
     told_ms: Range | None = None
-    """When the caller learns of it; see `Fate.told_after_ms`."""
+    """When the caller learns of the loss; see `Fate.told_after_ms`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Delay(Rule):
-    """Each copy arrives later, evenly between the two."""
+    """Delays each copy by a time drawn uniformly from `ms`."""
 
     counted_as = "delayed"
     ms: Range
@@ -170,7 +170,7 @@ class Delay(Rule):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reorder(Rule):
-    """Some are overtaken by what was sent after them: late by between the two, by little more often than by much."""
+    """Delays random messages so that later ones overtake them. Within `late_ms`, short delays are likelier."""
 
     counted_as = "reordered"
     probability: float
@@ -179,23 +179,23 @@ class Reorder(Rule):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Duplicate(Rule):
-    """Some arrive twice."""
+    """Delivers random messages twice."""
 
     counted_as = "duplicated"
     probability: float
     late_ms: Range
-    """How long after its own delay the second copy comes."""
+    """Extra delay of the second copy."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unavailable(Rule):
-    """When the caller of a message that a cut lost learns of it; see `Fate.told_after_ms`."""
+    """Sets when a caller learns that a cut has dropped its message; see `Fate.told_after_ms`."""
 
     told_ms: Range
 
 
 def check_rule(rule: Rule) -> None:
-    """Raises `ValueError` for a rule that cannot be meant."""
+    """Raises `ValueError` if the rule has an invalid range or probability."""
     for name in ("ms", "late_ms", "told_ms"):
         match getattr(rule, name, None):
             case (low, high) if not 0 <= low <= high:
@@ -208,7 +208,7 @@ def check_rule(rule: Rule) -> None:
 
 
 def place_of(node: Node) -> Node:
-    """Where a node is: a server is where its member is."""
+    """Returns the member's number for a server, and any other node unchanged."""
     return int(node[1:]) if isinstance(node, str) and node[:1] == "s" and node[1:].isdecimal() else node
 
 

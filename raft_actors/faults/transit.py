@@ -1,9 +1,9 @@
-"""Messages that are on their way: which go at once, which later, which wait for a heal, which never arrive.
+"""Messages in flight: each is delivered at once, delayed, held until a heal, or lost.
 
 Never:  clocks and threads (wire.py tells the time and does what is due).
 
-A message that is held waits where it is sent from. It goes when the plan does not hold it any more, or when a test
-lets this one go: so it stops one reply, looks at what the group does without it, and then has it arrive.
+A held message waits in the caller's process until the plan no longer holds it or a test releases it. A test can thus
+hold back one reply, watch what the group does without it, and then deliver it.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ from raft_actors.faults.rules import UNTOLD_MS, Message, Node, Rule
 Do: TypeAlias = Callable[[], None]
 
 UNDER_WAY_MAX: Final = 10_000
-"""Messages late or held. Callers bound their calls far below; what comes beyond is lost, and told at once."""
+"""Maximum number of delayed or held messages, far above the callers' own limits. Further messages fail at once."""
 
 
 @dataclass(frozen=True, slots=True)
 class HeldCall:
-    """One leg of a call that waits, until the heal or until it is let go or lost."""
+    """One leg of a call that is held until the heal, or until a test delivers or drops it."""
 
     number: int
-    """Tells it from others of the same process."""
+    """Identifies the message within its process."""
     message: Message
     since_ms: int
     process: str = ""
-    """Where it waits, once the injector has heard of it; named as in `Report`."""
+    """The process that holds the message, named as in `Report`. The injector fills this in."""
 
 
 @dataclass(slots=True)
 class _Held:
-    """A message that waits for a heal, and what is done with it then."""
+    """A message that waits for a heal, with its callbacks."""
 
     seen: HeldCall
     delays_ms: tuple[int, ...]
@@ -54,17 +54,17 @@ class Transit:
         self._rng = rng
         self._numbers = itertools.count(1)
         self._late: list[tuple[int, int, Do]] = []
-        """A heap of when, a number that keeps equals in order, what to do then."""
+        """A heap of (due time, sequence number to keep ties in order, callback)."""
         self._held: dict[int, _Held] = {}
         self._undecided: list[tuple[Message, int, Do, Do]] | None = None
         """Messages that departed before the rules were known; None: they are known."""
 
     def wait_for_rules(self) -> None:
-        """Keeps messages that depart from now on for the rules of the next `obey`."""
+        """Queues all messages from now on, until the next `obey` supplies the rules."""
         self._undecided = []
 
     def depart(self, message: Message, size_bytes: int, now_ms: int, arrive: Do, lost: Do) -> bool:
-        """One leg of a call. True: it arrives now, and the caller sees to it. Otherwise `due` says what to do when:
+        """Sends one leg of a call. Returns True if the caller must deliver it right away. Otherwise `due` later returns
         `arrive` once for each copy, or `lost`."""
         if self._undecided is not None:
             if len(self._undecided) >= UNDER_WAY_MAX:
@@ -89,7 +89,7 @@ class Transit:
         return True
 
     def obey(self, rules: Iterable[Rule], now_ms: int) -> None:
-        """From now on these rules are in force; what they do not hold goes its way."""
+        """Replaces all rules with these, and releases the messages that they do not hold."""
         self.plan.obey(rules)
         undecided, self._undecided = self._undecided or (), None
         for message, size_bytes, arrive, lost in undecided:
@@ -100,7 +100,7 @@ class Transit:
                 self.end_held(number, True, now_ms)
 
     def end_held(self, number: int, arrive: bool, now_ms: int) -> bool:
-        """This one may arrive now, or it never does and its caller is told. False: it does not wait here."""
+        """Delivers a held message, or drops it and notifies its caller. Returns False if it is not held here."""
         held = self._held.pop(number, None)
         if held is not None:
             for delay_ms in held.delays_ms if arrive else (0,):
@@ -120,7 +120,7 @@ class Transit:
 
     @property
     def next_ms(self) -> int | None:
-        """When something is due; None: nothing waits for a time."""
+        """When the next action is due; None if none is scheduled."""
         return self._late[0][0] if self._late else None
 
     def _later(self, at_ms: int, do: Do) -> None:
@@ -133,14 +133,14 @@ class Report:
 
     node: Node
     process: str
-    """Drawn by each process of the node: counts and numbers of held messages begin anew with it."""
+    """A random id of the process. Counts and the numbers of held messages restart with each new id."""
     pid: int
     node_id: str
     """Ray's id of the node where the process runs."""
     version: int
-    """Version of the orders that are obeyed; 0: none were given yet."""
+    """Version of the orders in force; 0 before the first orders."""
     counts: tuple[Mapping[str, int | str], ...] = ()
-    """Rows as of `Plan.counts`."""
+    """The rows of `Plan.counts`."""
     held: tuple[HeldCall, ...] = ()
 
 
@@ -153,4 +153,4 @@ class Orders:
     """Seed of this node's random generator."""
     rules: tuple[Rule, ...] = ()
     ended: Mapping[int, bool] = field(default_factory=dict)
-    """Held messages of this process, by number, that wait no more: whether each arrives."""
+    """This process's held messages to deliver (True) or drop (False), by number."""

@@ -2,16 +2,16 @@
 
 Never:  which faults there are (rules.py, plan.py).
 
-What holds of Ray's calls holds of these, so that a fault shows a schedule that Ray can make too. A call ends at most
-once for its caller. A lost answer does not tell whether the call ran. A call to a process that has died fails, cut off
-or not, because Ray tells. A second copy of a request is a second call of the same actor, which is not made when the
-first one is over. Its answer is dropped: it may be of the actor's next process, which knows nothing of the first copy
-and would say for certain that nothing was done.
+These calls keep the guarantees of Ray's calls, so a fault produces only schedules that Ray could produce too. A call
+ends at most once for its caller. A lost answer does not tell whether the call ran. A call to a dead process fails, cut
+off or not, because Ray reports the death. A duplicated request is a second call to the same actor, skipped if the first
+is over. Its answer is dropped: it may come from the actor's next process, which knows nothing of the first copy and
+would report a definite "not done".
 
-Every process asks for its rules, and has no method by which it could be told. So a group without faults has no door for
-them, and a client in a driver, which is no actor, follows like all others. Until the first answer everything that is
-sent waits, so that a process that comes up in the middle of a partition does not begin by talking across it. When the
-injector dies, or the connection to Ray is another one, its faults end.
+Every process polls for its rules and has no method to receive them. So a group without faults has no entry point for
+them, and a client in a driver, which is no actor, subscribes like any other process. Messages wait for the first
+answer, so that a process that starts during a partition does not talk across it. An injector's faults end when it dies
+or when the process reconnects to Ray.
 """
 
 from __future__ import annotations
@@ -57,12 +57,12 @@ class _Call:
     ended: Ended
     begun: bool = False
     answered: bool = False
-    """A first answer is there, or on its way: Ray runs a call once, so no copy of it may run behind that."""
+    """Whether a first answer has arrived or is in flight. Ray runs a call once, so no copy may run after that."""
     over: bool = False
 
 
 class FaultyWire:
-    """How the calls of one node leave it (wire.Wire). Thread-safe."""
+    """Sends one node's calls through the fault plan (wire.Wire). Thread-safe."""
 
     def __init__(self, node: Node, rng: Random) -> None:
         self.node = node
@@ -91,8 +91,8 @@ class FaultyWire:
                 thread.join(CLOSE_S)
 
     def follow_by(self, thread: threading.Thread) -> None:
-        """Start the thread that learns the rules. `close` waits for its end, too: a thread that asks Ray for something
-        behind Ray's own end is ended by it."""
+        """Starts the thread that polls for rules. `close` joins this thread too, because Ray kills a thread that calls
+        it after shutdown."""
         self._subscriber = thread
         thread.start()
 
@@ -125,7 +125,7 @@ class FaultyWire:
             return self._transit.held()
 
     def counts(self) -> list[dict[str, int | str]]:
-        """Counts of the calls that left here and of their answers, in rows as of `Plan.counts`."""
+        """Returns the counts of this node's calls and of their answers, as rows of `Plan.counts`."""
         with self._changed:
             return self._transit.plan.counts()
 
@@ -141,13 +141,13 @@ class FaultyWire:
             return at_once
 
     def _begin_late(self, call: _Call) -> None:
-        """A request, or a copy of one, arrives later than it was sent."""
+        """Delivers a delayed request, or a copy of it."""
         if call.over or call.answered or self.closed:
             return
         first, call.begun = not call.begun, True
         try:
             future = call.begin()
-        except Exception as refusal:  # its caller is not there any more to catch it
+        except Exception as refusal:  # `send` has returned, so its caller cannot catch this
             future = failed(refusal)
         if first:
             future.add_done_callback(partial(self._answered, call))
@@ -183,12 +183,12 @@ class FaultyWire:
             for do in due:
                 try:
                     do()
-                except Exception:  # of the caller that was told; the others' calls go on
+                except Exception:  # raised by one caller's callback; the other calls go on
                     log.exception("%s: whoever was told the end of a call raised", self._thread.name)
 
 
 def size_of(answer: object) -> int:
-    """Bytes of an answer; what is behind references does not travel with it."""
+    """Returns an answer's size in bytes, without referenced objects, which travel separately."""
     if isinstance(answer, bytes | memoryview):
         return memoryview(answer).nbytes
     return sum(size_of(part) for part in answer) if isinstance(answer, tuple) else 0
@@ -212,13 +212,13 @@ def _now_ms() -> int:
 
 
 LOOK_S: Final = 0.3
-"""How often an injector is looked for where there is none, or none that answers."""
+"""Seconds between two lookups while the injector is missing or does not answer."""
 ANSWER_S: Final = 5.0
 """How long the injector may take; it answers within `injector.NEWS_S`."""
 
 
 def subscribe(group: str, node: Node) -> FaultyWire:
-    """The wire of this node. What is sent before it is known what the injector wants, if there is one, waits for that.
+    """Returns this node's wire. Its messages wait until the rules of the injector, if there is one, are known.
 
     Raises `RayNotInitialised`.
     """
@@ -230,14 +230,14 @@ def subscribe(group: str, node: Node) -> FaultyWire:
 
 
 class _Subscriber:
-    """One thread, for as long as the wire is open."""
+    """Polls the injector, on one thread, for as long as the wire is open."""
 
     def __init__(self, group: str, wire: FaultyWire) -> None:
         self._name = faults_name(group)
         self._wire = wire
         self._process = secrets.token_hex(8)
         self._connection: str | None = None
-        """The last one that was seen."""
+        """The Ray connection last seen."""
         self._version = 0
         self._injector: Any = None
 
@@ -247,19 +247,19 @@ class _Subscriber:
             answered = False
             try:
                 answered = self._is_connected() and self._look()
-            except Exception as failure:  # whatever Ray raises: all that this node sends may wait for this thread
+            except Exception as failure:  # survive any error of Ray: the node's messages may wait for this thread
                 log.debug("%s: asking the injector failed: %r", self._wire.node, failure)
-            if waits and not answered:  # there is no injector, or it stands still
+            if waits and not answered:  # the injector is missing or stalled
                 self._wire.obey(())
             waits = False
             if not answered:
                 wait((self._wire.end,), LOOK_S)
         with contextlib.suppress(RayError, RuntimeError, OSError):
-            if self._is_connected() and self._injector is not None:  # another connection knows none
+            if self._is_connected() and self._injector is not None:  # a new connection clears the injector
                 self._injector.leave.remote(self._process)
 
     def _is_connected(self) -> bool:
-        """Whether Ray may be asked. An injector of another connection is forgotten."""
+        """Whether Ray is connected. Forgets an injector that was found over an earlier connection."""
         present = connection()
         if present is not None and self._connection not in (None, present):
             self._forget()
@@ -272,7 +272,7 @@ class _Subscriber:
         self._wire.obey(())
 
     def _look(self) -> bool:
-        """Ask once; whether there was an answer."""
+        """Polls the injector once. Returns whether it answered."""
         if self._injector is None:
             self._injector = find_actor(self._name)
             if self._injector is None:
@@ -290,7 +290,7 @@ class _Subscriber:
         answer = self._injector.subscribe.remote(report).future()
         wait((answer, self._wire.end), ANSWER_S, FIRST_COMPLETED)
         if not answer.done():
-            return False  # it stands still, and its last orders hold; or the wire is closed
+            return False  # the injector is stalled and its last orders stay in force, or the wire is closed
         try:
             orders = answer.result()
         except ActorDiedError:

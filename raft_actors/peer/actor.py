@@ -46,20 +46,20 @@ from raft_actors.storage.interface import Storage
 LOG: Final = logging.getLogger("raft_actors.peer")
 
 HAND_OVER_S: Final = 2.0
-"""For another member to lead."""
+"""Seconds to wait for each attempt to transfer leadership."""
 CLOSE_S: Final = 4.0
 ANSWER_S: Final = 0.2
-"""For `kill`'s answer to be on its way before its process ends."""
+"""Seconds allowed for sending the reply to `kill` or `leave` before the process ends."""
 LEAVE_S: Final = 5.0
-"""For Ray to end a process that asked for it."""
+"""Seconds to wait for Ray to kill this process before it exits by itself."""
 
 
 class RayPeer(Peer):
-    """The methods of the actor: those of a peer, some of them in the concurrency groups below, and what Ray adds."""
+    """The actor's methods: those of `Peer`, some in the concurrency groups below, and those specific to Ray."""
 
     request_vote = append_entries = install_snapshot = ray.method(concurrency_group="raft")(Peer.receive)
     """RequestVote, PreVote and TimeoutNow (Raft Fig. 2, dissertation §9.6, §3.10); AppendEntries (Fig. 2); the offer of
-    a snapshot (Fig. 13), whose state is fetched beside it."""
+    a snapshot (Fig. 13), whose data is fetched separately."""
     peer_ended = ray.method(concurrency_group="raft")(Peer.peer_ended)
     snapshot_header = ray.method(concurrency_group="snapshots")(Peer.snapshot_header)
     save_snapshot = ray.method(concurrency_group="save")(Peer.save_snapshot)
@@ -82,23 +82,23 @@ class RayPeer(Peer):
 
     @ray.method(concurrency_group="snapshots")
     def read_snapshot(self, request: bytes) -> tuple[bytes, Bytes] | None:
-        """A slice of this member's snapshot file (slices.py), and its bytes or a reference to them; None: it is gone.
+        """Returns a snapshot slice (slices.py) and its bytes or a reference to them; None if the snapshot is gone.
 
-        For peers that lag, and for the application beside this one.
+        Lagging peers and the co-located application call this.
         """
         found = super().read_snapshot(request)
         if found is not None and found[0].size > INLINE_BYTES_MAX:
             reference = share(found[1])
             if reference is not None:
                 return SLICE.encode(found[0]), reference
-            found = super().read_snapshot(  # the store is full: less, and within this answer
+            found = super().read_snapshot(  # the object store is full: return a smaller slice inline
                 SLICE_REQUEST.encode(replace(SLICE_REQUEST.decode(request), by_reference=False))
             )
         return None if found is None else (SLICE.encode(found[0]), found[1])
 
     @ray.method(concurrency_group="snapshots")
     def take_slice(self, job: int, head: bytes, reference: list[Any]) -> None:
-        """Bytes of the state of the application beside this peer, which asked for them."""
+        """Receive a slice of state that this peer requested from its co-located application."""
         data, runtime = shared(reference, GET_TIMEOUT_S), self.runtime
         if runtime is None:
             return
@@ -110,7 +110,7 @@ class RayPeer(Peer):
     # -- people -------------------------------------------------------------------------------------------------------
 
     def start(self, command: bytes) -> peer_protocol.Started | peer_protocol.NotLeader:
-        """Ruaft's `start`: append one command without a session. Whether it commits, the applied entries tell.
+        """Ruaft's `start`: append one command without a session. The applied entries show whether it commits.
 
         Raises `OperationError`, definite when nothing was appended.
         """
@@ -126,7 +126,7 @@ class RayPeer(Peer):
                 raise OperationError(f"nothing was appended ({type(answer).__name__}); try again later")
 
     def verify_authority(self) -> peer_protocol.ReadAt | peer_protocol.NotLeader:
-        """Ruaft's `verify_authority`: the index from which on a state is new enough for a read that begins now."""
+        """Ruaft's `verify_authority`: returns the index that a state must reach to serve a read that begins now."""
         match self.read():
             case peer_protocol.ReadAt() | peer_protocol.NotLeader() as answer:
                 return answer
@@ -137,7 +137,7 @@ class RayPeer(Peer):
         return {**super().describe(), **_where()}
 
     def made_with(self) -> PeerOptions:
-        """For a keeper that is made when this member runs already."""
+        """Returns this peer's options, for a keeper that is created while the member already runs."""
         return self._made_with
 
     def events(self, process: int, after: int) -> list[dict[str, Any]]:
@@ -145,19 +145,19 @@ class RayPeer(Peer):
         return self.journal.since(process, after)
 
     def run_time(self, clock: RunClock) -> tuple[str, int]:
-        """The boot id of this machine, and how late it is in the run by its clock."""
+        """Returns this machine's boot id and the run's current time by this machine's clock, in nanoseconds."""
         return boot_id(), clock.now_ns()
 
     def rows(
         self, clock: RunClock, process: int, after: int
     ) -> tuple[int, str, int, list[tuple[str, Lines]], dict[str, int]]:
-        """What this process has recorded behind number `after` of `process`, for the recorder: process, boot id, and
-        as `FetchedRecorder.fetch`."""
+        """Returns the rows recorded after number `after` of `process`, for the recorder: the process id, the boot id,
+        then the result of `FetchedRecorder.fetch`."""
         here = os.getpid()
         return here, boot_id(), *self._rows.fetch(clock, after if process == here else 0)
 
     def kill(self, timeout_s: float = 10.0) -> None:
-        """Ruaft's `kill`: end cleanly, raise what was recorded, then leave the process."""
+        """Ruaft's `kill`: shut down cleanly, raise any recorded failures, then exit the process."""
         me = ray.get_runtime_context().current_actor
         try:
             super().kill(timeout_s)
@@ -166,9 +166,9 @@ class RayPeer(Peer):
 
     @ray.method(concurrency_group="ask")
     def leave(self, heirs: list[bytes]) -> None:
-        """This node is about to go: let one of these directories lead, end cleanly, and leave the process.
+        """Prepare for this node's departure: transfer leadership to one of `heirs`, shut down cleanly, and exit.
 
-        Ray starts the actor again where its pin allows.
+        Ray restarts the actor wherever its pin allows.
         """
         for heir in heirs:
             ended = self.ask(partial(TransferRequested, to=DirectoryId(heir)), HAND_OVER_S)
@@ -178,39 +178,39 @@ class RayPeer(Peer):
         threading.Timer(ANSWER_S, end_process).start()
 
     def __ray_shutdown__(self) -> None:
-        """Ray calls this where a process is asked to end (`ray stop`, SIGTERM), in time or not: a log that was not
-        closed is as good, and takes longer to open."""
-        with contextlib.suppress(PeerFailed):  # what it recorded, it has logged
+        """Shut down when Ray asks the process to end (`ray stop`, SIGTERM). This need not finish in time: an unclosed
+        log is just as valid, and only takes longer to open."""
+        with contextlib.suppress(PeerFailed):  # the failures are already logged
             super().kill(CLOSE_S)
 
 
 def _leave(me: Any) -> None:
     """End this actor and its process for good.
 
-    Not `exit_actor`: it waits for every call that this process made, to a peer that stands still as to itself, and
-    meanwhile the actor keeps its name and answers no call, so that nothing comes in its place.
+    Avoids `exit_actor`, which waits for every call this process made, even to itself or a stalled peer. Meanwhile the
+    actor would keep its name without answering calls, so no replacement could start.
     """
     try:
         ray.kill(me, no_restart=True)
         time.sleep(LEAVE_S)
-    finally:  # nobody at Ray's end to ask
+    finally:  # Ray is unreachable, or did not kill the process
         os._exit(1)
 
 
 CONCURRENCY_GROUPS: Final = {"raft": 4, "snapshots": 3, "save": 1, "ask": 2}
-"""Eager OS threads, and only settable for the class. Raft's own calls never wait behind an administrator's,
-whose methods are in no group."""
+"""Threads per group; Ray creates them eagerly and takes this only as a class option. Raft's calls never wait behind
+administrative methods, which are in no group."""
 
 
 def peer_actor_options(name: str) -> dict[str, Any]:
-    """Options of every peer actor, each with its reason; where it runs is placement's business."""
+    """Returns the options of every peer actor, each with its reason. Placement is decided elsewhere."""
     return {
         **detached(name, max_restarts=-1),  # Ray restarts it wherever its pin allows (docs/adr/0004)
         "max_concurrency": 3,  # for methods that are in no group
-        # A stopped peer must not eat its keeper's memory. For who found the actor by its name Ray sets no limit (2.60):
-        # those count themselves (window.py).
+        # Calls to a stopped peer must not exhaust its keeper's memory. Ray (2.60) does not limit handles looked up by
+        # name, so those callers count their own calls (window.py).
         "max_pending_calls": PENDING_CALLS_MAX,
-        "enable_task_events": False,  # nobody looks at single Raft messages in Ray's task list; it costs time on each
+        "enable_task_events": False,  # task events cost time per Raft message, and are never read
     }
 
 
@@ -234,7 +234,7 @@ class _Node:
         self._records = records
         self._options = options
         self._opened: DirectoryId | None = None
-        """The directory that was opened; None: none was."""
+        """The directory that was opened, if any."""
         self._path = member_path(options.data_dir, options.group, options.member_id)
 
     def open_storage(self) -> Storage:
@@ -260,7 +260,7 @@ class _Node:
         return read_stopped(self._path) if os.path.isdir(self._path) else None
 
     def write_stopped(self, reason: str) -> None:
-        """Into our own directory: another one may be in its place by now, and its member runs."""
+        """Write the STOPPED file, unless another directory has replaced ours: its member may be running."""
         if self._opened in (None, self.peek()):
             write_stopped(self._path, reason)
 
@@ -270,4 +270,4 @@ class _Node:
 
     def end_process(self, why: str) -> None:
         LOG.error("group=%s member=%s ends its process: %s", self._options.group, self._options.member_id, why)
-        end_process()  # not exit_actor: Ray shall start the actor again
+        end_process()  # not exit_actor: Ray must restart the actor

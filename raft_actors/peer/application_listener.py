@@ -1,11 +1,10 @@
 """The peer's side of the socket to its co-located application (docs/adr/0008).
 
-Never:  what is said (raft_actors/application/peer_protocol.py), what follows from it (peer.py, runtime.py).
+Never:  the messages (raft_actors/application/peer_protocol.py), their handling (peer.py, runtime.py).
 
-Who writes: the apply command daemon, or the owner in its place (turn.py), one at a time, as soon as the peer
-runs; before that the reader thread, which then is the only one that knows the connection. So frames never mix, and no
-lock is held over a write. The owner writes only where there is room: an application that stands still must not hold it
-up.
+One thread writes at a time. Once the peer runs, that is the apply command daemon, or the owner in its place (turn.py).
+Before that it is the reader thread, the only thread that knows the connection yet. So frames never interleave, and no
+lock is held during a write. The owner writes only when the socket has room: a stalled application must not block it.
 """
 
 from __future__ import annotations
@@ -29,17 +28,17 @@ from raft_actors.peer.runtime import Runtime
 from raft_actors.process import same_user
 
 RETRY_S: Final = 0.1
-"""Between attempts to bind, as a predecessor that is just ending still holds the name; and to accept."""
+"""Seconds between retries of accept, and of bind while an exiting predecessor still holds the address."""
 ACCEPT_WAIT_S: Final = 0.5
-"""How late the end of the listener may be noticed."""
+"""Longest time in seconds until the listener thread notices `close`."""
 WRITE_TIMEOUT_S: Final = 5.0
-"""An application that takes nothing for this long is cut off; it attaches again when it is back."""
+"""An application that reads nothing for this long is disconnected; it attaches again when it recovers."""
 CONNECTIONS_MAX: Final = 4
 READ_BYTES: Final = 256 * 1024
 
 
 RunningPeer: TypeAlias = Callable[[], Runtime | peer_protocol.NotReady]
-"""The runtime that takes what arrives; `NotReady` while the peer does not run: the application asks again."""
+"""Returns the runtime that handles frames, or `NotReady` while the peer is not running; the application retries."""
 
 
 class ApplicationListener:
@@ -79,7 +78,7 @@ class ApplicationListener:
                     self._accept(listener.accept()[0])
                 except TimeoutError:
                     continue
-                except (OSError, RuntimeError):  # no descriptor, no thread left: without a listener there is no service
+                except (OSError, RuntimeError):  # out of descriptors or threads; the listener must survive that
                     self._closed.wait(RETRY_S)
 
     def _accept(self, connection: socket.socket) -> None:
@@ -106,10 +105,10 @@ class ApplicationConnection:
 
     @property
     def has_room(self) -> bool:
-        poll = select.poll()  # Linux: writable while a quarter of its buffer is used at most, enough for small messages
+        poll = select.poll()  # Linux: writable while at most a quarter of the buffer is used, so small messages fit
         try:
             poll.register(self._socket, select.POLLOUT)
-        except ValueError:  # it is closed, and a write ends at once
+        except ValueError:  # the socket is closed, so a write fails without blocking
             return True
         return bool(poll.poll(0))
 
@@ -133,7 +132,7 @@ class ApplicationConnection:
         self._write(IpcKind.READ_ANSWER, number, b"" if answer is None else peer_protocol.READ_ANSWER.encode(answer))
 
     def close(self) -> None:
-        """End the connection; the reader thread notices, and tells all who wait."""
+        """Shut down the connection; the reader thread notices and fails all pending calls."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
@@ -143,7 +142,7 @@ class ApplicationConnection:
     def _write(self, kind: IpcKind, number: int, *payload: bytes) -> None:
         try:
             self._socket.sendall(encode_frame(kind, number, *payload))
-        except OSError:  # gone, or it has taken nothing for too long: part of a frame may be out
+        except OSError:  # disconnected or timed out; part of a frame may have been sent
             self.close()
 
     # -- the reader thread --------------------------------------------------------------------------------------------
@@ -176,7 +175,7 @@ class ApplicationConnection:
             if frame.kind is IpcKind.ATTACH:
                 self._write(IpcKind.ATTACH_ANSWER, 0, peer_protocol.ATTACH_ANSWER.encode(peer))
             else:
-                self.close()  # it is not attached any more, and would wait for an answer that never comes
+                self.close()  # the application is no longer attached, and would wait for an answer for ever
             return
         match frame.kind:
             case IpcKind.ATTACH:

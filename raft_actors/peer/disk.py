@@ -2,22 +2,21 @@
 
 Never:  what is written when (engine.py), how (raft_actors/storage), when a peer ends (peer.py).
 
-A thread that answers another peer has to wait for the disk anyway. If no other thread is at the disk, it takes the
-disk's turn and writes itself: two hand-overs less for each AppendEntries (ADR 9). Why that is as safe as one thread:
+A thread that answers another peer must wait for the disk anyway. If no other thread is writing, it takes the disk's
+turn and does the write, saving two thread hand-offs per AppendEntries (ADR 9). This is as safe as a single thread:
 
-- Writes are taken out of their queue with the turn only, so they are done in order, one group at a time, and reported
-  in that order, before the turn ends.
-- Such a thread does what stood there once, and leaves the rest to the daemon: no answer waits for another one's
-  write. The turn that left writes behind wakes the daemon, unless its thread writes itself, so none is forgotten.
-- What a write raises is the daemon's failure, whichever thread wrote: nothing is written behind it.
-- The daemon ends with the turn in its hands, and nothing is written after that. Who closes the storage takes the turn,
-  too (`Disk.wait`), for the daemon may have died, or never begun. Where the disk hangs, both are as late as the disk.
-- A disk that hangs holds one of the threads that answer peers, not all: the others find the turn taken, and wait with
-  their deadline.
+- Only the thread with the turn dequeues writes. So they are done in order, one group at a time, and reported in that
+  order before the turn ends.
+- A handler thread drains the queue once and leaves the rest to the daemon, so no reply waits for a later request's
+  write. A turn that leaves writes queued wakes the daemon, unless its thread writes them, so no write is forgotten.
+- An exception from a write fails the daemon, whichever thread wrote. Nothing is written after it.
+- The daemon ends while holding the turn, and nothing is written after that. The thread that closes the storage also
+  takes the turn (`Disk.wait`), as the daemon may have died or never started. A hung disk delays both.
+- A hung disk blocks only one handler thread: the others find the turn taken, and wait until their deadline.
 
-A write that hangs will reach the log yet. A mark written beside it would stand in its midst, and no start would read
-that log again; a directory that was given free would get the rest of it under its next owner. So where the disk does
-not answer in time the directory stays locked, until it does or the process ends.
+A hung write may still reach the log. A concurrent synced mark would land in the middle of it and make the log
+unreadable; an unlocked directory would receive the rest of the write under its next owner. So if the disk does not
+respond in time, the directory stays locked until it does or the process ends.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from raft_actors.peer.turn import Daemon
 from raft_actors.storage.interface import Storage
 
 SWEEP_S: Final = 10.0
-"""Between two looks for snapshot files that are no longer read."""
+"""Seconds between two checks for snapshot files that are no longer read."""
 
 
 class Disk:
@@ -53,15 +52,14 @@ class Disk:
         self._turn = threading.Lock()
         """Held while the log is written; it guards the fields below."""
         self._wrote_s: float | None = None
-        """When something was written last; None: the log is marked as synced."""
+        """Time of the last write; None once the log is marked as synced."""
         self._failure: BaseException | None = None
         self._over = False
         self.write_count, self.write_s = 0, 0.0
         """Groups of writes that were synced, and how long that took."""
 
     def write(self, stop: threading.Event) -> None:
-        """The disk daemon: bring writes to the disk in order, with one sync for all that have gathered; mark an idle
-        log."""
+        """Run the disk daemon: write in order, with one sync for all queued writes, and mark an idle log as synced."""
         while True:
             wrote_s = self._wrote_s
             idle_s = None if wrote_s is None else max(0.0, wrote_s + self._idle_mark_s - time.monotonic())
@@ -79,7 +77,7 @@ class Disk:
                     return
 
     def write_here(self) -> None:
-        """Like `write`, in a thread that waits for the disk anyway: once, and only if no other thread is at it."""
+        """Do the queued writes once in the calling thread, which waits for them anyway, unless another is writing."""
         if not self._queues.writes:
             return
         if self._turn.acquire(blocking=False):
@@ -87,7 +85,7 @@ class Disk:
             try:
                 if not self._over:
                     self._write_present()
-            except BaseException:  # kept: the daemon raises it
+            except BaseException:  # stored in `_failure`; the daemon raises it
                 was_marked = True
             finally:
                 self._turn.release()
@@ -96,13 +94,13 @@ class Disk:
         self._queues.disk.wake()
 
     def wait(self) -> None:
-        """Until no thread is at a write; none begins one after that. As the last of the `Writer`s: also where the
-        daemon never began, or died, while other threads wrote."""
+        """Wait until no thread is writing, and forbid further writes. This is the last `Writer` waited for: it covers
+        other threads' writes even if the daemon died or never started."""
         with self._turn:
             self._over = True
 
     def file(self, stop: threading.Event) -> None:
-        """Write snapshots down, slice by slice."""
+        """Run the snapshot daemon: write snapshot files, slice by slice."""
         writer = SnapshotFileWriter(self._storage)
         sweep_at_s = time.monotonic() + SWEEP_S
         try:
@@ -121,7 +119,7 @@ class Disk:
             writer.abandon()
 
     def _write_present(self) -> bool:
-        """With the turn: all that stands in the queue now. False: nothing does."""
+        """Write everything queued now; returns False if the queue is empty. The caller holds the turn."""
         if self._failure is not None:
             raise self._failure
         writes = [self._queues.writes.popleft() for _ in range(len(self._queues.writes))]
@@ -133,7 +131,7 @@ class Disk:
         return bool(writes)
 
     def _work_on(self, writes: list[Persist | Compact]) -> None:
-        """One group, or one before and one behind each compaction."""
+        """Do the writes as one group, split at each compaction."""
         group: list[Persist] = []
         for each in writes:
             if isinstance(each, Persist):
@@ -156,11 +154,11 @@ class Disk:
 
 
 Writer: TypeAlias = Daemon | Disk | threading.Event
-"""Something that may be at a write, and can be waited for; the event is that of a single write."""
+"""A possible writer to the storage that can be waited for; an event stands for a single write."""
 
 
 def close_storage(storage: Storage, writers: Sequence[Writer], timeout_s: float) -> str | None:
-    """Mark the log, release the lock, close the files, once all `writers` have ended. What went wrong, if anything."""
+    """Mark the log, release the lock and close the files once all `writers` have ended. Returns any error message."""
     failures: list[str] = []
 
     def close() -> None:

@@ -1,4 +1,4 @@
-"""What each effect that leaves the engine becomes: a job for the daemon that does it.
+"""Turns each effect that leaves the engine into a job for the daemon that performs it.
 
 Never:  the daemons (runtime.py), decisions (engine.py).
 """
@@ -51,12 +51,12 @@ class PendingReplies:
         self._waits: Waits[Any] = Waits()
         self._deadlines_ms: dict[int, int] = {}
         self.has_deadlines = threading.Event()
-        """Set with the first deadline, cleared by the `take_overdue` that leaves none: its caller sleeps meanwhile."""
+        """Set with the first deadline, cleared when `take_overdue` leaves none. Its caller sleeps on this event."""
         self._lock = threading.Lock()
         """Guards the deadlines."""
 
     def begin(self, *, deadline_ms: int | None = None) -> tuple[int, Future[Any]]:
-        """A new number and its future. With a deadline, `take_overdue` names it when it has passed."""
+        """Returns a new number and its future. `take_overdue` reports the number once `deadline_ms` has passed."""
         future: Future[Any] = Future()
         number = self._waits.begin(partial(resolve, future))
         if deadline_ms is not None:
@@ -67,13 +67,13 @@ class PendingReplies:
         return number, future
 
     def resolve(self, number: int, value: object) -> None:
-        """End the wait of `number`, if anybody still waits."""
+        """Deliver `value` to the caller that waits for `number`, if it still waits."""
         with self._lock:
             self._deadlines_ms.pop(number, None)
         self._waits.end(number, value)
 
     def wait(self, number: int, future: Future[Any], timeout_ms: int) -> Any:
-        """The value, or None when it did not come in time. The number is forgotten either way."""
+        """Returns the value, or None on timeout. The number is forgotten either way."""
         try:
             return result(future, timeout_ms)
         finally:
@@ -90,14 +90,14 @@ class PendingReplies:
         return overdue
 
     def end_all(self) -> None:
-        """All who wait, and all who come later, get None."""
+        """Resolve all current and future waits with None."""
         with self._lock:
             self._deadlines_ms.clear()
         self._waits.end_all()
 
 
 def resolve(future: Future[T], value: T) -> None:
-    """Set a result, unless the future has one or was given up."""
+    """Set the future's result, unless it is already done or cancelled."""
     with contextlib.suppress(InvalidStateError):
         future.set_result(value)
 
@@ -115,10 +115,10 @@ Note: TypeAlias = Callable[[str, dict[str, object]], None]
 OWNER: Final = "owner"
 """The daemon that steps the engine, and any thread that does so in its place."""
 TICK_S: Final = 0.1
-"""Shortest time between two ticks of the engine; a follower's entries gather as long for its application."""
+"""Shortest time between two engine ticks. A follower batches entries for its application for this long."""
 DIRECT_BYTES_MAX: Final = 128 * 1024
-"""What the owner may send itself: it fits into a socket's buffer that has room, and into a Ray call without the object
-store."""
+"""Largest payload that the owner may send itself: it fits into a writable socket's buffer, and into a Ray call without
+the object store."""
 
 METHODS: Final[dict[type[Message], str]] = {
     PreVote: "request_vote",
@@ -127,47 +127,47 @@ METHODS: Final[dict[type[Message], str]] = {
     InstallSnapshot: "install_snapshot",
     TimeoutNow: "request_vote",
 }
-"""Which RPC carries which message; a pre-vote is a vote that is only asked about (dissertation §9.6), and TimeoutNow
-asks for a campaign, which is the same business (§3.10)."""
+"""The actor method that carries each request. PreVote (dissertation §9.6) and TimeoutNow (§3.10) are part of elections,
+so they share `request_vote`."""
 
 
 class Queues:
-    """What the threads of one peer hand to each other; all of it holds something limited elsewhere (turn.py)."""
+    """The queues between one peer's threads. Each item holds a resource that is bounded elsewhere (turn.py)."""
 
     def __init__(self, on_failure: Callable[[str, BaseException], None]) -> None:
         self.inbox = Inbox(lambda failure: on_failure(OWNER, failure), self.wake_disk)
         self.writes: deque[Persist | Compact] = deque()
-        """For the thread that has the disk's turn (disk.py)."""
+        """Pending writes, for the thread that has the disk's turn (disk.py)."""
         self.disk = Sleep()
-        """Sleep of the disk daemon."""
+        """The disk daemon sleeps on this."""
         self.files: queue.SimpleQueue[FileOrder | None] = queue.SimpleQueue()
-        """For the snapshot daemon; None only wakes it."""
+        """Orders for the snapshot daemon; None only wakes it."""
         self.calls = WorkQueue("sync log entries", self.inbox, on_failure)
-        """For sync log entries: to other peers."""
+        """Calls to other peers, made by the sync log entries daemon."""
         self.applies = WorkQueue("apply command", self.inbox, on_failure)
-        """For apply command: to the application."""
+        """Messages to the application, sent by the apply command daemon."""
         self.timers = threading.Condition()
         """Notified when the election deadline or the role changes."""
         self.ticked_s = self.tick_at_s = time.monotonic()
         """When the owner called `PeerEngine.tick` last, and when it will do so again; written in the owner's turn."""
         self.waiting = PendingReplies()
         self.application: ApplicationLink | None = None
-        """The attachment in force; the owner's."""
+        """The current link to the application; only the owner changes it."""
 
     def wake_disk(self) -> None:
-        """Have the disk daemon write what stands there."""
+        """Wake the disk daemon if writes are queued."""
         if self.writes:
             self.disk.wake()
 
     def wake_timers(self) -> None:
-        """Let the timer daemons look again."""
+        """Wake the timer daemons to recheck the deadline and the role."""
         with self.timers:
             self.timers.notify_all()
 
 
 class EffectRunner:
-    """The engine's world (engine.Ports), in the owner's turn. Each method fills a queue, or does at once what is small
-    and waits for no other thread (turn.py)."""
+    """Implements the engine's `Ports` (environment.py), in the owner's turn. Each method queues a job, or runs it at
+    once if it is small and waits for no other thread (turn.py)."""
 
     def __init__(
         self,
@@ -178,7 +178,7 @@ class EffectRunner:
         failed: Callable[[str], None],
         story: Callable[[str], None] | None = None,
     ) -> None:
-        """`story`: told of everything that leaves the engine, one line each; None: it is not told."""
+        """`story`, if given, receives one trace line per write, call, reply and apply call."""
         self._story = story
         self._genesis = genesis
         self._queues = queues
@@ -291,7 +291,7 @@ class EffectRunner:
 
 
 def _told(message: Message) -> str:
-    """The message without what users wrote."""
+    """Describe a message without user data."""
     match message:
         case AppendEntries():
             return (
@@ -307,7 +307,7 @@ def _size_of(entries: Iterable[Entry]) -> int:
 
 
 def _decoded(data: bytes | None) -> Envelope | None:
-    """The reply in these bytes. What is no message counts as no answer."""
+    """Decode a reply. Malformed bytes count as no reply."""
     if data is None:
         return None
     try:
@@ -317,7 +317,7 @@ def _decoded(data: bytes | None) -> Envelope | None:
 
 
 def _fetched(job: int, fetched: Fetched, engine: PeerEngine) -> None:
-    """A slice of another peer's snapshot, or none. What is no slice counts as lost."""
+    """Pass the result of a slice fetch to the snapshot manager. A malformed slice counts as lost."""
     snapshots, now_ms = engine.snapshots, engine.now_ms()
     try:
         if fetched is SliceLost.GONE:

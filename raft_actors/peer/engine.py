@@ -33,12 +33,12 @@ from raft_actors.peer.window import CallWindow, Incarnations, kind_of
 PENDING_CALLS_MAX = 64
 """Calls that Ray may hold for one target, per kind; also the limit that Ray is given (peer/actor.py)."""
 STATE_CHECK_INTERVAL_MS = 1000
-"""How often the whole state is checked, beside the constant-time check after every step."""
+"""How often the whole state is checked, in addition to the constant-time check after every step."""
 STATE_CHECK_ENTRIES = 1024
-"""How much of the log that check looks at: a long log must not stall its owner."""
+"""Number of entries that this check covers: a long log must not stall the owner."""
 EVENT_CHECK_ENTRIES = 32
-"""How much of the log is checked after every event, in a group with faults: an event seldom changes more there, and a
-look at a thousand entries would be most of what a leader does."""
+"""Number of entries checked after every event in a group with faults. An event seldom changes more, and checking a
+thousand entries would dominate the leader's work."""
 REPORT_INTERVAL_MS = 1000
 """How often chains that are not agreed yet are reported to the leader."""
 FORGOTTEN_AT_ONCE = 2_000
@@ -62,16 +62,16 @@ class PeerEngine:
         log_bytes: int = 0,
         check_every_event: bool = False,
     ) -> None:
-        """`check_every_event`: look at the state after every event, too, not once a second only."""
+        """`check_every_event`: check the state's invariants after every event, not just once a second."""
         self.state = state
         self.genesis = genesis
         self.dropped: Counter[str] = Counter()
         """Messages from outside that were not obeyed, by reason."""
         self.log_bytes = log_bytes
-        """Size of the log files, as the disk said last."""
+        """Size of the log files, as last reported by the disk."""
         self._log_bytes_failing = config.log_bytes_max + max(config.log_bytes_max, log_bytes)
-        """A leader refuses writes at `log_bytes_max`. A follower has to take them, and fails at twice that, or that far
-        beyond what its log held at the start: otherwise a restart could not mend it."""
+        """A leader refuses writes at `log_bytes_max`. A follower must accept them, and fails at twice that size, or at
+        `log_bytes_max` above its size at startup if that is more: otherwise a restart could not fix it."""
         self._config = config
         self._clock = clock
         self._ports = ports
@@ -92,7 +92,7 @@ class PeerEngine:
         self._incarnations = Incarnations(genesis.cluster_id)
         self._internal: deque[events.Event] = deque()
         self._checked_ms, self._checked_seq = now_ms, WriteSeq(0)
-        """When the whole state was checked last, and the newest write then: entries do not change without one."""
+        """Time of the last full state check, and the newest write then: entries change only with a write."""
         self._reported_ms = now_ms
         self.election_timer.restart(state.timer_generation, now_ms)
         ports.timers_changed()
@@ -103,7 +103,7 @@ class PeerEngine:
     # -- what happens -------------------------------------------------------------------------------------------------
 
     def handle(self, event: events.Event) -> None:
-        """One event, and whatever follows from it inside this peer."""
+        """Process one event, and all events that it causes within this peer."""
         self._note_incarnation(event)
         self._internal.append(event)
         while self._internal:
@@ -115,13 +115,13 @@ class PeerEngine:
                 self.snapshots.durable()
         if self._check_every_event:
             check_state(self.state, entries_max=EVENT_CHECK_ENTRIES)
-        if self.state.role is Role.LEADER:  # clients wait for it
+        if self.state.role is Role.LEADER:  # clients wait for the leader's application
             self._pump_application()
         elif self.feed.epoch is not None and self.feed.next_index <= self.state.commit_index:
-            self._ports.tick_soon()  # nobody waits for a follower's application, so it is fed in larger pieces
+            self._ports.tick_soon()  # no client waits for a follower's application, so it gets larger batches
 
     def propose(self, proposal_id: int, data: bytes, *, is_urgent: bool = False) -> None:
-        """Someone wants `data` in the log. Ends in `proposal_ended`, in this call."""
+        """Propose `data` as a log entry. Calls `proposal_ended` before it returns."""
         if self.chains.in_doubt or len(data) > self._config.proposal_bytes_max:
             self._ports.proposal_ended(proposal_id, peer_protocol.Overloaded())
         elif (
@@ -140,62 +140,62 @@ class PeerEngine:
         self.handle(events.Durable(now_ms=self._clock.now_ms(), seq=seq))
 
     def compacted(self, log_bytes: int) -> None:
-        """The disk has forgotten what a snapshot covers."""
+        """Record that the disk has deleted the entries that a snapshot covers."""
         self.snapshots.compacted(self.log_bytes - log_bytes)
         self.log_bytes = log_bytes
 
     def filed(self, filed: FileOrderResult) -> None:
-        """The snapshot daemon has done what it was ordered to."""
+        """Handle the result of an order to the snapshot daemon."""
         now_ms = self._clock.now_ms()
         stored = self.snapshots.filed(filed, self.log_bytes, now_ms)
         if stored is not None:
             self.handle(events.SnapshotStored(now_ms=now_ms, snapshot=stored))
 
     def save_snapshot(self, number: int) -> None:
-        """Someone wants a snapshot of all that is committed here. Ends in `save_ended`, now or later."""
+        """Request a snapshot of everything committed here. Calls `save_ended`, now or later."""
         if self.feed.epoch is None:
             self._ports.save_ended(number, NotSaved(why="this member's application is away; ask again"))
         else:
-            self.snapshots.want(number, self.state.commit_index)  # clients hear of what is applied before we do
+            self.snapshots.want(number, self.state.commit_index)  # clients learn what is applied before we do
             self._ports.tick_soon()
 
     def ask(self, question_id: int, question: Callable[..., events.Question]) -> None:
-        """Another process asks the leader; `question` lacks number and time. Ends in `answered`, now or later."""
+        """Handle another process's question, supplying its id and time. Calls `answered`, now or later."""
         self.handle(question(question_id=question_id, now_ms=self._clock.now_ms()))
 
     def abandon_request(self, request_id: RequestId) -> None:
-        """The peer that asked no longer waits: a disk that hangs would collect the replies."""
+        """Drop the reply to a request whose sender no longer waits; replies would pile up behind a hung disk."""
         self._outbox.forget(request_id)
 
     def abandon_read(self, read_id: int) -> None:
-        """Its caller no longer waits."""
+        """Forget a read whose caller no longer waits."""
         self.handle(events.ReadAbandoned(now_ms=self._clock.now_ms(), read_id=read_id))
 
     def verify_authority(self, read_id: int) -> None:
-        """Someone wants to know who leads. Ends in `read_ended`, now or later."""
+        """Confirm with a majority that this peer leads. Calls `read_ended`, now or later."""
         self.handle(events.ReadRequested(now_ms=self._clock.now_ms(), read_id=read_id))
 
     def read(self, read_id: int) -> None:
-        """The application wants to read its state. The same, but refused while it is unknown which state is right."""
+        """Verify authority for a read by the application; refuses while the state chains are in doubt."""
         if self.chains.in_doubt:
             self._ports.read_ended(read_id, peer_protocol.Overloaded())
         else:
             self.verify_authority(read_id)
 
     def heartbeat_due(self) -> None:
-        """The interval is over. What stood in the inbox before may have made another leadership of this one."""
+        """Handle the end of a heartbeat interval. Earlier jobs in the inbox may have changed the leadership."""
         due_ms = self.feed.entry_due_ms(self.state.log.last.index)
         self.handle(events.HeartbeatDue(now_ms=self._clock.now_ms(), entry_due_ms=due_ms))
 
     def election_due(self) -> None:
-        """The election deadline seems to have passed; what was handled since may have moved it."""
+        """Fire the election timer if it is still due; earlier jobs in the inbox may have moved the deadline."""
         now_ms = self._clock.now_ms()
         generation = self.election_timer.fire(now_ms)
         if generation is not None:
             self.handle(events.ElectionTimedOut(now_ms=now_ms, generation=generation))
 
     def call_ended(self, rpc_id: RpcId, to: MemberId, envelope: Envelope | None) -> None:
-        """A call brought this reply, or none. A reply later than its deadline is still taken."""
+        """Handle a call's reply, or its failure (None). A reply after the deadline is still accepted."""
         self.window.ended(rpc_id)
         now_ms = self._clock.now_ms()
         if envelope is None:
@@ -204,7 +204,7 @@ class PeerEngine:
             self.handle(events.ReplyReceived(now_ms=now_ms, rpc_id=rpc_id, envelope=envelope))
 
     def tick(self) -> None:
-        """To be called some times a second, and when `Ports.tick_soon` asks for it: what only time shows."""
+        """Do the time-driven work. Call it several times a second, and when `Ports.tick_soon` asks for it."""
         now_ms = self._clock.now_ms()
         for rpc_id, to in self.window.take_overdue(now_ms):
             self.handle(events.RequestFailed(now_ms=now_ms, rpc_id=rpc_id, to=to))
@@ -236,10 +236,10 @@ class PeerEngine:
     # -- the application ----------------------------------------------------------------------------------------------
 
     def attach(self, request: peer_protocol.Attach) -> peer_protocol.Attached | peer_protocol.Restore:
-        """The application is there, under a new epoch.
+        """Attach the application under a new epoch.
 
-        It goes on where it is, and its entries follow with the next tick, behind this answer. Where the log does not
-        reach back to its state, or it has none and there is a snapshot, it has to go on from that, and attach again.
+        The application resumes at its applied index; entries follow this answer with the next tick. If the log no
+        longer reaches back that far, or it has no state and a snapshot exists, it must restore that and attach again.
         """
         self.application_gone()
         known = request.cluster_id == self.genesis.cluster_id
@@ -267,7 +267,7 @@ class PeerEngine:
         )
 
     def application_gone(self) -> None:
-        """Its link is gone; it will attach again under another epoch."""
+        """Detach the application after its link is lost; it will attach again under another epoch."""
         now_ms = self._clock.now_ms()
         self.snapshots.application_changed(now_ms)
         if self.feed.epoch is not None:
@@ -275,14 +275,14 @@ class PeerEngine:
             self._ports.note("application", {"attached_at": None})
 
     def chains_reported(self, report: ChainReport) -> None:
-        """Another peer compares state chains."""
+        """Handle another peer's report of state chains."""
         if report.cluster_id == self.genesis.cluster_id:
             self.chains.reported(report)
         else:
             self.dropped["foreign_cluster"] += 1
 
     def applied(self, call_id: int, answer: peer_protocol.ApplyAnswer | None) -> None:
-        """The application answered an apply call; None: it did not."""
+        """Handle the application's answer to an apply call; None means that the call failed."""
         now_ms = self._clock.now_ms()
         if answer is None:
             self.feed.lost(call_id, now_ms)
@@ -296,7 +296,7 @@ class PeerEngine:
 
     def _pump_application(self) -> None:
         if self.feed.epoch is not None and self.feed.next_index <= self.state.log.base.index:
-            self.application_gone()  # the log does not reach back to it any more (schedule 10 b)
+            self.application_gone()  # the entries it needs are compacted (schedule 10 b)
             self._ports.cut_application()
         while (call := self.feed.next_call(self.state.log, self.state.commit_index, self._clock.now_ms())) is not None:
             self._ports.apply(call)
@@ -317,7 +317,7 @@ class PeerEngine:
             case effects.ReadConfirmed(read_id=read_id, read_index=read_index):
                 self._ports.read_ended(read_id, peer_protocol.ReadAt(index=read_index))
             case effects.ReadRefused(read_id=read_id, leader=leader):
-                is_full = leader == self.state.member_id  # we lead, and too many others wait
+                is_full = leader == self.state.member_id  # we lead, and too many reads wait
                 self._ports.read_ended(read_id, _refusal(leader, is_full=is_full))
             case effects.Refuse(request_id=request_id, reason=reason):
                 self.dropped[reason.value] += 1
@@ -343,11 +343,11 @@ class PeerEngine:
                 pass  # handle() pumps the application after every event
             case effects.ConfigurationChanged(index=index):
                 self._configuration_changed(index)
-            case answer:  # of any question: a further one touches nothing here
+            case answer:  # any `Answer`, so a new kind of question needs no change here
                 self._ports.answered(answer)
 
     def _restart_election_timer(self, generation: int, turn: int | None) -> None:
-        """Every message of a leader moves the deadline away; the daemon that waits for it need not hear of that."""
+        """Restart the timer. Wakes its daemon only for an earlier deadline: every leader message postpones it."""
         before = self.election_timer.deadline
         self.election_timer.restart(generation, self._clock.now_ms(), turn=turn)
         after = self.election_timer.deadline
@@ -355,7 +355,7 @@ class PeerEngine:
             self._ports.timers_changed()
 
     def _leave(self, messages: list[Outgoing]) -> None:
-        """Messages whose write is durable go out; a request that finds no slot has failed already."""
+        """Send messages whose write is durable. A request that finds no free slot fails at once."""
         if not messages:
             return
         now_ms = self._clock.now_ms()
@@ -385,7 +385,7 @@ class PeerEngine:
         self._ports.others_changed(tuple(each.member_id for each in configurations.others(self.state.member_id)))
 
     def _note_incarnation(self, event: events.Event) -> None:
-        """Calls to a process that has a successor are gone."""
+        """Fail the open calls to a member if this event shows that its process was replaced."""
         restarted = self._incarnations.met(event)
         if restarted is not None:
             for rpc_id in self.window.target_restarted(restarted):

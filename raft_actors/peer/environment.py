@@ -1,9 +1,8 @@
-"""What surrounds one peer: its options, its node, the clock, the other peers, its application; and all of it as its
-engine sees it.
+"""A peer's environment: options, node, clock, other peers and application, and the engine's view of them (`Ports`).
 
 Never:  Ray (actor.py, transport.py), sockets (application_listener.py), what a peer does with them (peer.py).
 
-Protocols, so that a peer and its threads can be tested without Ray, and in any time.
+These are protocols, so that a peer and its threads can be tested without Ray, and with any clock.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ class Clock(Protocol):
     """Monotonic milliseconds; only differences mean anything."""
 
     def now_ms(self) -> int:
-        """Now."""
+        """Returns the current time."""
 
 
 class MonotonicClock:
@@ -45,7 +44,7 @@ class MonotonicClock:
 
 
 Done: TypeAlias = Callable[[bytes | None], None]
-"""Called once, in any thread, with the answer's bytes, or None when there is none. Must only take note."""
+"""Called once, in any thread, with the reply's bytes, or None on failure. It must only record the result."""
 
 ApplyDone: TypeAlias = Callable[[peer_protocol.ApplyAnswer | None], None]
 """Called once, in any thread, with the application's answer to an apply call, or None when there is none."""
@@ -55,41 +54,41 @@ class SliceLost(Enum):
     """Why a slice of a snapshot did not come."""
 
     LOST = "lost"
-    """Its bytes, or the call: it may be asked for again."""
+    """The bytes or the call were lost; the request may be retried."""
     GONE = "gone"
     """The snapshot is not there any more."""
 
 
 Fetched: TypeAlias = tuple[bytes, memoryview] | SliceLost
-"""A slice (slices.SLICE, encoded) and its bytes; or nothing."""
+"""A slice (slices.SLICE, encoded) and its bytes, or the reason why it did not arrive."""
 
 
 class Transport(Protocol):
     """Calls to other peers."""
 
     def call(self, to: MemberId, method: str, data: bytes, done: Done) -> None:
-        """Begin the call and return at once. `done` is called when it ends, which may be never before `close`."""
+        """Start the call and return at once. `done` is called when it ends, which may not happen before `close`."""
 
     def fetch(self, to: MemberId, request: bytes, done: Callable[[Fetched], None]) -> None:
-        """Ask for a slice of a peer's snapshot (slices.SLICE_REQUEST). As `call`: `done` at its end, in any thread."""
+        """Request a slice of a peer's snapshot (slices.SLICE_REQUEST). Calls `done` like `call`, in any thread."""
 
     def know(self, others: tuple[MemberId, ...]) -> None:
-        """These are the other members now. Who is not among them is looked up only when called. Returns at once."""
+        """Set the other members. An unlisted member is looked up only when it is called. Returns at once."""
 
     def close(self) -> None:
-        """End the threads of the transport; calls under way end with None or not at all."""
+        """Stop the transport's threads; calls in flight end with None or not at all."""
 
 
 class ApplicationLink(Protocol):
-    """One attachment of the application. It is called by the apply command daemon, or by the thread that does its work,
-    one at a time. What is written where there is no room waits for the application to read."""
+    """One attachment of the application. One thread calls it at a time: the apply command daemon, or a thread that does
+    its work. A write to a full link blocks until the application reads."""
 
     @property
     def has_room(self) -> bool:
         """Whether a small message can be written now without a wait."""
 
     def attached(self, answer: peer_protocol.Attached | peer_protocol.Restore) -> None:
-        """The attachment is in force, and this comes before everything else; or it is not, and why not."""
+        """Answer an attach request, before any other message: accepted, or a snapshot must be restored first."""
 
     def apply(self, call: ApplyCall, done: ApplyDone) -> None:
         """Send committed entries. `done` is called once, with the answer or with None when the link is gone."""
@@ -104,7 +103,7 @@ class ApplicationLink(Protocol):
         """The application's proposal of this number is not in the log."""
 
     def read_answered(self, number: int, answer: peer_protocol.ReadAnswer | None) -> None:
-        """From which index on a state is new enough; None: not confirmed in time."""
+        """Send the read index for read `number`; None if it was not confirmed in time."""
 
     def close(self) -> None:
         """End the attachment; the application will try again."""
@@ -132,19 +131,19 @@ class Environment(Protocol):
         """Open this member's data directory; raises the errors of storage."""
 
     def peek(self) -> DirectoryId | None:
-        """Which directory lies in this member's place, where it could not be opened; None: none that says so."""
+        """Returns the id of the directory in this member's place without opening it; None if no id can be read."""
 
     def open_transport(self, others: tuple[MemberId, ...], hello: bytes) -> Transport:
         """Reach the other members; each gets `hello` once, when it is first reached."""
 
     def stopped_reason(self) -> str | None:
-        """What the STOPPED file says, if there is one."""
+        """Returns the reason in the STOPPED file, or None without that file."""
 
     def write_stopped(self, reason: str) -> None:
-        """Leave a STOPPED file."""
+        """Write the STOPPED file."""
 
     def clear_stopped(self) -> None:
-        """Remove it."""
+        """Remove the STOPPED file."""
 
     def end_process(self, why: str) -> None:
         """End this process at once; it will be started again."""
@@ -154,40 +153,40 @@ class Ports(ChainPorts, SnapshotPorts, InvitationPorts, Protocol):
     """The world as one peer sees it. Nothing here blocks, raises or calls back into the engine."""
 
     def write(self, persist: Persist) -> None:
-        """Bring it to the disk; later: `handle(Durable(seq))`."""
+        """Queue a write to the disk; `handle(Durable(seq))` follows."""
 
     def compact(self, to: LogIndex) -> None:
-        """Behind the writes before: let the disk forget what a snapshot covers; later: `compacted(log_bytes)`."""
+        """Delete the entries that a snapshot covers, after all earlier writes; `compacted(log_bytes)` follows."""
 
     def call(self, rpc_id: RpcId, envelope: Envelope) -> None:
-        """Make the call; later, once: `call_ended(rpc_id, ...)`."""
+        """Call a peer; `call_ended(rpc_id, ...)` follows once."""
 
     def answer(self, request_id: RequestId, envelope: Envelope | None) -> None:
         """Answer a received request; None: there will be no answer."""
 
     def apply(self, call: ApplyCall) -> None:
-        """Call the application; later, once: `applied(call_id, ...)`."""
+        """Call the application; `applied(call_id, ...)` follows once."""
 
     def cut_application(self) -> None:
-        """End its attachment; it will attach again, under another epoch."""
+        """Disconnect the application; it will attach again under another epoch."""
 
     def term_lost(self, news: peer_protocol.TermLost) -> None:
-        """Tell the application, behind the calls before."""
+        """Tell the application that leadership was lost, after all earlier calls."""
 
     def proposal_ended(self, proposal_id: int, answer: peer_protocol.ProposeAnswer) -> None:
-        """The caller who proposed waits for this."""
+        """Deliver the answer to the caller that proposed."""
 
     def read_ended(self, read_id: int, answer: peer_protocol.ReadAnswer) -> None:
-        """The caller who reads waits for this."""
+        """Deliver the answer to the caller that reads."""
 
     def answered(self, answer: Answer) -> None:
-        """The process that asked the question of this number waits for this."""
+        """Deliver the answer to the process that asked the question."""
 
     def others_changed(self, others: tuple[MemberId, ...]) -> None:
-        """These are the other members in force from now on: no other peer is called of our own accord."""
+        """Report the other members now in force; this peer initiates calls only to them."""
 
     def tick_soon(self) -> None:
-        """Something waits for `tick`: call it within some 20 ms, not after the usual interval."""
+        """Request an early `tick`: within `TICK_S` (effect_runner.py), instead of after the usual interval."""
 
     def timers_changed(self) -> None:
-        """The election deadline came nearer, or the role is another one: the timer daemons look again."""
+        """Wake the timer daemons: the election deadline moved earlier, or the role changed."""

@@ -1,9 +1,9 @@
-"""Committed entries on their way to the application, in order (Ruaft's apply daemon), and whether it is there at all.
+"""Delivers committed entries to the application in order (Ruaft's apply daemon), and tracks whether it is alive.
 
 Never:  what applying means (raft_actors/application/host.py on the other side).
 
-The application is another process that dies by itself. It attaches with an epoch that it drew; calls of an earlier
-epoch count for nothing. At most two calls are under way, so that one travels while the other is worked on.
+The application is a separate process that can crash independently. It attaches with a random epoch; calls of earlier
+epochs are ignored. At most two calls are in flight, so that one is in transit while the other is applied.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from raft_actors.core.log import Log
 from raft_actors.core.types import LogIndex
 
 CALLS_MAX: Final = 2
-"""Apply calls under way."""
+"""Most apply calls in flight."""
 CALL_ENTRIES_MAX: Final = 4096
-"""Entries in one call."""
+"""Most entries in one call."""
 PROBE_INTERVAL_MS: Final = 500
-"""How long a leader leaves its application without a call: an idle one could be dead without anybody noticing."""
+"""Idle time after which a leader probes its application, which could otherwise be dead unnoticed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,12 +38,12 @@ class ApplyCall:
     """These entries are committed: one call to the application (`peer_protocol.Apply`)."""
 
     call_id: int
-    """Tells its answer from that of an earlier one."""
+    """Distinguishes this call's answer from answers to earlier calls."""
     epoch: Epoch
     first_index: LogIndex
     entries: tuple[Entry, ...]
     proposals: dict[LogIndex, int]
-    """The application's own among them: their numbers, by index."""
+    """The proposal numbers, by index, of the entries that this application proposed."""
 
 
 class ApplicationFeed:
@@ -52,13 +52,13 @@ class ApplicationFeed:
     def __init__(self, *, now_ms: int, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self.epoch: Epoch | None = None
-        """The attachment in force."""
+        """The current attachment's epoch; None while detached."""
         self.next_index = LogIndex(1)
         """The entry that goes out next."""
         self._under_way: dict[int, int] = {}
-        """When each call under way was made."""
+        """The start time of each call in flight, by call id."""
         self._proposals: dict[LogIndex, int] = {}
-        """What the attached application proposed and this peer appended, in the leadership that lasts, by index."""
+        """Numbers of the attached application's proposals appended during the current leadership, by index."""
         self._last_call_id = 0
         self._called_ms = now_ms
         self._absent_since_ms: int | None = now_ms
@@ -66,13 +66,13 @@ class ApplicationFeed:
         self.applied_index = LogIndex(0)
 
     def absent_ms(self, now_ms: int) -> int:
-        """For how long there has been no application, or one that does not answer; 0 when all is well."""
+        """Returns how long the application has been detached or has left a call unanswered; 0 if neither."""
         if self._absent_since_ms is not None:
             return now_ms - self._absent_since_ms
         return max((now_ms - sent_ms for sent_ms in self._under_way.values()), default=0)
 
     def attach(self, epoch: Epoch, applied_index: LogIndex) -> None:
-        """A (new) application, or one that starts over. Whatever was under way to the one before is forgotten."""
+        """Attach a new or returning application. Calls in flight to the previous attachment are forgotten."""
         self.epoch = epoch
         self.next_index = LogIndex(applied_index + 1)
         self._under_way.clear()
@@ -89,18 +89,18 @@ class ApplicationFeed:
             self._absent_since_ms = now_ms
 
     def entry_due_ms(self, last_index: LogIndex) -> int | None:
-        """Log time at which the application wants another entry. None: it waits for nothing, or has yet to apply what
-        the log holds; a look after that is early enough."""
+        """Returns the log time at which the application needs another entry. None if nothing is due, or if the
+        application has yet to apply the whole log; checking after that is early enough."""
         return self._due_ms if self.applied_index == last_index else None
 
     def appended(self, index: LogIndex, proposal: int) -> None:
-        """The leading peer has put the application's proposal of this number into its log, at `index`."""
+        """Record that this leader appended the application's proposal number `proposal` at `index`."""
         self._proposals[index] = proposal
 
     def leadership_ended(self) -> TermLost | None:
-        """What the application has to hear: another leader decides what becomes of its proposals. None: there are none.
+        """Returns a notice of the application's proposals whose fate another leader decides; None without any.
 
-        No later call names them. So an application answers as done only what its own peer committed as the leader.
+        No later call names them. So an application acknowledges only what its own peer committed as leader.
         """
         if self.epoch is None or not self._proposals:
             return None
@@ -109,7 +109,7 @@ class ApplicationFeed:
         return lost
 
     def next_call(self, log: Log, commit_index: LogIndex, now_ms: int) -> ApplyCall | None:
-        """The next entries to apply, or None when there are none or enough is under way."""
+        """Returns the next apply call, or None if there is nothing to apply or `CALLS_MAX` calls are in flight."""
         if self.epoch is None or len(self._under_way) >= CALLS_MAX or self.next_index > commit_index:
             return None
         entries = log.read(self.next_index, commit_index, bytes_max=self._bytes_max, entries_max=CALL_ENTRIES_MAX)
@@ -118,7 +118,7 @@ class ApplicationFeed:
         return call
 
     def probe(self, now_ms: int) -> ApplyCall | None:
-        """A call without entries, when there has been none for a while; None otherwise."""
+        """Returns an empty call if no call was made for `PROBE_INTERVAL_MS`; None otherwise."""
         if self.epoch is None or self._under_way or now_ms - self._called_ms < PROBE_INTERVAL_MS:
             return None
         return self._call((), self.epoch, now_ms)
@@ -136,9 +136,9 @@ class ApplicationFeed:
         )
 
     def answered(self, call_id: int, answer: ApplyAnswer, now_ms: int) -> tuple[Checkpoint, ...] | Stopped:
-        """Take an answer; the chains in it. `Stopped`: the machine raised, this member must fail."""
+        """Handle an answer. Returns its checkpoints, or `Stopped` if the machine raised and this member must fail."""
         if call_id not in self._under_way:
-            return ()  # an earlier epoch's
+            return ()  # a stale call, such as one of an earlier epoch
         del self._under_way[call_id]
         match answer:
             case Applied(applied_index=applied_index, checkpoints=checkpoints, next_due_ms=due_ms):
@@ -147,7 +147,7 @@ class ApplicationFeed:
                     del self._proposals[index]
                 return checkpoints
             case Gap(applied_index=applied_index):
-                self._under_way.clear()  # whatever is still under way meets the same gap
+                self._under_way.clear()  # the other calls in flight hit the same gap
                 self.next_index = LogIndex(applied_index + 1)
             case WrongEpoch():
                 self.detach(now_ms)
@@ -156,6 +156,6 @@ class ApplicationFeed:
         return ()
 
     def lost(self, call_id: int, now_ms: int) -> None:
-        """The call failed: the application is taken for dead until it attaches again."""
+        """Handle a failed call: the application counts as dead until it attaches again."""
         if call_id in self._under_way:
             self.detach(now_ms)

@@ -1,13 +1,13 @@
-"""Members of the group and how far each is, as its leader knows it, and how a new directory gets to belong to it.
+"""The leader's view of the members and their progress, and the invitations by which new directories join.
 
-Never:  changing it (core/membership.py), asking for it across processes (raft_actors/cluster/membership.py); what the
-        invited peer does with the record (peer.py).
+Never:  membership changes (core/membership.py), requesting them across processes (raft_actors/cluster/membership.py);
+        what the invited peer does with the genesis record (peer.py).
 
-A directory that was added holds nothing, not even the cluster's id; its peer is `uninitialised` and obeys no leader.
-The leader that added it may be gone before it could tell, so *every* leader invites each member that its configuration
-lists and that does not answer. The invitation names a directory id; any other directory ignores it. Taking it makes a
-member of the new directory, with an empty log; what it holds from then on, it was sent. It counts where a configuration
-says so, like every other member. A peer that belongs to the group already ignores it.
+A newly added directory holds nothing, not even the cluster id; its peer is `uninitialised` and obeys no leader. The
+leader that added it may crash before inviting it, so *every* leader invites each listed member that does not answer.
+The invitation names a directory id; any other directory ignores it, as does a peer already in the group. By accepting,
+the directory becomes a member with an empty log, and gets all further data from leaders. Like every member, it counts
+only where a configuration says so.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ class MemberLine:
     """None: the place is vacant."""
     voter: bool
     lag: int | None
-    """Entries that it is not known to hold of those that are committed; None for a vacant place."""
+    """Number of committed entries that the member is not known to hold; None for a vacant place."""
     silent_ms: int | None
-    """For how long the leader has not heard of it, counted from its election at the earliest; None if vacant."""
+    """Time since the member last answered, counted from the leader's election at the earliest; None if vacant."""
     heard: bool
-    """Whether it has answered this leader since its election."""
+    """Whether the member has answered this leader since the election."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,7 +48,7 @@ class Membership:
     index: LogIndex
     """Index of the configuration in force: a change names it (schedule 12)."""
     committed: bool
-    """Whether it is; until then no other change is taken."""
+    """Whether that configuration is committed; until then the leader accepts no other change."""
     commit_index: LogIndex
     lines: tuple[MemberLine, ...]
 
@@ -58,7 +58,7 @@ class Membership:
 
 
 def membership_of(state: State, now_ms: int) -> Membership | None:
-    """What this peer knows as the leader; None if it does not lead."""
+    """Returns this leader's view of the membership; None if this peer does not lead."""
     leading, configurations = state.leading, state.configurations
     if leading is None:
         return None
@@ -94,13 +94,13 @@ def membership_of(state: State, now_ms: int) -> Membership | None:
 
 
 def standing_in(configuration: Configuration, directory_id: DirectoryId) -> str:
-    """What this directory is in a configuration, in a word."""
+    """Returns the directory's status in the configuration: "voter", "non-voter" or "not listed"."""
     line = configuration.find_directory(directory_id)
     return "not listed" if line is None else "voter" if line.voter else "non-voter"
 
 
 MEMBER_ID_MAX = 9999
-"""Names of actors have four digits for it."""
+"""Actor names have four digits for the member id."""
 
 
 _QUESTION: Final[Codec[Question]] = Codec(Question, version=1)
@@ -108,7 +108,7 @@ _QUESTION: Final[Codec[Question]] = Codec(Question, version=1)
 
 
 def well_formed(question: Question) -> Question:
-    """Returns the question made of plain values: the core takes its callers at their word. Raises `ConfigError`."""
+    """Returns a validated copy made of plain values, because the core trusts its input. Raises `ConfigError`."""
     try:
         copy = _QUESTION.decode(_QUESTION.encode(question))
     except (AttributeError, KeyError, OverflowError, TypeError, ValueError) as refusal:
@@ -126,16 +126,16 @@ def _no_question(question: object) -> ConfigError:
 
 
 SILENT_MS: Final = 300
-"""Two lost heartbeats: who has been silent for longer may have nothing to answer with."""
+"""Two lost heartbeats. A member that is silent for longer may be uninitialised, and so unable to answer."""
 INTERVAL_MS: Final = 1000
-"""Between two invitations of one member, and at most one is under way: the silent one may be dead for days."""
+"""Time between two invitations to a member. At most one is in flight, because the member may be down for days."""
 
 
 class InvitationPorts(Protocol):
-    """What inviting asks of the world."""
+    """The ports that invitations need."""
 
     def invite(self, to: MemberId, directory_id: DirectoryId) -> None:
-        """Hand it the group's record, for this directory; later, once: `Invitations.ended(to)`."""
+        """Send the genesis record to member `to`, for this directory; `Invitations.ended(to)` follows once."""
 
 
 class Invitations:
@@ -145,12 +145,12 @@ class Invitations:
         self._state = state
         self._ports = ports
         self._under_way: dict[MemberId, DirectoryId] = {}
-        """By place, the directory that is being invited. A call for one that was replaced may never end, where its
-        process is stopped; it does not keep others from being invited."""
+        """The directory being invited, by place. A call to a replaced directory may never end if its process is
+        stopped; that call does not block inviting the replacement."""
         self._invited_ms: dict[MemberId, int] = {}
 
     def look(self, now_ms: int) -> None:
-        """To be called every few tens of milliseconds."""
+        """Invite the silent members that are due. The engine calls this on every tick."""
         leading = self._state.leading
         if leading is None:
             self._invited_ms.clear()
@@ -165,5 +165,5 @@ class Invitations:
                 self._ports.invite(member_id, progress.directory_id)
 
     def ended(self, member_id: MemberId) -> None:
-        """The call is over, whatever came of it: a member that took it answers from now on."""
+        """Record that the call ended, whatever its outcome. A member that accepted answers the leader from now on."""
         self._under_way.pop(member_id, None)

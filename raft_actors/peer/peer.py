@@ -1,11 +1,11 @@
-"""The life of one member's peer: bring-up, states, bootstrap, failure, kill. A plain class; actor.py shows it to Ray.
+"""A peer's lifecycle: bring-up, states, bootstrap, failure, kill. A plain class; actor.py exposes it to Ray.
 
 Never:  Raft (core), threads of a running peer (runtime.py), what a peer says of itself (status.py).
 
     starting -> uninitialised -> running   ("recovering" while its own log does not list its directory)
         any  -> failed     broken invariant, damage, a dead daemon: says why, answers questions, runs again only when
                            restarted by hand (a STOPPED file keeps it so)
-        any  -> killed     asked to
+        any  -> killed     `kill` was called
 
 The constructor stores its arguments and starts a thread; it cannot fail, because an actor whose constructor raises on
 a restart is dead for good and its name is gone. A write that fails ends the process: what is on the disk is not known
@@ -66,7 +66,7 @@ LOCK_RETRY_S: Final = (0.05, 0.3)
 IO_RETRY_S: Final = (1.0, 60.0)
 """First and longest wait after an I/O error while opening."""
 CLOSE_S: Final = 5.0
-"""For the log's last mark, after a failure."""
+"""Seconds to wait for the log's final synced mark after a failure."""
 
 
 class Peer:
@@ -82,18 +82,17 @@ class Peer:
         self._killed: PeerFailed | None = None
         self._storage: Storage | None = None
         self.runtime: Runtime | None = None
-        """What runs, if anything does; it may be about to end."""
+        """The runtime while the peer runs, else None. It may be about to stop."""
         self._writers: tuple[Writer, ...] = ()
-        """Writers of the runtime, even when it is over, or of the genesis: their disk may not answer."""
+        """Writers of the genesis or of the runtime, kept even after it stops: they may hang on the disk."""
         self._lock = threading.RLock()
-        """Guards the life (the fields above), never a write or an operation of the running peer."""
+        """Guards the lifecycle fields above, never a write or an operation of the running peer."""
         self._founding = threading.Lock()
-        """Held while this directory is made a member's. No call waits for it: the disk may hang, and its
-        caller comes again."""
+        """Held while this directory is initialised. No call waits for it: the disk may hang, and callers retry."""
         self._leave = threading.Event()
         self._kill_done = threading.Event()
         self._stopping: threading.Thread | None = None
-        """Ends what a failure left running."""
+        """The thread that stops what a failure left running."""
         self._bring_up = threading.Thread(target=self._bring_up_run, name="bring-up", daemon=True)
         self._bring_up.start()
 
@@ -112,7 +111,7 @@ class Peer:
                 self._refuse(refusal)
                 return
             except (StorageFailed, DirectoryNotWritable, OSError) as failure:
-                # Not writable: mounted late, or read-only since an error. Whoever mends that does not think of us.
+                # Mounted late, or read-only after an error. Retry: the operator who fixes that may not restart us.
                 self._say(f"cannot read or write the data directory, tried again in {io_wait_s:.0f} s: {failure}")
                 wait_s, io_wait_s = io_wait_s, min(io_wait_s * 2, IO_RETRY_S[1])
             except StorageError as refusal:
@@ -124,7 +123,7 @@ class Peer:
             self._leave.wait(wait_s)
 
     def _refuse(self, refusal: StorageError) -> None:
-        """What lies there cannot be used until somebody has seen to it."""
+        """Fail the peer: its data directory is unusable until an operator repairs it."""
         self._status.unopened = self._environment.peek()
         self._fail(str(refusal), refusal)
 
@@ -184,9 +183,9 @@ class Peer:
         self.runtime.start()
 
     def bootstrap(self, data: bytes) -> str | None:
-        """Take the genesis record, once; None: it is ours now (or was). Otherwise why not, and nothing changed.
+        """Adopt the genesis record. Returns None if it is adopted or already was, else why not (nothing changed).
 
-        Schedule 6: taken only if this directory is empty and named in the record for this member.
+        The record is adopted only if this directory is empty and the record names it for this member (schedule 6).
         """
         try:
             genesis = decode_genesis(data)
@@ -195,10 +194,10 @@ class Peer:
         return self._found(genesis, lambda: self._status.why_not_founded(genesis))
 
     def join(self, data: bytes) -> None:
-        """A leader of the group lists this directory (schedule 10 a). Obeyed while it is empty, otherwise no news.
+        """Accept a leader's invitation if this directory is empty; otherwise ignore it (schedule 10 a).
 
-        What the genesis says of this member's place is of no interest: a directory that was never listed when it was
-        written is a stranger to it, and counts nowhere until the log says otherwise (schedule 7).
+        The genesis record's line for this place is irrelevant: a directory added later does not appear in it, and
+        counts towards no majority until the log says so (schedule 7).
         """
         try:
             join = decode_join(data)
@@ -207,9 +206,9 @@ class Peer:
         self._found(join.genesis, lambda: self._status.why_not_invited(join))
 
     def _found(self, genesis: Genesis, why_not: Callable[[], str | None]) -> str | None:
-        """Begin with this record unless `why_not` keeps us; None: the directory is its member's now, or was.
+        """Initialise the directory with `genesis` unless `why_not` objects. Returns None if done, now or earlier.
 
-        One at a time, and the second does not wait: the first may be at a disk that hangs.
+        A concurrent call is refused instead of waiting, because the first call may hang on the disk.
         """
         if not self._founding.acquire(blocking=False):
             return f"member {self._options.member_id} writes the record of a group, and its disk has not answered yet"
@@ -224,10 +223,10 @@ class Peer:
             self._founding.release()
 
     def _begin(self, genesis: Genesis) -> str | None:
-        """An empty directory becomes a member's; None: it is one. Under the lock of the founding.
+        """Write the genesis and start the runtime. Returns None or an error message. The caller holds `_founding`.
 
-        The write may hang, and `kill` must not wait for it: the life is locked before it and behind it. Who ends the
-        peer meanwhile finds this writer among `_writers`, and leaves the storage alone until the write is over.
+        The write may hang, and `kill` must not wait for it, so `_lock` is held only before and after it. A thread that
+        stops the peer meanwhile finds the write in `_writers`, and leaves the storage open until it ends.
         """
         written = threading.Event()
         with self._lock:
@@ -248,7 +247,7 @@ class Peer:
             self._status.genesis = genesis
             try:
                 self._run(storage, genesis)
-            except Exception as bug:  # half of its daemons run: better no member than a half one
+            except Exception as bug:  # only some daemons may be running, which is worse than none
                 why = f"the beginning: {type(bug).__name__}: {bug}"
                 self._fail(why, bug)
                 return why
@@ -257,9 +256,9 @@ class Peer:
     # -- end ----------------------------------------------------------------------------------------------------------
 
     def _fail(self, why: str, cause: BaseException | None) -> None:
-        """This member must stop. Called from any thread, the dying daemon's too, so the work is another thread's."""
+        """Fail this member. Any thread may call this, even a dying daemon, so a new thread does the shutdown."""
         with self._lock:
-            if why not in self._failures:  # a daemon and whoever did its work may say the same
+            if why not in self._failures:  # a daemon and a thread that did its work may report the same failure
                 self._failures.append(why)
             if self._status.state in (PeerState.FAILED, PeerState.KILLED):
                 return
@@ -286,10 +285,10 @@ class Peer:
         self._close_storage(CLOSE_S)
 
     def kill(self, timeout_s: float = 10.0) -> None:
-        """Refuse new work, end the waiting, drain the disk, join the daemons, release the lock (Ruaft's `kill`).
+        """Refuse new work, end pending waits, drain the disk, join the daemons, release the lock (Ruaft's `kill`).
 
         Raises `PeerFailed` with every failure recorded on the way, each with its daemon's name. A second call waits
-        for the first and says the same.
+        for the first and has the same outcome.
         """
         with self._lock:
             first = not self._leave.is_set()
@@ -302,7 +301,7 @@ class Peer:
             deadline_s = time.monotonic() + timeout_s
             self._stop_runtime(timeout_s)
             self._bring_up.join(max(0.1, deadline_s - time.monotonic()))
-            if self._stopping is not None:  # it may be at work, and uses the storage
+            if self._stopping is not None:  # that thread may still be using the storage
                 self._stopping.join(max(0.1, deadline_s - time.monotonic()))
             self._close_storage(max(0.1, deadline_s - time.monotonic()))
             with self._lock:
@@ -329,14 +328,14 @@ class Peer:
             self._failures.append(failure)
 
     def restart(self) -> None:
-        """Forget why this member stopped; the process then ends and is started again (raft-kv restart-member)."""
+        """Clear the STOPPED file and end the process, so that it is restarted (raft-kv restart-member)."""
         self._environment.clear_stopped()
         self._environment.end_process("restarted by hand")
 
     # -- requests of other peers; bytes may come in pieces (connection.py) --------------------------------------------
 
     def receive(self, *data: bytes) -> bytes | None:
-        """Any Raft request of another peer (core/messages.py `Request`). Returns the encoded reply, or None."""
+        """Handle any Raft request from a peer (core/messages.py `Request`). Returns the encoded reply, or None."""
         runtime = self.runtime
         return None if runtime is None else runtime.receive(b"".join(data))
 
@@ -346,19 +345,19 @@ class Peer:
             runtime.hello(b"".join(data))
 
     def peer_ended(self, data: bytes) -> None:
-        """The process of another peer is gone, says the server beside it: if it led, an election begins."""
+        """Handle a server's report that its peer's process has ended. If that peer led, an election begins."""
         if (runtime := self.runtime) is not None:
             runtime.peer_ended(data)
 
     def report_chains(self, *data: bytes) -> None:
-        """Another peer compares state chains."""
+        """Handle another peer's report of state chains."""
         if (runtime := self.runtime) is not None:
             runtime.chains_reported(b"".join(data))
 
     # -- people, and the application ----------------------------------------------------------------------------------
 
     def running(self) -> Runtime | peer_protocol.NotReady:
-        """For the application: who takes what it sends, or why it has to ask again."""
+        """Returns the runtime that handles the application's messages, or the reason why it must retry."""
         if (runtime := self.runtime) is not None:
             return runtime
         with self._lock:
@@ -374,27 +373,27 @@ class Peer:
         return peer_protocol.NotLeader(leader=None) if runtime is None else runtime.read(timeout_ms)
 
     def membership(self) -> Membership | peer_protocol.NotLeader | None:
-        """Members of the group, as its confirmed leader knows them; None: no majority confirmed in time."""
+        """Returns the confirmed leader's view of the members; None if no majority confirmed in time."""
         runtime = self.runtime
         return peer_protocol.NotLeader(leader=None) if runtime is None else runtime.membership(ASK_TIMEOUT_MS)
 
     def ask(self, question: Callable[..., Question], timeout_s: float) -> Answer | peer_protocol.NotLeader | None:
-        """A question to the leader: `partial(TransferRequested, to=directory_id)`. None: it may be done, or goes on.
+        """Put a question to the leader, such as `partial(TransferRequested, to=directory_id)`.
 
-        Raises `ConfigError` for what is no such question.
+        Returns None on timeout: the request may be done or still running. Raises `ConfigError` if it is malformed.
         """
         asked = well_formed(question(question_id=0, now_ms=0))
         runtime = self.runtime
         if runtime is None:
             return peer_protocol.NotLeader(leader=None)
-        rebuilt = partial(replace, asked)  # nothing from outside runs in the owner's turn
+        rebuilt = partial(replace, asked)  # no caller-supplied code runs in the owner's turn
         return runtime.ask(rebuilt, int(timeout_s * 1000))
 
     def save_snapshot(self, timeout_s: float = 60.0) -> int:
-        """Ruaft's `save_snapshot`: have a snapshot of all that this member knows to be committed.
+        """Ruaft's `save_snapshot`: ensure that a snapshot covers everything this member knows to be committed.
 
-        The index of the last entry that it covers, once it is durable. Raises `OperationError`; it may still be taken
-        where the outcome is unknown.
+        Returns the index of the last entry covered, once the snapshot is durable. Raises `OperationError`; if its
+        outcome is unknown, the snapshot may still be taken.
         """
         runtime = self.runtime
         if runtime is None:
@@ -412,7 +411,7 @@ class Peer:
         return None if runtime is None else runtime.read_snapshot(data)
 
     def snapshot_header(self) -> bytes | None:
-        """The first record of this member's newest snapshot file: what it stands for. None: it has none, or not now."""
+        """Returns the header record of the newest snapshot file; None without a snapshot or while not running."""
         runtime = self.runtime
         meta = None if runtime is None else runtime.engine.snapshots.stored
         return None if meta is None else self._status.snapshot_header(meta)
@@ -420,7 +419,7 @@ class Peer:
     # -- questions ----------------------------------------------------------------------------------------------------
 
     def get_state(self) -> tuple[int, bool]:
-        """(term, is leader), stale at once; (0, False) when not running."""
+        """Returns (term, is leader), which may already be stale; (0, False) when not running."""
         runtime = self.runtime
         if runtime is None:
             return 0, False

@@ -1,10 +1,10 @@
-"""The daemons of a running peer, by name, around its engine.
+"""The named daemon threads that drive a running peer's engine.
 
 Never:  decisions (engine.py and core), bring-up and states (peer.py), Ray (transport.py, actor.py).
 
-Data flows one way: handler threads, timers, the disk and ended calls put jobs into the inbox; the one that has the turn
-there is the owner and steps the engine (turn.py); the engine's ports fill the queues of the disk, of snapshot, of sync
-log entries and of apply command, whose daemons do what takes time: encode, write, call. Nothing waits for ever.
+Data flows one way. Handler threads, timers, the disk and finished calls put jobs into the inbox. The thread with the
+turn is the owner and steps the engine (turn.py). The engine's ports fill the queues of the disk, snapshot, sync log
+entries and apply command daemons, which do the slow work: encode, write, call. Nothing waits for ever.
 """
 
 from __future__ import annotations
@@ -45,18 +45,18 @@ from raft_actors.storage.interface import Storage
 T = TypeVar("T")
 
 ASK_TIMEOUT_MS: Final = 1000
-"""How long a question to the leader may take, unless said otherwise."""
+"""Default timeout of a question to the leader."""
 
 
 class Gauges(TypedDict, total=False):
-    """What the threads of a peer are at."""
+    """Metrics of a peer's threads."""
 
     stall_ms_max: float
     calls_open: int
     log_syncs: int
-    """Groups of writes that its log has synced since the process began."""
+    """Number of write groups synced to the log since the process started."""
     log_sync_s: float
-    """Seconds that those took."""
+    """Total seconds spent on those write groups."""
     dropped: dict[str, int]
     """Messages from outside that were not obeyed, by reason."""
 
@@ -105,7 +105,7 @@ class Runtime:
             Daemon("snapshot", disk.file, self._daemon_died, lambda: queues.files.put(None)),
         )
         self.writers = (*writers, disk)
-        """Those who write to the storage: until all have ended no other thread may, nor close it."""
+        """The storage's writers. Until all have ended, no other thread may write to the storage or close it."""
         self._daemons = [
             Daemon(OWNER, self._own, self._daemon_died, queues.inbox.wake),
             *writers,
@@ -121,9 +121,9 @@ class Runtime:
             daemon.start()
 
     def stop(self, timeout_s: float) -> list[DaemonFailed]:
-        """End all daemons within `timeout_s` in all; what they died of or how they hang, in order.
+        """Stop all daemons within a total of `timeout_s`. Returns the failures of dead or hung daemons, in order.
 
-        The disk's is the last, so that what was issued is written; those who wait are told that the outcome is unknown.
+        The disk daemon stops last, so that issued writes complete. Waiting callers get an unknown outcome.
         """
         deadline_s = time.monotonic() + timeout_s
         failures = []
@@ -132,7 +132,7 @@ class Runtime:
         for daemon in self._daemons:
             if daemon.name != "disk":
                 daemon.ask_to_stop()
-        self._queues.inbox.close(0.0)  # as the owner does, unless it hangs
+        self._queues.inbox.close(0.0)  # the owner closes it too, but may hang
         disk_last = sorted(self._daemons, key=lambda daemon: daemon.name == "disk")
         for daemon in disk_last:
             try:
@@ -147,7 +147,7 @@ class Runtime:
     # -- called by handler threads ------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> bytes | None:
-        """One request of another peer; its reply's bytes, or None when there is none in time. Blocks the caller."""
+        """Handle a peer's request, blocking the caller. Returns the encoded reply; None if refused or timed out."""
         envelope = self._decoded(decode_envelope, data)
         if envelope is None:
             return None
@@ -156,7 +156,7 @@ class Runtime:
         event = RequestReceived(now_ms=self._clock.now_ms(), request_id=request_id, envelope=envelope)
 
         def write() -> None:
-            """What stands there may be others' writes: who has an answer already does not wait for the disk."""
+            """Write in this thread, unless the reply is ready: the queued writes then belong to other requests."""
             if future.done():
                 self._queues.wake_disk()
             else:
@@ -183,7 +183,7 @@ class Runtime:
         self._queues.inbox.put(lambda engine: engine.handle(event))
 
     def peer_ended(self, data: bytes) -> None:
-        """The server beside another peer says that this peer's process is gone."""
+        """Handle a server's report that its co-located peer's process has ended."""
         ended = self._decoded(decode_ended, data)
         if ended is None:
             return
@@ -202,7 +202,7 @@ class Runtime:
             self._queues.inbox.put(lambda engine: engine.chains_reported(report))
 
     def _decoded(self, decode: Callable[[bytes], T], data: bytes) -> T | None:
-        """What another process sent; None, and counted, where that is malformed."""
+        """Decode data from another process. Counts malformed data as dropped, and returns None for it."""
         try:
             return decode(data)
         except (CodecError, Malformed):
@@ -210,16 +210,16 @@ class Runtime:
             return None
 
     def propose(self, data: bytes, timeout_ms: int) -> peer_protocol.ProposeAnswer | None:
-        """Start one entry (Ruaft's `start`). None: it is unknown, the owner did not answer in time."""
+        """Propose one entry (Ruaft's `start`). None means an unknown outcome: the owner did not answer in time."""
         proposal_id, future = self._queues.waiting.begin()
         self._queues.inbox.put_and_work(lambda engine: engine.propose(proposal_id, data))
         answer: peer_protocol.ProposeAnswer | None = self._queues.waiting.wait(proposal_id, future, timeout_ms)
         return answer
 
     def read(self, timeout_ms: int) -> peer_protocol.ReadAnswer | None:
-        """Verify authority: from which index on a state is new enough. None: not confirmed in time.
+        """Verify authority: returns the read index, a refusal, or None if no majority confirmed in time.
 
-        Also while states differ and it is unknown which is right: a change of the members may be what ends that.
+        This works even while the state chains are in doubt, because resolving that may take a membership change.
         """
         read_id, future = self._queues.waiting.begin(deadline_ms=self._clock.now_ms() + timeout_ms)
         self._queues.inbox.put_and_work(lambda engine: engine.verify_authority(read_id))
@@ -227,7 +227,7 @@ class Runtime:
         return answer
 
     def application_attaches(self, request: peer_protocol.Attach, link: ApplicationLink) -> None:
-        """The application attaches: `link.attached` follows, then its entries. The one attached before is cut off."""
+        """Attach the application and close any previous link. `link.attached` follows, then the entries."""
 
         def job(engine: PeerEngine) -> None:
             before = self._queues.application
@@ -240,7 +240,7 @@ class Runtime:
         self._queues.inbox.put(job)
 
     def application_gone(self, link: ApplicationLink) -> None:
-        """This attachment is over, unless another one took its place."""
+        """Detach the application, unless another link has already replaced `link`."""
 
         def job(engine: PeerEngine) -> None:
             if self._queues.application is link:
@@ -250,15 +250,15 @@ class Runtime:
         self._queues.inbox.put(job)
 
     def application_proposes(self, data: bytes, link: ApplicationLink, number: int, *, is_urgent: bool) -> None:
-        """The application proposes. Only a refusal is answered; an apply call names what was appended."""
+        """Handle the application's proposal. Only a refusal is answered; an apply call names appended proposals."""
         proposal_id, future = self._queues.waiting.begin()
         future.add_done_callback(lambda ended: self._proposal_ended(link, number, ended.result()))
         self._queues.inbox.put_and_work(lambda engine: engine.propose(proposal_id, data, is_urgent=is_urgent))
 
     def _proposal_ended(self, link: ApplicationLink, number: int, answer: peer_protocol.ProposeAnswer | None) -> None:
-        """The owner's turn, in the step that appends: before that entry can be committed."""
+        """Handle a proposal's outcome. Runs in the owner's turn in the appending step, before the entry commits."""
         if isinstance(answer, peer_protocol.Started):
-            if self._queues.application is link:  # else it has a successor, which numbers its own proposals
+            if self._queues.application is link:  # else a newer link replaced it, with its own proposal numbers
                 self.engine.feed.appended(answer.index, number)
         elif answer is None:  # this peer stops
             link.close()
@@ -278,28 +278,28 @@ class Runtime:
     # -- snapshots ----------------------------------------------------------------------------------------------------
 
     def slice_arrived(self, job: int, slice_: Slice, data: memoryview) -> None:
-        """The next bytes of the application's state."""
+        """Receive the next slice of the application's state."""
         self._queues.inbox.put(lambda engine: engine.snapshots.slice_arrived(job, slice_, data, engine.now_ms()))
 
     def slice_lost(self, job: int) -> None:
-        """They were in the object store, and are not any more."""
+        """Report that a slice was lost from the object store."""
         self._queues.inbox.put(lambda engine: engine.snapshots.slice_lost(job, engine.now_ms()))
 
     def slice_refused(self, refused: peer_protocol.SliceRefused) -> None:
-        """The application cannot give them."""
+        """Report that the application cannot provide the requested slice."""
         self._queues.inbox.put(lambda engine: engine.snapshots.slice_refused(refused.job, refused.why, engine.now_ms()))
 
     def save_snapshot(self, timeout_ms: int) -> SaveAnswer | None:
-        """Have a snapshot of what is committed here now. None: it goes on, and was not there in time."""
+        """Ensure that a snapshot covers what is committed here. Returns None on timeout; the work continues."""
         number, future = self._queues.waiting.begin()
         self._queues.inbox.put(lambda engine: engine.save_snapshot(number))
         answer: SaveAnswer | None = self._queues.waiting.wait(number, future, timeout_ms)
         return answer
 
     def read_snapshot(self, data: bytes) -> tuple[Slice, bytes] | None:
-        """A slice of a snapshot of ours, for another peer or our application. None: there is no such snapshot.
+        """Returns a slice of a local snapshot, for another peer or our application; None without that snapshot.
 
-        A file that cannot be read any more ends the process: the start after it goes by the snapshot before (ADR 10).
+        An unreadable file ends the process; the restart then recovers from the previous snapshot (ADR 10).
         """
         request = self._decoded(SLICE_REQUEST.decode, data)
         if request is None:
@@ -329,20 +329,20 @@ class Runtime:
         return found if isinstance(found, Membership | peer_protocol.NotLeader) else None
 
     def ask(self, question: Callable[..., Question], timeout_ms: int) -> Answer | None:
-        """The core's answer to another process's question. None: it goes on, and was not over in time."""
+        """Returns the core's answer to another process's question, or None on timeout; the request continues."""
         number, future = self._queues.waiting.begin()
         self._queues.inbox.put_and_work(lambda engine: engine.ask(number, question))
         answer: Answer | None = self._queues.waiting.wait(number, future, timeout_ms)
         return answer
 
     def look(self, question: Callable[[PeerEngine], object], timeout_ms: int) -> object | None:
-        """The answer of the owner to a question about its engine; None: not in time."""
+        """Run `question` on the engine in the owner's turn. Returns its result, or None on timeout."""
         future: Future[object] = Future()
         self._queues.inbox.put(lambda engine: resolve(future, question(engine)))
         return result(future, timeout_ms)
 
     def gauges(self) -> Gauges:
-        """What `status` says of the threads. Read without the owner: there when it hangs."""
+        """Returns the thread metrics for `status`. Needs no turn, so it works even when the owner hangs."""
         return {
             "stall_ms_max": round(self._stalls.ms_max, 1),
             "calls_open": len(self.engine.window),
@@ -354,7 +354,7 @@ class Runtime:
     # -- daemons ------------------------------------------------------------------------------------------------------
 
     def _own(self, stop: threading.Event) -> None:
-        """The owner's own thread: what others only leave in the inbox, and the passing of time."""
+        """Run the owner daemon: do the jobs that other threads leave in the inbox, and tick the engine."""
         inbox = self._queues.inbox
         while not stop.is_set():
             inbox.wait(max(0.0, self._queues.tick_at_s - time.monotonic()))
@@ -370,9 +370,9 @@ class Runtime:
             engine.tick()
 
     def _watch_election_timer(self, stop: threading.Event) -> None:
-        """Wake the owner at the deadline. The owner looks again: what stood in the inbox before may have moved it."""
+        """Wake the owner at the election deadline. The owner rechecks it, as earlier jobs may have moved it."""
         told = None
-        with self._queues.timers:  # so that nothing changes between the look and the wait
+        with self._queues.timers:  # so that no notification is lost between the check and the wait
             while not stop.is_set():
                 deadline = self.engine.election_timer.deadline
                 if deadline is None:
@@ -386,7 +386,7 @@ class Runtime:
                 self._queues.timers.wait(wait_s)
 
     def _beat(self, stop: threading.Event) -> None:
-        """One event in each interval, unless this peer follows: leaders speak, candidates ask again."""
+        """Emit one event per heartbeat interval, except on a follower: leaders broadcast, candidates retry."""
 
         def speaks() -> bool:
             return self.engine.state.role is not Role.FOLLOWER
@@ -398,9 +398,9 @@ class Runtime:
                 self._queues.inbox.put_and_work(PeerEngine.heartbeat_due)
 
     def _watch_reads(self, stop: threading.Event) -> None:
-        """Reads that no majority confirmed in time are taken back."""
+        """Abandon the reads that no majority confirmed in time."""
         waiting = self._queues.waiting
-        while not stop.is_set():  # after `take_overdue`, which may have cleared what the stop has set
+        while not stop.is_set():  # checked after `take_overdue`, which may have cleared the stop's wake-up
             waiting.has_deadlines.wait()
             if not stop.wait(self._heartbeat_interval_s):
                 for read_id in waiting.take_overdue(self._clock.now_ms()):

@@ -3,9 +3,9 @@
 Never:  when a snapshot is taken, offered or given up (snapshots.py, core), what is in a file (raft_actors/storage),
         where the bytes go (actor.py).
 
-The file is the truth. What is put into the object store is a copy of one slice, and may be lost at any time; then the
-reader asks for the same slice again, and it is kept here for that. So a process holds one slice of the state for each
-reader, never the state.
+The file is authoritative. The object store holds only a copy of one slice, which may be lost at any time. The reader
+then requests that slice again, so its latest slice is kept here. A process thus holds one slice per reader, never the
+whole state.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raft_actors.storage.interface import SnapshotSink, SnapshotSource, Storage
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreSlice:
-    """Write these bytes behind those before; the first slice of a job begins its file. Ends as WRITTEN or ENDED."""
+    """Append a slice to the job's file; the first slice creates the file. Ends as WRITTEN or ENDED."""
 
     job: int
     meta: SnapshotMeta
@@ -37,32 +37,32 @@ class StoreSlice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NameSnapshot:
-    """All of it is written, and what its name has to wait for is durable. Ends as NAMED or ENDED."""
+    """Give the complete file its final name; the log write that it waits for is durable. Ends as NAMED or ENDED."""
 
     job: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AbandonSnapshot:
-    """Leave nothing of it behind. Ends as ENDED."""
+    """Delete the job's unfinished file. Ends as ENDED."""
 
     job: int
 
 
 class FileStep(Enum):
-    """How far a job's file is."""
+    """The progress of a job's file."""
 
     WRITTEN = "written"
     """One more slice is in the file."""
     NAMED = "named"
-    """It is durable, and the newest one."""
+    """The file is durable, and is the newest snapshot."""
     ENDED = "ended"
-    """There is no such file; no order of this job does anything any more."""
+    """The job has no file; its further orders have no effect."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileOrderResult:
-    """What became of an order."""
+    """The result of a `FileOrder`."""
 
     job: int
     step: FileStep
@@ -74,16 +74,16 @@ FileOrder: TypeAlias = StoreSlice | NameSnapshot | AbandonSnapshot
 
 
 class SnapshotFileWriter:
-    """Used by the snapshot daemon alone. One file at a time; jobs come with rising numbers."""
+    """Writes one snapshot file at a time, for the snapshot daemon only. Job numbers increase."""
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
         self._job = 0
         self._sink: SnapshotSink | None = None
-        """The file of `_job`; None: not begun, or over."""
+        """The file of `_job`; None before it is created and after the job ends."""
 
     def do(self, order: FileOrder) -> FileOrderResult:
-        """Do it. An order of a job that is over ends as ENDED, again."""
+        """Execute an order. Every order of a finished job ends as ENDED."""
         try:
             match order:
                 case StoreSlice():
@@ -103,7 +103,7 @@ class SnapshotFileWriter:
             return FileOrderResult(job=order.job, step=FileStep.ENDED, why=str(failure))
 
     def abandon(self) -> None:
-        """Whatever is under way is over. Before the storage is closed."""
+        """Discard the unfinished file, if any. Call this before the storage is closed."""
         sink, self._sink = self._sink, None
         if sink is not None:
             sink.abandon()
@@ -121,21 +121,21 @@ class SnapshotFileWriter:
 
 
 READERS_MAX: Final = 8
-"""Files open at a time; who has not read for longest loses his place, and begins anew."""
+"""Most files open at a time. The least recently active reader is evicted, and its next read reopens the file."""
 IDLE_MS_MAX: Final = 30_000
-"""A reader who asks for nothing for so long is gone."""
+"""Idle time after which a reader's file is closed."""
 
 
 @dataclass(slots=True)
 class _Reading:
-    """A snapshot that somebody reads, slice after slice."""
+    """One reader's open snapshot, read slice by slice."""
 
     source: SnapshotSource
     slicer: StateSlicer
     read_ms: int
 
     def at(self, offset: int, bytes_max: int, now_ms: int) -> tuple[Slice, bytes] | None:
-        """The slice that begins there; None: it lies before what is kept, or is not reached yet."""
+        """Returns the slice at `offset`; None if that is before the kept slice or beyond the read position."""
         self.read_ms = now_ms
         found = self.slicer.again(offset, bytes_max)
         if found is None and offset == self.slicer.offset:
@@ -144,17 +144,17 @@ class _Reading:
 
 
 class SnapshotSliceReader:
-    """Any thread may read; one does at a time."""
+    """Reads slices of snapshot files. Thread-safe; one read runs at a time."""
 
     def __init__(self, open_snapshot: Callable[[LogIndex], SnapshotSource], now_ms: Callable[[], int]) -> None:
         self._open = open_snapshot
         self._now_ms = now_ms
         self._readings: dict[DirectoryId, _Reading] = {}
-        """Readers and what they read; the one that read last stands behind the others."""
+        """Each reader's open snapshot, least recently used first."""
         self._closed = False
         self._lock = threading.Lock()
-        """Held while a slice is read: some milliseconds, longer for who begins in the middle or on a slow disk. Other
-        readers wait for it; `sweep` does not, and `close` only so long."""
+        """Held while a slice is read: a few milliseconds, longer when starting mid-file or on a slow disk. Other
+        readers wait for it; `sweep` does not, and `close` waits only until its timeout."""
 
     def read(self, request: SliceRequest, bytes_max: int) -> tuple[Slice, bytes] | None:
         """The slice that was asked for, of at most `bytes_max`; None when that snapshot is not there any more.
@@ -169,13 +169,13 @@ class SnapshotSliceReader:
                 return self._read(request.asker, last, offset, bytes_max)
             except BaseException:
                 if request.asker in self._readings:
-                    self._close(request.asker)  # what is left of a stream that broke looks like its end
+                    self._close(request.asker)  # a further read of a broken stream would look like its end
                 raise
 
     def sweep(self) -> None:
-        """Close files that are no longer read. To be called now and then."""
+        """Close files that are no longer read. Call this periodically."""
         if not self._readings or not self._lock.acquire(blocking=False):
-            return  # nobody reads; or somebody does: another time
+            return  # no file is open, or a read is in progress: try next time
         try:
             now_ms = self._now_ms()
             idle = [asker for asker, each in self._readings.items() if now_ms - each.read_ms >= IDLE_MS_MAX]
@@ -185,8 +185,8 @@ class SnapshotSliceReader:
             self._lock.release()
 
     def close(self, timeout_s: float) -> None:
-        """No more reading. A reader whose disk hangs is left behind; it ends with the process."""
-        self._closed = True  # seen by who reads
+        """Close all files and refuse further reads. A read that hangs on the disk is left to end with the process."""
+        self._closed = True  # a read in progress sees this without the lock
         if self._lock.acquire(timeout=max(0.0, timeout_s)):
             try:
                 for asker in tuple(self._readings):
@@ -197,7 +197,7 @@ class SnapshotSliceReader:
     def _read(self, asker: DirectoryId, last: EntryId, offset: int, bytes_max: int) -> tuple[Slice, bytes] | None:
         reading = self._readings.pop(asker, None)
         if reading is not None:
-            self._readings[asker] = reading  # behind the others
+            self._readings[asker] = reading  # now the most recently used
             if reading.slicer.last == last and (found := reading.at(offset, bytes_max, self._now_ms())):
                 return found
             self._close(asker)
@@ -206,7 +206,7 @@ class SnapshotSliceReader:
         return self._readings[asker].at(offset, bytes_max, self._now_ms())
 
     def _begin(self, asker: DirectoryId, last: EntryId, offset: int) -> bool:
-        """Open the file, and pass over what lies before `offset`. False where there is no such snapshot."""
+        """Open the file and skip to `offset`. Returns False if there is no such snapshot."""
         try:
             source = self._open(last.index)
         except SnapshotGone:

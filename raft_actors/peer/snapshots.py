@@ -1,23 +1,23 @@
-"""One snapshot at a time on its way into a file: when it is taken, fetched, given up (Ruaft's snapshot daemon).
+"""Decides when a snapshot is taken, fetched or abandoned, one at a time (Ruaft's snapshot daemon).
 
-Never:  what a durable snapshot means (core/snapshotting.py), the file (snapshot_files.py), the bytes' way
+Never:  what a durable snapshot means (core/snapshotting.py), the file (snapshot_files.py), moving the bytes
         (effect_runner.py).
 
-A member takes a snapshot of its own application when its log has grown enough, leader or not; it fetches one when a
-leader offers it (Raft §7). Both are the same from here on: ask for one slice after the other, have each written, ask
-for the name once all are, tell the core. The storage writes one file at a time, so there is one job at a time.
+Every member takes a snapshot of its own application when its log has grown enough, and fetches a snapshot when a leader
+offers it (Raft §7). Both cases proceed alike: request the slices in order, write each, give the complete file its name,
+tell the core. The storage writes one file at a time, so there is one job at a time.
 
 The argument.
 
-- A snapshot of ours stands for a prefix of the log: its first slice says after which entry the state was, and only if
-  that entry is committed here, held by our log and above every snapshot we have, does it get a `SnapshotMeta`.
-- A file gets its name only when the newest write issued at that moment is durable (ADR 10): the term in which its
-  entries were committed is among them. For an offered one the core says which write that is.
-- What comes late or twice changes nothing: a slice must be the one asked for, of the job under way; a report of a job
-  that is over is not read.
-- Everything ends. A job for which nothing came for PATIENCE_MS is given up, whatever the application or the other peer
-  does (the disk is waited for); the next one waits, longer after each failure; and none begins before the end of the
-  last one's file was reported. What is offered goes before what is ours.
+- A local snapshot stands for a prefix of the log. Its first slice names the last applied entry, and it gets a
+  `SnapshotMeta` only if that entry is committed here, held by our log, and above every snapshot we have.
+- A file gets its name only once all writes issued up to that first slice are durable (ADR 10): they include the term in
+  which its entries were committed. For an offered snapshot, the core names the write to wait for.
+- Late and duplicate messages change nothing: only the requested slice of the current job is accepted, and reports of
+  finished jobs are ignored.
+- Every job ends. A job that receives nothing for PATIENCE_MS is abandoned, whatever the application or the other peer
+  does (only the disk has no timeout). Retries back off after each failure, and no job starts before the previous job's
+  file is reported ended. An offered snapshot takes priority over a local snapshot.
 """
 
 from __future__ import annotations
@@ -49,35 +49,35 @@ RETRY_MS: Final = (1_000, 60_000)
 
 @dataclass(slots=True, kw_only=True)
 class Job:
-    """What is known of the snapshot under way."""
+    """The state of the snapshot in progress."""
 
     number: int
     source: MemberId | None
-    """None: our own application."""
+    """The member that provides the snapshot; None for our own application."""
     began_ms: int
     progress_ms: int
     meta: SnapshotMeta | None = None
     after: WriteSeq = WriteSeq(0)
     log_bytes: int = 0
-    """Size of the log when it began."""
+    """Size of the log when the job began."""
     received: int = 0
-    """Bytes."""
+    """Bytes received so far."""
     in_hand: int = 0
     """Slices that were received and are not in the file."""
     asked_ms: int | None = None
-    """When the slice under way was asked for; None: none is."""
+    """When the slice in flight was requested; None if no slice is in flight."""
     lost_ms: int | None = None
-    """When the last one was lost, if nothing was asked for since."""
+    """When the last slice was lost, if no request was made since."""
     way: SliceTransferMode = field(default_factory=SliceTransferMode)
     complete: bool = False
     naming: bool = False
     over: bool = False
-    """Given up; the end of its file is not reported yet."""
+    """Whether the job was abandoned; it remains until its file is reported ended."""
 
 
 @dataclass(slots=True)
 class BackOff:
-    """When one may be begun again after failures."""
+    """Exponential backoff between failed snapshot jobs."""
 
     not_before_ms: int = 0
     failures: int = 0
@@ -90,25 +90,25 @@ class BackOff:
 PATIENCE_MS: Final = 10_000
 """How long a snapshot may make no progress."""
 ASK_AGAIN_MS: Final = 200
-"""After a slice that was lost."""
+"""Delay before a lost slice is requested again."""
 SLICES_AHEAD_MAX: Final = 2
-"""Slices here that are not in the file yet: one is written while the next one travels."""
+"""Most slices received but not yet written: one is written while the next is in transit."""
 SMALL_STATE_BYTES: Final = 64 * 1024
-"""To write so little takes a disk as long as to write nothing."""
+"""A state up to this size takes no longer to write than an empty state."""
 OFFERS_APART: Final = 4
-"""Heartbeats after which an offer that does not come again is not meant any more."""
+"""Number of heartbeat intervals after which an offer expires unless it is repeated."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Saved:
-    """There is a snapshot that holds everything that was committed here when it was asked for."""
+    """A snapshot covers everything that was committed here at the time of the request."""
 
     index: LogIndex
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NotSaved:
-    """There is none, for this reason."""
+    """No snapshot was saved, for the given reason."""
 
     why: str
 
@@ -120,19 +120,19 @@ class SnapshotPorts(Protocol):
     """The part of the engine's world that snapshots need."""
 
     def ask_application(self, asked: AskSlice) -> None:
-        """Ask for a slice of its state; later `slice_arrived`, `slice_lost` or `slice_refused`, or nothing."""
+        """Request a slice of the application's state; `slice_arrived`, `slice_lost` or `slice_refused` may follow."""
 
     def ask_peer(self, to: MemberId, job: int, request: SliceRequest) -> None:
-        """Ask for a slice of its file; later the same."""
+        """Request a slice of a peer's snapshot file; the callbacks are those of `ask_application`."""
 
     def file(self, order: FileOrder) -> None:
-        """For the snapshot daemon; later, once: `filed`."""
+        """Queue an order for the snapshot daemon; `filed` follows once."""
 
     def save_ended(self, number: int, answer: SaveAnswer) -> None:
-        """The caller who asked for a snapshot waits for this."""
+        """Deliver the answer to the caller that requested a snapshot."""
 
     def note(self, kind: str, details: dict[str, object]) -> None:
-        """Something worth a line in the log and a row in the run's events."""
+        """Record an event as a log line and as a row in the run's events."""
 
 
 class SnapshotManager:
@@ -147,38 +147,38 @@ class SnapshotManager:
         provenance: Callable[[], Provenance],
         log_bytes: int,
     ) -> None:
-        """`provenance`: of our application's state, to be written into its snapshots."""
+        """`provenance` returns the origin of our application's state, which is written into its snapshots."""
         self._provenance = provenance
         self._state = state
         self._config = config
         self._ports = ports
         self.stored = state.snapshot
-        """The newest that has a file; the core may have no use for it."""
+        """The newest snapshot that has a file; the core may not have adopted it."""
         held = state.log.last.index - self._stored_index
         self._covered_bytes = 0
-        """How much of the log's size lies before the newest snapshot, about."""
+        """Approximate number of log bytes that the newest snapshot covers."""
         if self.stored is not None:
             self._covered_bytes = max(0, log_bytes - state.log.size_of_last(held))
         self._state_bytes = 0
-        """Size of the newest snapshot, as far as it was written since the start."""
+        """Size of the newest snapshot that this process wrote; 0 before the first."""
         self._job: Job | None = None
         self._jobs = state.incarnation.start_count << 32
-        """Never a number of an earlier process: what the application still sends to that one is late."""
+        """The last job number. Unique across restarts, so late slices meant for an earlier process are ignored."""
         self._taking, self._fetching = BackOff(), BackOff()
-        """Apart: an application that cannot be written down must not keep this member from what it lacks."""
+        """Separate backoffs: failures to snapshot the application must not delay a fetch that this member needs."""
         self._fetching_from: MemberId | None = None
         self._lacking_ms: int | None = None
         """When a leader last offered a snapshot above all that we have."""
         self._wanted: dict[int, LogIndex] = {}
         self.error: str | None = None
-        """Why the last one failed; None since one succeeded."""
+        """Why the last job failed; None after a success."""
 
     @property
     def _stored_index(self) -> LogIndex:
         return LogIndex(0) if self.stored is None else self.stored.last.index
 
     def progress(self) -> str | None:
-        """What is under way, for a reader; None: nothing."""
+        """Describe the job in progress for status output; None without a job."""
         job = self._job
         if job is None or job.over:
             return None
@@ -186,20 +186,20 @@ class SnapshotManager:
         at = "" if job.meta is None else f" at {job.meta.last.index}"
         return f"{what}{at}, {job.received / 2**20:.1f} MiB"
 
-    # -- what begins one ----------------------------------------------------------------------------------------------
+    # -- starting a job -----------------------------------------------------------------------------------------------
 
     def offered(self, offer: FetchSnapshot, now_ms: int) -> SnapshotMeta | None:
-        """A leader offers one, with each heartbeat. Returns the one that is there already, for the core to decide on.
+        """Handle a leader's offer, repeated with each heartbeat. Returns a stored snapshot that covers it, if any.
 
-        That may be a newer one: the core had no use for it while we led.
+        The core decides on that snapshot. It may be newer than the offer, if the core ignored it while we led.
         """
         if self.stored is not None and self.stored.last.index >= offer.snapshot.last.index:
             return self.stored
         self._lacking_ms = now_ms
         if offer.source != self._fetching_from:
-            self._fetching_from, self._fetching = offer.source, BackOff()  # another one's failures say nothing of it
+            self._fetching_from, self._fetching = offer.source, BackOff()  # a new source starts without backoff
         if self._job is not None and self._is_in_the_way(self._job, offer.source, now_ms):
-            self._give_up(self._job, "", now_ms)  # else a member that is needed would wait for it until PATIENCE_MS
+            self._give_up(self._job, "", now_ms)  # else the job could delay a needed member for PATIENCE_MS
         if self._job is None and now_ms >= self._fetching.not_before_ms:
             job = self._begin(offer.source, now_ms)
             job.meta, job.after = offer.snapshot, offer.after
@@ -207,22 +207,22 @@ class SnapshotManager:
         return None
 
     def _is_in_the_way(self, job: Job, leader: MemberId, now_ms: int) -> bool:
-        """Whether it is of our own application, of which we lack entries, or its source neither leads nor sends."""
+        """Whether the job must yield to an offer: it snapshots our lagging application, or its old source is silent."""
         if job.over or job.complete or job.source == leader:
             return False
         silent_ms = now_ms - job.progress_ms
         return job.source is None or (job.in_hand == 0 and silent_ms >= 2 * self._config.rpc_deadline_ms)
 
     def want(self, number: int, index: LogIndex) -> None:
-        """Somebody wants one that goes up to this entry at least, however small the log. Ends in `save_ended`."""
+        """Request a snapshot up to at least `index`, however small the log. Calls `save_ended`, now or later."""
         if index <= self._stored_index:
             self._ports.save_ended(number, Saved(index=self._stored_index))
         else:
             self._wanted[number] = index
-            self._taking.not_before_ms = 0  # who asks by hand has seen to the cause of the last failure
+            self._taking.not_before_ms = 0  # a manual request suggests that the last failure's cause is fixed
 
     def look(self, now_ms: int, *, applied_index: LogIndex | None, log_bytes: int) -> None:
-        """To be called every few tens of milliseconds. `applied_index`: None if no application may be asked."""
+        """Advance or start a job; called on every tick. `applied_index` is None if no application may be asked."""
         job = self._job
         if job is not None:
             self._look_after(job, now_ms)
@@ -235,7 +235,7 @@ class SnapshotManager:
             self._ask(job, now_ms)
 
     def _is_lacking(self, now_ms: int) -> bool:
-        """A leader offers what we lack: one of ours would be in the way of the next offer, again and again."""
+        """Whether a leader is offering a snapshot that we lack. Each offer would abort a local snapshot."""
         apart_ms = OFFERS_APART * self._config.heartbeat_interval_ms
         return self._lacking_ms is not None and now_ms - self._lacking_ms < apart_ms
 
@@ -246,14 +246,14 @@ class SnapshotManager:
         return is_wanted or self.behind(log_bytes) >= self._growth_bytes()
 
     def behind(self, log_bytes: int) -> int:
-        """How much of a log of this size lies behind the newest snapshot, about."""
+        """Returns roughly how many of `log_bytes` come after the newest snapshot."""
         return log_bytes - self._covered_bytes
 
     def _growth_bytes(self) -> int:
-        """How much the log grows between two snapshots: half the size that it shall keep near, because it begins at
-        the snapshot before the newest. Where the state is larger than that, and not small, half of the state's size: a
-        snapshot writes all of it, so what snapshots write stays within twice what the log does. Never so much that the
-        log gets full.
+        """Returns the log growth between two snapshots: half the log's target size, because the log begins at the
+        snapshot before the newest. If the state is larger than that target, and not small, returns half the state's
+        size: a snapshot writes the whole state, so snapshots then write at most twice as much as the log. The result is
+        capped so that the log never fills up.
         """
         large = self._state_bytes if self._state_bytes > SMALL_STATE_BYTES else 0
         keep_near = max(self._config.snapshot_log_bytes, large)
@@ -268,7 +268,7 @@ class SnapshotManager:
     # -- slices -------------------------------------------------------------------------------------------------------
 
     def slice_arrived(self, number: int, slice_: Slice, data: memoryview, now_ms: int) -> None:
-        """Bytes that were asked for, or late ones."""
+        """Accept the requested slice; late and duplicate slices are ignored."""
         job = self._job
         if job is None or job.number != number or job.over or job.complete or slice_.offset != job.received:
             return
@@ -288,26 +288,26 @@ class SnapshotManager:
         self._ask(job, now_ms)
 
     def slice_lost(self, number: int, now_ms: int) -> None:
-        """Its bytes were lost on the way: the object's owner is dead, the object was evicted, the call failed."""
+        """Record a slice lost in transit: the object's owner died, the object was evicted, or the call failed."""
         job = self._job
         if job is not None and job.number == number and job.asked_ms is not None:
             job.asked_ms, job.lost_ms = None, now_ms
             job.way.lost()
 
     def slice_refused(self, number: int, why: str, now_ms: int) -> None:
-        """There will be no more of it: the application cannot, or the file is gone."""
+        """Abandon the job: the application cannot provide its state, or the peer's file is gone."""
         job = self._job
         if job is not None and job.number == number and not job.complete:
             self._give_up(job, why, now_ms)
 
     def application_changed(self, now_ms: int) -> None:
-        """It is gone, or another one: what it has sent so far is of no use."""
+        """Abandon an incomplete local snapshot, because the application is gone or was replaced."""
         job = self._job
         if job is not None and job.source is None and not job.complete:
             self._give_up(job, "the application went away", now_ms)
 
     def _ask(self, job: Job, now_ms: int) -> None:
-        """For the next slice, if there is room for one."""
+        """Request the next slice, if there is room for it."""
         if job.over or job.complete or job.asked_ms is not None or job.in_hand >= SLICES_AHEAD_MAX:
             return
         job.asked_ms, job.lost_ms = now_ms, None
@@ -337,22 +337,22 @@ class SnapshotManager:
 
     def _look_after(self, job: Job, now_ms: int) -> None:
         if job.over or job.complete or job.in_hand >= SLICES_AHEAD_MAX:
-            return  # the disk's time
+            return  # waiting for the disk, which has no timeout
         if job.source is not None and job.meta is not None and job.meta.last.index <= self._state.commit_index:
-            self._give_up(job, "", now_ms)  # entries were quicker
+            self._give_up(job, "", now_ms)  # log replication caught up first
         elif now_ms - job.progress_ms >= PATIENCE_MS:
             self._give_up(job, f"nothing came for {PATIENCE_MS // 1000} s", now_ms)
         elif job.lost_ms is not None and now_ms - job.lost_ms >= ASK_AGAIN_MS:
             self._ask(job, now_ms)
         elif job.asked_ms is not None and now_ms - job.asked_ms >= 2 * self._config.rpc_deadline_ms:
-            job.asked_ms = None  # an answer that still comes is welcome
+            job.asked_ms = None  # a late answer is still accepted
             job.way.lost()
             self._ask(job, now_ms)
 
     # -- the file -----------------------------------------------------------------------------------------------------
 
     def filed(self, filed: FileOrderResult, log_bytes: int, now_ms: int) -> SnapshotMeta | None:
-        """What became of an order. Returns the snapshot that is durable now, for the core."""
+        """Handle the result of a file order. Returns the snapshot, for the core, if it is now durable."""
         job = self._job
         if job is None or job.number != filed.job:
             return None
@@ -372,7 +372,7 @@ class SnapshotManager:
         return None
 
     def durable(self) -> None:
-        """A write, or a slice, is on the disk: perhaps the file may get its name."""
+        """Give the file its name if it is ready. Called when a log write or a slice reaches the disk."""
         job = self._job
         if job is None or not job.complete or job.over or job.naming or job.in_hand:
             return
@@ -408,7 +408,7 @@ class SnapshotManager:
         return job.meta
 
     def _give_up(self, job: Job, why: str, now_ms: int) -> None:
-        """`why` empty: for no fault."""
+        """Abandon the job. An empty `why` means that this is not a failure."""
         if job.over:
             return
         job.over = True

@@ -2,13 +2,13 @@
 
 Never:  how a chain is computed (raft_actors/application/host.py).
 
-Every application hashes each entry *and its results* into a chain. Members report the chain at every multiple of 1,024
-to the leader. *Agreed* is what a majority of the voters reported equally at one index. Only members that differ from an
-agreed value fail: an early minority may be the right side. A state that came with a snapshot was computed by the member
-that took it, so until the next agreed point it is reported under that directory too, and one directory counts once:
-else one wrong member and those that went on from its snapshot would outvote the right ones (schedule 8 a). Where all
-voters report equally none is outvoted, so that is agreed, too, whatever computed it. While reports differ and none is
-agreed, the leader refuses proposals and reads, and goes on replicating, so that a member that lags can come and decide.
+Every application hashes each entry *and its results* into a chain. Members report the chain to the leader at every
+multiple of 1,024. A value is *agreed* when a majority of the voters reports it at one index. Only members that differ
+from an agreed value fail: an early minority may be right. A state restored from a snapshot is attributed to the
+directory that computed it until the next agreed point, and each directory counts once. Otherwise one wrong member and
+those that restored its snapshot could outvote the correct members (schedule 8 a). A value that all voters report is
+agreed too, regardless of its origin, since no voter is outvoted. While reports differ and none is agreed, the leader
+refuses proposals and reads but keeps replicating, so that a lagging member can catch up and break the tie.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Role
 T = TypeVar("T")
 
 KEPT_MAX: Final = 64
-"""Checkpoints kept without agreement, and indexes compared at a time; older ones are given up."""
+"""Most checkpoints kept without agreement, and most indexes compared at a time; the oldest are dropped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,7 +38,7 @@ class ChainReport:
     directory_id: DirectoryId
     """Directory of the member that reports."""
     computed_by: DirectoryId
-    """The member that computed it: the reporter, or the one that took the snapshot that it went on from."""
+    """The member that computed the state: the reporter, or the member whose snapshot the reporter restored."""
     agreed: bool
     checkpoints: tuple[Checkpoint, ...]
 
@@ -47,24 +47,24 @@ CHAIN_REPORT: Final[Codec[ChainReport]] = Codec(ChainReport, version=1)
 
 
 class OwnChains:
-    """What this member computed and no other one has confirmed yet."""
+    """This member's checkpoints that are not agreed yet."""
 
     def __init__(self) -> None:
         self._computed: dict[LogIndex, bytes] = {}
         self._agreed: dict[LogIndex, bytes] = {}
         self.confirmed: Checkpoint | None = None
-        """The newest of ours that was agreed."""
+        """Our newest checkpoint that was agreed."""
 
     def open(self) -> tuple[Checkpoint, ...]:
-        """To be reported, again and again until agreed, oldest first."""
+        """Returns the checkpoints to keep reporting until they are agreed, oldest first."""
         return tuple(Checkpoint(index=index, chain=chain) for index, chain in sorted(self._computed.items()))
 
     def begin_anew(self) -> None:
-        """Another state takes the place of the one that computed these. What was agreed stays so."""
+        """Forget the computed checkpoints, because the state was replaced. Agreed checkpoints remain."""
         self._computed.clear()
 
     def computed(self, checkpoint: Checkpoint) -> Checkpoint | None:
-        """Own result. Returns the agreed one if it differs: this member must fail."""
+        """Record our own checkpoint. Returns the agreed checkpoint if it differs: this member must then fail."""
         agreed = self._agreed.get(checkpoint.index)
         if agreed is not None:
             return None if agreed == checkpoint.chain else Checkpoint(index=checkpoint.index, chain=agreed)
@@ -73,18 +73,18 @@ class OwnChains:
         return None
 
     def agreed(self, checkpoint: Checkpoint) -> bool:
-        """A majority agreed on this. False: we computed something else, this member must fail."""
+        """Record an agreed checkpoint. Returns False if ours differs: this member must then fail."""
         self._agreed[checkpoint.index] = checkpoint.chain
         _forget_oldest(self._agreed)
         own = self._computed.pop(checkpoint.index, None)
         if own == checkpoint.chain:
             self.confirmed = checkpoint
         for index in [index for index in self._computed if index < checkpoint.index]:
-            del self._computed[index]  # equal here means equal before: it is a chain
+            del self._computed[index]  # in a hash chain, a match implies that all earlier points match
         return own is None or own == checkpoint.chain
 
     def reopen(self) -> None:
-        """Another leader may not know what was agreed last: report it anew, or that leader doubts for ever."""
+        """Report the last agreed checkpoint again: a new leader that does not know it could stay in doubt for ever."""
         if self.confirmed is not None:
             self._computed.setdefault(self.confirmed.index, self.confirmed.chain)
 
@@ -94,9 +94,9 @@ class ChainComparison:
     """What a leader knows of all members' chains. Starts empty with each leadership: members report again."""
 
     agreed: Checkpoint | None = None
-    """The newest."""
+    """The newest agreed checkpoint."""
     _reports: dict[LogIndex, dict[DirectoryId, tuple[bytes, DirectoryId]]] = field(default_factory=dict)
-    """By index and reporter: the chain, and who computed it."""
+    """The chain and the directory that computed it, by index and reporter."""
 
     def report(
         self,
@@ -106,7 +106,7 @@ class ChainComparison:
         *,
         computed_by: DirectoryId,
     ) -> bool:
-        """Take one member's chain. True: it made a majority of the voters agree on it (once per index)."""
+        """Record one member's chain. Returns True if this report makes it agreed (once per index)."""
         known = self.agreed is not None and checkpoint.index <= self.agreed.index
         if known or directory not in voters:
             return False
@@ -145,7 +145,7 @@ class ChainPorts(Protocol):
 
 
 class ChainWatch:
-    """Reports, answers, and stops a member that differs. Reads the state, never writes to it."""
+    """Reports and compares chains, and stops this member if its chain differs. Never writes to the state."""
 
     def __init__(self, state: State, ports: ChainPorts) -> None:
         self._state = state
@@ -155,36 +155,36 @@ class ChainWatch:
         self._computed_by = state.directory_id
         """The member that computed our application's state, as far as it is not agreed."""
         self._copied_to = LogIndex(0)
-        """A point that is agreed up to here says nothing of a state that came with a snapshot: it may have gone wrong
-        between the two."""
+        """The applied index at which a restored state attached. Agreement up to here does not vouch for that state: it
+        may have diverged between the agreed point and the snapshot."""
 
     @property
     def in_doubt(self) -> bool:
-        """Members computed different things and no majority agrees: answer no caller until one does."""
+        """Whether this leader sees differing chains without a majority. It serves no caller until one agrees."""
         return self._state.role is Role.LEADER and self._comparison.in_doubt
 
     def leader_changed(self, news: RoleChanged) -> None:
-        """A new leader knows nothing of what was agreed, and begins to compare."""
+        """Restart the comparison for a new leader, which does not know what was agreed."""
         if news.leader is not None:
             self._own.reopen()
         if news.role is Role.LEADER:
             self._comparison = ChainComparison()
 
     def attached(self, applied_index: LogIndex, provenance: Provenance | None) -> None:
-        """The application is at this index, and says where its state comes from; None: it applied everything itself.
+        """Record an attaching application's index and provenance; None means that it applied every entry itself.
 
-        `computed` follows, with what this very state has passed; what another one did is not reported as its work.
+        `computed` follows with this state's own checkpoints, so a previous state's are never reported as its work.
         """
         self._own.begin_anew()
         self._computed_by = self._state.directory_id if provenance is None else provenance.computed_by
         self._copied_to = LogIndex(0) if provenance is None else applied_index
 
     def provenance(self) -> Provenance:
-        """To be written into a snapshot of our application's state."""
+        """Returns the provenance to write into a snapshot of our application's state."""
         return Provenance(computed_by=self._computed_by, agreed=self._own.confirmed)
 
     def computed(self, checkpoints: Iterable[Checkpoint]) -> None:
-        """Our application came past these indexes (or says again that it did, when it attaches)."""
+        """Record checkpoints that our application has passed; it repeats them when it attaches."""
         news = False
         for checkpoint in checkpoints:
             news = True
@@ -195,7 +195,7 @@ class ChainWatch:
             self.report()
 
     def report(self) -> None:
-        """Tell the leader what is not agreed yet; also now and then, because any report may be lost."""
+        """Send the leader the checkpoints not yet agreed. Also called periodically, because reports may be lost."""
         checkpoints = self._own.open()
         leader = self._state.leader_hint
         if not checkpoints or leader is None:
@@ -223,7 +223,7 @@ class ChainWatch:
             return
         answer = self._report_of((agreed,), agreed=True)
         for member in self._state.configurations.others(self._state.member_id):
-            if news or member.directory_id == report.directory_id:  # who still asks has not heard it
+            if news or member.directory_id == report.directory_id:  # a member that still reports missed the result
                 self._ports.report_chains(member.member_id, answer)
         self._agreed(agreed)
 
@@ -231,7 +231,7 @@ class ChainWatch:
         if not self._own.agreed(checkpoint):
             self._differs(checkpoint)
         elif self._own.confirmed == checkpoint and checkpoint.index > self._copied_to:
-            # From here on the state is our own work, and it started from a right one.
+            # The state is confirmed correct, so from here on it counts as this member's own computation.
             self._computed_by = self._state.directory_id
 
     def _report_of(self, checkpoints: tuple[Checkpoint, ...], *, agreed: bool) -> ChainReport:

@@ -1,9 +1,9 @@
-"""What a peer tells of itself: the state of its life and why, who it is, how far it is, and what happened to it.
+"""What a peer reports about itself: its lifecycle state and the cause, its identity, its progress, and its events.
 
-Never:  when a state is entered or left (peer.py), who collects the events (cluster/recorder.py).
+Never:  when a state is entered or left (peer.py), collecting the events (cluster/recorder.py).
 
-Logging: INFO is quiet (roles, states, configuration, errors), DEBUG tells the story. Every line carries group, member
-and term.
+Logging: INFO is quiet (roles, states, configuration, errors), DEBUG traces messages and writes. Every line carries
+group, member and term.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raft_actors.storage.records import Identity
 from raft_actors.storage.snapshots import SnapshotHeader, encode_header
 
 KEPT_MAX: Final = 10_000
-"""Events kept for a recorder; older ones are forgotten and their numbers tell how many."""
+"""Most events kept for a recorder. Older events are dropped; the gap in the numbers shows how many."""
 
 LOG: Final = logging.getLogger("raft_actors.peer")
 
@@ -73,34 +73,34 @@ class EventJournal:
 
     @property
     def tells_all(self) -> bool:
-        """Whether `story` says anything: at DEBUG."""
+        """Whether `story` logs anything, that is, whether DEBUG is enabled."""
         return LOG.isEnabledFor(logging.DEBUG)
 
     def story(self, text: str) -> None:
-        """One line of the story, at DEBUG; not kept."""
+        """Log one trace line at DEBUG, without keeping it."""
         LOG.debug("group=%s member=%s term=%s %s", self._group, self._member_id, self._term, text)
 
     def since(self, process: int, number: int) -> list[dict[str, Any]]:
-        """The kept events after this one; all of them when it was another process's, which numbered its own."""
+        """Returns the kept events after `number`; all of them if `process` is not ours, as numbers are per process."""
         after = number if process == os.getpid() else 0
         with self._lock:
             return [event for event in self._events if event["number"] > after]
 
 
 class PeerState(Enum):
-    """What a peer is up to."""
+    """The lifecycle state of a peer."""
 
     STARTING = "starting"
     UNINITIALISED = "uninitialised"
     RECOVERING = "recovering"
-    """It runs, and the configuration that it has in force does not list its directory: it counts nowhere."""
+    """The peer runs, but its configuration in force does not list its directory: it counts towards no majority."""
     RUNNING = "running"
     FAILED = "failed"
     KILLED = "killed"
 
 
 class ProcessRow(TypedDict):
-    """Where a peer runs, and what its process takes."""
+    """Where a peer runs, and its process's resource usage."""
 
     node_id: str
     """Ray's id of the node."""
@@ -121,26 +121,26 @@ class OwnDescription(TypedDict):
     state: str
     """A value of `PeerState`."""
     error: str | None
-    """The reason why it waits or failed."""
+    """Why the peer waits or has failed."""
     directory_id: DirectoryId | None
-    """None: its directory was not opened yet."""
+    """None until the peer's directory is opened."""
     start_count: int
     uptime_s: float
     genesis: bytes | None
-    """The group's record (`encode_genesis`); None: it belongs to no cluster."""
+    """The genesis record (`encode_genesis`); None if the peer belongs to no cluster."""
     configuration: bytes | None
-    """The configuration that it has in force (`encode_configuration`); None: it does not run."""
+    """The configuration in force (`encode_configuration`); None if the peer is not running."""
     configuration_index: int | None
     for_good: bool
-    """Whether it failed and stays so until its cause is mended."""
+    """Whether the peer has failed and stays failed until the cause is fixed."""
 
 
 class PeerDescription(OwnDescription, ProcessRow):
-    """A peer's answer to `describe`, in every state of its life."""
+    """A peer's answer to `describe`, in every lifecycle state."""
 
 
 class RunningRow(Gauges, total=False):
-    """What `status` tells besides of a peer that runs."""
+    """The fields that `status` adds for a running peer."""
 
     cluster: str
     """Id of its cluster in hexadecimal digits."""
@@ -156,7 +156,7 @@ class RunningRow(Gauges, total=False):
     log_bytes: int
     snapshot_index: int
     snapshot: str | None
-    """The snapshot on its way into a file, and how much of it is there."""
+    """The snapshot being taken or fetched, and how much of it has arrived."""
     snapshot_error: str | None
     application: bool
     """Whether its application is attached."""
@@ -164,7 +164,7 @@ class RunningRow(Gauges, total=False):
 
 
 class OwnRow(OwnDescription, RunningRow):
-    """How far a peer is."""
+    """A peer's identity and progress."""
 
 
 class PeerRow(PeerDescription, RunningRow):
@@ -173,20 +173,20 @@ class PeerRow(PeerDescription, RunningRow):
 
 @dataclass(slots=True, kw_only=True)
 class PeerStatus:
-    """Where one peer stands. Not thread-safe: the peer guards it with its own lock."""
+    """One peer's lifecycle status. Not thread-safe: the peer guards it with its own lock."""
 
     options: PeerOptions
     state: PeerState = PeerState.STARTING
     error: str | None = None
-    """What it waits for, or why it failed."""
+    """What the peer waits for, or why it failed."""
     returns: bool = False
-    """It failed at its disk: its process ends, and Ray starts another one that tries again."""
+    """Whether the failure was a disk error: the process then ends, and Ray restarts it to retry."""
     genesis: Genesis | None = None
-    """None: not read yet, or its directory belongs to no cluster."""
+    """None until it is read, or if the directory belongs to no cluster."""
     incarnation: Incarnation | None = None
-    """None: its directory was not opened yet."""
+    """None until the directory is opened."""
     unopened: DirectoryId | None = None
-    """The directory that could not be opened. The keeper has to know what stands in the way."""
+    """The directory that could not be opened. The keeper needs to know which directory blocks the place."""
     started_s: float = field(default_factory=time.monotonic)
 
     def describe(self, running: State | None) -> OwnDescription:
@@ -206,7 +206,7 @@ class PeerStatus:
         }
 
     def snapshot_header(self, meta: SnapshotMeta) -> bytes | None:
-        """The first record of the file of this member's snapshot. None: it does not belong to a cluster yet."""
+        """Returns the header record of this member's snapshot file; None if the member has no cluster yet."""
         if self.genesis is None or self.incarnation is None:
             return None
         identity = Identity(
@@ -215,7 +215,7 @@ class PeerStatus:
         return encode_header(SnapshotHeader(identity=identity, genesis=self.genesis, meta=meta))[0]
 
     def why_not_founded(self, genesis: Genesis) -> str | None:
-        """What keeps this directory from being founded by this record; None: nothing (schedule 6)."""
+        """Returns why this directory cannot be bootstrapped with `genesis`, or None if it can (schedule 6)."""
         member = f"member {self.options.member_id}"
         if self.genesis is not None:
             return f"{member} belongs to another cluster already"
@@ -229,7 +229,7 @@ class PeerStatus:
         return None
 
     def why_not_invited(self, join: Join) -> str | None:
-        """What keeps it from taking this invitation; None: nothing."""
+        """Returns why this peer cannot accept the invitation, or None if it can."""
         mine = self.incarnation is not None and self.incarnation.directory_id == join.directory_id
         empty = self.state is PeerState.UNINITIALISED and self.genesis is None
         if mine and empty and join.genesis.group == self.options.group:
@@ -237,12 +237,12 @@ class PeerStatus:
         return f"member {self.options.member_id} is not invited, or not empty any more"
 
     def why_not_running(self) -> str:
-        """For the application, which asks again."""
+        """Returns the reason to give to the application, which then retries."""
         why = f": {self.error}" if self.error else ""
         return f"member {self.options.member_id} is {self.state.value}{why}"[:TEXT_CHARS_MAX]
 
     def _state_now(self, running: State | None) -> PeerState:
-        """The log may list this directory from one entry to the next, so that is looked at when asked."""
+        """Returns the lifecycle state. RECOVERING is derived on demand, since any entry may list this directory."""
         if self.state is not PeerState.RUNNING or running is None:
             return self.state
         if running.configurations.in_force.find_directory(running.directory_id) is None:
@@ -251,9 +251,9 @@ class PeerStatus:
 
 
 def status_of_running(runtime: Runtime) -> RunningRow:
-    """What `kv.status` shows of a running peer besides.
+    """Returns the fields that `kv.status` adds for a running peer.
 
-    Scalars read without the owner: each is right, together they may be a moment apart.
+    They are read outside the owner's turn: each value is correct, but they may be from slightly different moments.
     """
     state, feed, snapshots = runtime.engine.state, runtime.engine.feed, runtime.engine.snapshots
     return {

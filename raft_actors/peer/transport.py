@@ -24,14 +24,14 @@ from raft_actors.peer.environment import Done, Fetched, SliceLost
 from raft_actors.recording.calls import CallRecords
 
 _RAFTS_OWN: Final = frozenset({"append_entries", "request_vote", "install_snapshot"})
-"""Calls with an envelope."""
+"""The methods whose argument is an envelope."""
 LOOKUP_RETRY_S: Final = (0.05, 1.0)
 """First and longest wait between lookups of a name that is not there."""
 CLOSE_S: Final = 0.2
 
 
 def _slice_answered(done: Callable[[Fetched], None], answer: tuple[bytes, Any] | None) -> None:
-    """What `RayPeer.read_snapshot` returned. The reference in it, if there is one, is followed in its turn."""
+    """Pass the result of `RayPeer.read_snapshot` to `done`, first resolving its object reference, if any."""
     if answer is None:
         done(SliceLost.GONE)
         return
@@ -52,7 +52,7 @@ class RayTransport:
     def __init__(
         self, group: str, others: tuple[MemberId, ...], hello: bytes, wire: Wire, records: CallRecords
     ) -> None:
-        """`hello` goes to each of the `others` once. `wire` is closed with this."""
+        """`hello` is sent once to each of `others`. Closing the transport also closes `wire`."""
         self._records = records
         self._group = group
         self._wire = wire
@@ -71,7 +71,7 @@ class RayTransport:
         self._begin(to, method, data, done, partial(done, None), term=term, entries=entries)
 
     def fetch(self, to: MemberId, request: bytes, done: Callable[[Fetched], None]) -> None:
-        """Ask for a slice of a peer's snapshot; its bytes come behind a reference, or within the answer."""
+        """Request a slice of a peer's snapshot; its bytes arrive by object reference or inline."""
         self._begin(to, "read_snapshot", request, partial(_slice_answered, done), partial(done, SliceLost.LOST))
 
     def _begin(
@@ -83,8 +83,8 @@ class RayTransport:
         lost: Callable[[], None],
         **recorded: int | None,
     ) -> None:
-        """Either is called at the end, in the thread in which Ray completes calls, one for this process: both may only
-        put into a queue."""
+        """Start a call that ends in `answered` or `lost`. These callbacks can run in the process's single Ray
+        completion thread, so they may only put into a queue."""
         handle = self._handles.get(to)
         if handle is None:
             self._lost(to, None)
@@ -122,7 +122,7 @@ class RayTransport:
         self._lookups.close(CLOSE_S)
 
     def _lost(self, to: MemberId, handle: Any) -> None:
-        """Look the member up, unless that is under way or has brought another handle than this one."""
+        """Look the member up again, unless a lookup is pending or has already replaced `handle`."""
         with self._lock:
             if to in self._missing or self._handles.get(to) is not handle:
                 return
@@ -141,7 +141,7 @@ class RayTransport:
     def _resolve(self, member_id: MemberId) -> None:
         try:
             handle = find_actor(peer_name(self._group, member_id))
-        except Exception:  # whatever Ray raises for one name, the others are looked up
+        except Exception:  # a failed lookup must not prevent the others
             return
         if handle is None:
             return

@@ -1,23 +1,23 @@
 """Queues whose work is done by the thread that has the turn: the owner's inbox, and its daemons' queues.
 
-Never:  what a job does, when time has passed (runtime.py).
+Never:  what a job does, timers (runtime.py).
 
-A hand-over between two Python threads costs more than most jobs: the other one has to be woken, and then to wait for
-the interpreter. A message of another peer would pay for it four times: to the owner, to the disk, back, and to the
-thread that answers. So a thread that brings a job and finds none at work does it itself, and what stands before it;
-the owner's own thread does what others may only leave here, and what came while somebody was at it.
+A hand-off between two Python threads costs more than most jobs: the receiver must wake up and then wait for the GIL. A
+peer's request would pay four times: to the owner, to the disk, back, and to the replying thread. So a thread that
+submits a job while the turn is free runs the job itself, after any earlier jobs. The owner's own thread runs jobs from
+threads that may only enqueue, and jobs that arrived while the turn was taken.
 
-Why nothing else changes. A job is taken out only with the turn, so jobs are done in the order in which they came and
-one at a time: to the engine, the turn is the owner. The turn is never held over I/O that waits, because no job does
-any. Who works for others does at most what stood here when his turn began, so no thread is held up for long. A job that
-came too late for that finds the turn taken or is followed by a wake-up, so none is forgotten.
+Why this is safe. Only the thread with the turn dequeues jobs, so they run one at a time, in order of arrival: to the
+engine, that thread is the owner. No job does blocking I/O, so the turn is never held across it. A thread runs at most
+the jobs that were queued when its turn began, so no thread is held up for long. A later job gets a turn of its own or
+is followed by a wake-up, so no job is forgotten.
 
-It needs no limit of its own: everything that is put here holds something limited elsewhere, a handler thread of the
-actor, a slot of the call window, a write under way, one of the timers.
+The inbox needs no size limit: every job holds a resource that is bounded elsewhere, namely a handler thread of the
+actor, a slot of the call window, a write in flight, or a timer.
 
-The same holds for the small jobs that the owner leaves to a daemon. When that daemon is idle and nothing else waits for
-the owner, the owner does them itself; as soon as there is a queue, the daemon works beside it. They are done in order,
-one at a time, in both cases: only the owner puts jobs there, so while it does one itself no other thread can begin one.
+The owner's small jobs for a daemon work alike. If the daemon is idle and the inbox is empty, the owner runs the job
+itself; once there is a backlog, the daemon works in parallel. Either way the jobs run in order, one at a time: only the
+owner submits them, so no other job can start while the owner runs one itself.
 """
 
 from __future__ import annotations
@@ -36,20 +36,20 @@ Work: TypeAlias = Callable[[], None]
 
 
 class Sleep:
-    """The sleep of one thread, which any thread may end."""
+    """Lets one thread sleep until any other thread wakes it."""
 
     def __init__(self) -> None:
         self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._woken = False
-        """A wake-up is on its way; another one would be for nothing."""
+        """Whether a wake-up is pending, which makes another redundant."""
 
     def wait(self, timeout_s: float | None) -> None:
-        """Until the next `wake`, at most `timeout_s`. One that came since the last sleep ends this one at once."""
+        """Sleep until `wake`, at most `timeout_s`. Returns at once if `wake` was called since the last sleep."""
         try:
             self._wakeups.get(timeout=timeout_s)
         except queue.Empty:
             return
-        self._woken = False  # before the look at what is to be done: what comes after that look wakes again
+        self._woken = False  # reset before the caller checks for work, so that later work wakes it again
 
     def wake(self) -> None:
         """End the present or the next `wait`. Never blocks."""
@@ -59,15 +59,15 @@ class Sleep:
 
 
 class Inbox(Sleep):
-    """Jobs in order of arrival. Nothing is done before `begin`, nor after `close` or the failure of a job.
+    """Runs jobs in order of arrival. No job runs before `begin`, after `close`, or after a job has failed.
 
-    The owner's own thread sleeps here: `wait` ends when something is left for it.
+    The owner's own thread sleeps here: `wait` returns when a job is left for it.
     """
 
     def __init__(self, on_failure: Callable[[BaseException], None], behind: Callable[[], None] = lambda: None) -> None:
-        """`on_failure` is told what a job raised, in the thread that did it, at most once.
+        """`on_failure` is called at most once, with a job's exception, in the thread that ran the job.
 
-        `behind` is called after each turn, by the thread that had it, unless that thread brings something else to do.
+        `behind` is called after each turn by the thread that had it, unless that thread passes its own callback.
         """
         super().__init__()
         self._behind = behind
@@ -78,19 +78,19 @@ class Inbox(Sleep):
         self._closed = False
 
     def begin(self, engine: PeerEngine) -> None:
-        """From now on jobs are done, on this engine."""
+        """Start running jobs on this engine."""
         self._engine = engine
 
     def put(self, job: Job) -> None:
-        """Leave a job for the owner's thread: for threads that must not be held up. Never blocks."""
+        """Queue a job for the owner's thread. Never blocks, so it suits threads that must not be held up."""
         if not self._closed:
             self._jobs.append(job)
             self.wake()
 
     def put_and_work(self, job: Job, behind: Callable[[], None] | None = None) -> None:
-        """Leave a job; if no thread is at work, do it here and now, after those before it.
+        """Queue a job; if the turn is free, run it in the calling thread, after the earlier jobs.
 
-        After a turn of this thread comes `behind`, which may wait.
+        If this thread got the turn, it calls `behind` after releasing it; `behind` may block.
         """
         if self._closed:
             return
@@ -101,15 +101,15 @@ class Inbox(Sleep):
                 self._do_present()
             finally:
                 self._turn.release()
-        if self._jobs:  # it came while another was at work, or others came while we were
+        if self._jobs:  # another thread had the turn, or more jobs arrived during ours
             self.wake()
         if has_turn:
             (behind or self._behind)()
 
     def work(self, timeout_s: float, also: Job) -> None:
-        """In the owner's thread: take the turn, if it can be had within `timeout_s`; do what there is, then `also`."""
+        """Run the queued jobs, then `also`, in the owner's thread, if it acquires the turn within `timeout_s`."""
         if not self._turn.acquire(timeout=timeout_s):
-            self.wake()  # the next look comes at once
+            self.wake()  # retry at once
             return
         try:
             self._do_present()
@@ -122,7 +122,7 @@ class Inbox(Sleep):
         self._behind()
 
     def close(self, timeout_s: float) -> None:
-        """No job is done after this; waits at most `timeout_s` for the one under way."""
+        """Stop running jobs, and wait at most `timeout_s` for the job in progress."""
         self._closed = True
         if self._turn.acquire(timeout=timeout_s):
             self._jobs.clear()
@@ -134,7 +134,7 @@ class Inbox(Sleep):
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _do_present(self) -> None:
-        """With the turn: what stands here now."""
+        """Run the jobs that are queued now. The caller holds the turn."""
         if self._engine is None:
             return
         for _ in range(len(self._jobs)):
@@ -145,7 +145,7 @@ class Inbox(Sleep):
             return
         try:
             job(engine)
-        except BaseException as failure:  # whoever does it, it is the owner that failed
+        except BaseException as failure:  # counts as the owner's failure, whichever thread ran the job
             self._closed = True
             self._on_failure(failure)
             if not isinstance(failure, Exception):
@@ -153,12 +153,12 @@ class Inbox(Sleep):
 
 
 class WorkQueue:
-    """Jobs for one daemon, of which the owner does small ones itself: the owner puts, the daemon runs."""
+    """Jobs that the owner submits and one daemon runs. The owner may run small jobs itself."""
 
     def __init__(self, name: str, inbox: Inbox, on_failure: Callable[[str, BaseException], None]) -> None:
-        """`inbox` is the owner's: it does no job itself while something waits there. `name`: the daemon's.
+        """`name` is the daemon's name. The owner runs no job itself while its `inbox` has work.
 
-        A job that fails in the owner's hands is told to `on_failure` under that name, as the daemon would tell it.
+        A job that fails while the owner runs it is reported to `on_failure` under the daemon's name.
         """
         self.name = name
         self._inbox = inbox
@@ -169,7 +169,7 @@ class WorkQueue:
         """Guards the count, never a job."""
 
     def put(self, job: Work, *, direct: bool = False) -> None:
-        """Have the job done, now or soon. `direct`: it is small and cannot block, the owner may do it itself."""
+        """Run the job now or queue it. `direct`: the job is small and cannot block, so the owner may run it."""
         with self._lock:
             idle = self._waiting == 0
             if not (direct and idle and len(self._inbox) == 0):
@@ -182,11 +182,11 @@ class WorkQueue:
             self._on_failure(self.name, failure)
 
     def wake(self) -> None:
-        """Let the daemon look whether it has to stop. Any thread may call it."""
+        """Wake the daemon to check whether it must stop. Any thread may call this."""
         self.put(lambda: None)
 
     def run(self, stop: threading.Event) -> None:
-        """The daemon: do what comes until told to stop. None of it waits for an answer."""
+        """Run the daemon: execute jobs until told to stop. No job waits for a reply."""
         while not stop.is_set():
             job = self._jobs.get()
             try:
@@ -197,12 +197,12 @@ class WorkQueue:
 
 
 class Daemon:
-    """A named thread that runs `body(stop)` until told to stop. Its failure is ours: `stop()` raises it.
+    """A named thread that runs `body(stop)` until told to stop. `stop()` raises the thread's failure, if any.
 
     `on_failure` is called once, in the dying thread, with the daemon's name and what it raised: the peer then stops
     as a whole, because half a peer is worse than none.
 
-    `wake` ends a wait of the body that does not end by itself; it is called after `stop` is set, also for nothing.
+    `wake` interrupts an unbounded wait in the body. It is called after `stop` is set, even if the body is not waiting.
     """
 
     def __init__(
@@ -229,7 +229,7 @@ class Daemon:
         self._wake()
 
     def stop(self, timeout_s: float) -> None:
-        """Ask, wait at most `timeout_s`, and raise `DaemonFailed` if it died of something or is still alive."""
+        """Ask the thread to stop and wait at most `timeout_s`. Raises `DaemonFailed` if it failed or still runs."""
         self.ask_to_stop()
         if threading.current_thread() is not self._thread and self._thread.ident is not None:
             self._thread.join(max(0.0, timeout_s))
@@ -239,13 +239,13 @@ class Daemon:
             raise DaemonFailed(f"{self.name}: {type(self._failure).__name__}: {self._failure}") from self._failure
 
     def wait(self) -> None:
-        """Until it has ended, however long that takes. For threads that no caller waits for."""
+        """Wait for the thread to end, without a timeout. Call this only from a thread that blocks no caller."""
         if self._thread.ident is not None:
             self._thread.join()
 
     def _run(self) -> None:
         try:
             self._body(self._stop)
-        except BaseException as failure:  # kept, told, and raised again by stop()
+        except BaseException as failure:  # stored, reported, and raised again by stop()
             self._failure = failure
             self._on_failure(self.name, failure)

@@ -32,7 +32,7 @@ def kind_of(message: Message) -> CallKind:
     if isinstance(message, AppendEntries):
         return CallKind.APPEND if message.entries else CallKind.BEAT
     if isinstance(message, InstallSnapshot):
-        return CallKind.BEAT  # an offer; the state travels beside it
+        return CallKind.BEAT  # only an offer; the data is fetched separately
     return CallKind.VOTE
 
 
@@ -77,14 +77,14 @@ class CallWindow:
         return True
 
     def ended(self, rpc_id: RpcId) -> bool:
-        """The call ended, with an answer or an error. False when its slot had been freed before."""
+        """Free the slot of a call that ended with a reply or an error. Returns False if it was already free."""
         call = self._calls.pop(rpc_id, None)
         if call is not None:
             self._slots[call.to, call.kind].free(rpc_id)
         return call is not None
 
     def take_overdue(self, now_ms: int) -> list[tuple[RpcId, MemberId]]:
-        """Calls that passed their deadline since the last look. They count as failed, and keep their slots."""
+        """Returns the calls that timed out since the last check. They count as failed, but keep their slots."""
         overdue = []
         for rpc_id, call in self._calls.items():
             if not call.has_failed and now_ms >= call.overdue_at_ms:
@@ -93,7 +93,7 @@ class CallWindow:
         return overdue
 
     def target_restarted(self, to: MemberId) -> list[RpcId]:
-        """A new incarnation of the target: calls to the old one are gone. Returns them, to be counted as failed."""
+        """Free the calls to the target's previous incarnation. Returns them, to be counted as failed."""
         freed = [rpc_id for rpc_id, call in self._calls.items() if call.to == to]
         for rpc_id in freed:
             self.ended(rpc_id)
@@ -101,21 +101,21 @@ class CallWindow:
 
 
 DIRECTORIES_REMEMBERED: Final = 16
-"""Directories remembered for each place. Disks are replaced by hand; messages of one replaced long ago are gone."""
+"""Directories remembered per place. Disks are replaced by hand, so no message from an older disk is still in flight."""
 
 
 class Incarnations:
-    """Highest start counter met of each directory that ever spoke from a member's place."""
+    """Tracks the highest start counter of each directory that has sent messages from a member's place."""
 
     def __init__(self, cluster_id: bytes) -> None:
         self._cluster_id = cluster_id
         self._starts: dict[MemberId, dict[DirectoryId, int]] = {}
 
     def met(self, event: Event) -> MemberId | None:
-        """The member whose process is another one than before, if this event says so.
+        """Returns the sender if this event shows that its process was replaced, else None.
 
-        A process is new at its place by its start counter, or by a directory never met there. A late message of an
-        earlier one says nothing, even of a directory that is gone.
+        A process is new if its start counter is higher, or its directory was never seen at that place. A late message
+        from an earlier process is ignored, even if its directory has been replaced.
         """
         match event:
             case RequestReceived(envelope=envelope) | ReplyReceived(envelope=envelope):

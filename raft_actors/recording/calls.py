@@ -14,7 +14,7 @@ from raft_actors.recording.recorder import Recorder
 
 
 class CallRecords:
-    """Records the calls that one node makes, which is named as in the other frames. Thread-safe."""
+    """Records the calls made by `src`, a member or client named as in the other frames. Thread-safe."""
 
     def __init__(self, src: int | str, recorder: Recorder) -> None:
         self.recorder: Final = recorder
@@ -31,7 +31,7 @@ class CallRecords:
         entries: int | None = None,
         operations: int | None = None,
     ) -> Callable[[Future[Any]], None]:
-        """A call begins now. Returns what to do at its end: `ended`, and before that its row, if there is a run."""
+        """Starts timing a call. Returns a callback that records its row, if recording is on, and calls `ended`."""
         recorder = self.recorder
         if not recorder.enabled:
             return ended

@@ -1,9 +1,9 @@
-"""Rows of a frame as columns: so they travel, and so they lie in a run's directory.
+"""Converts a frame's rows to columns, the form in which they are sent and stored in a run's directory.
 
 Never:  what a column may hold (schema.py), files (writer.py), pandas (analysis/load.py).
 
-Python runs once for a column here, not for each value. To check and write rows one by one takes three times as long,
-beside the very work that is measured.
+The code works per column, not per value. Checking and writing rows one by one takes three times as long, and competes
+with the work being measured.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ Columns: TypeAlias = dict[str, list[Any]]
 """Values by the column's name in a row, all of one length. A column without any value is left out."""
 
 LINE_ROWS_MAX: Final = 1_000
-"""Rows of one line. A line that is cut off is lost."""
+"""Maximum number of rows in one line. A truncated line is lost."""
 
 
 class Lines(NamedTuple):
-    """Rows as they are written."""
+    """Rows encoded as JSON lines."""
 
     data: bytes
     row_count: int
@@ -33,7 +33,7 @@ class Lines(NamedTuple):
 
 
 def columns_of(frame: FrameSchema, rows: Sequence[Row]) -> Columns:
-    """Raises ValueError, which says what is wrong with one of the rows."""
+    """Converts rows to validated columns. Raises ValueError, describing the fault, if a row is malformed."""
     if other := next((kind for kind in set(map(type, rows)) if kind is not dict), None):
         raise ValueError(f"a row is a dict, got {other.__name__}")
     names = set().union(*rows)
@@ -73,7 +73,7 @@ def lines_of(frame_name: str, rows: Sequence[Row]) -> Lines:
 
 
 _MALFORMED: Final = (TypeError, ValueError, RecursionError)
-"""By the schema, or inside `details`, which no schema describes."""
+"""Errors raised for a row that violates the schema, or whose `details` (which have no schema) cannot be encoded."""
 
 
 def _line(frame_name: str, rows: Sequence[Row]) -> bytes:
@@ -84,8 +84,8 @@ def _line(frame_name: str, rows: Sequence[Row]) -> bytes:
 
 
 def columns_in(frame: FrameSchema, found: object) -> Columns:
-    """The columns that stand in the JSON of a line, checked. Runs before format 7 have one row in each. Raises
-    ValueError, which says what is wrong."""
+    """Validates a line's parsed JSON and returns its columns. Runs before format 7 have one row per line. Raises
+    ValueError, describing the fault."""
     if type(found) is not dict:
         raise ValueError(f"a line is an object of columns, got {type(found).__name__}")
     if not any(type(values) is list for values in found.values()):

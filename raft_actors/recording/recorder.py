@@ -1,4 +1,4 @@
-"""The way of a row: the clock that stamps it, what takes it, and a bounded buffer.
+"""The clock that stamps rows, the recorders that take them, and a bounded buffer for them.
 
 Never:  what a row must hold (schema.py), the run's directory (writer.py), Ray (cluster/recorder.py).
 """
@@ -35,7 +35,7 @@ def boot_id() -> str:
 
 @cache
 def _wall_ahead_ns() -> int:
-    """How far the wall clock is ahead of the monotonic one. Taken once: a wall clock that is set moves no row."""
+    """Returns the wall clock's lead over the monotonic clock. Cached, so that setting the wall clock shifts no row."""
     return time.time_ns() - time.monotonic_ns()
 
 
@@ -58,19 +58,19 @@ class RunClock:
         """Nanoseconds since the start of the run.
 
         Linux has one monotonic clock for all processes of a machine, so all rows of the recording host are in order.
-        Another host has to go by UTC, and its clock is put right first (`compare`). Nothing may be concluded from an
-        order that is closer than what is left of the difference: `clock_bounds_ns` in `meta.json` says how much.
+        Another host uses UTC, after its offset is corrected (`compare`). The order of two rows means nothing if they
+        are closer than the remaining error, which `clock_bounds_ns` in `meta.json` records.
         """
         if self.boot_id == boot_id():
             return time.monotonic_ns() - self.monotonic_start_ns
         return time.monotonic_ns() + _wall_ahead_ns() - self.utc_start_ns
 
     def shifted(self, ahead_ns: int) -> RunClock:
-        """For another host: the same, so much later."""
+        """Returns a copy that reads `ahead_ns` later on other hosts."""
         return replace(self, utc_start_ns=self.utc_start_ns - ahead_ns)
 
     def is_of(self, other: RunClock | None) -> bool:
-        """Whether both are of one run."""
+        """Whether both clocks belong to the same run."""
         return other is not None and self.shifted(0) == replace(other, utc_start_ns=self.utc_start_ns)
 
 
@@ -78,10 +78,10 @@ COMPARISONS: Final = 8
 
 
 def compare(ours: Callable[[], int], theirs: Callable[[], int]) -> tuple[int, int]:
-    """How far their clock is ahead of ours, and how far that may be wrong, both in ns. `theirs` asks another machine.
+    """Returns how far `theirs` is ahead of `ours`, and the error bound, both in ns. `theirs` calls another machine.
 
-    The quickest of some questions tells most: its answer was true at some moment between the question and its arrival
-    (Cristian 1989).
+    The fastest of several round trips gives the tightest bound: the remote clock was read between the request and the
+    reply (Cristian 1989).
     """
     found = []
     for _ in range(COMPARISONS):
@@ -96,7 +96,7 @@ class Recorder(Protocol):
 
     @property
     def enabled(self) -> bool:
-        """False: whatever is recorded is thrown away, so the caller may spare itself building rows."""
+        """Whether rows are kept. If False, the caller can skip building them."""
 
     def now_ns(self) -> int:
         """Nanoseconds since the start of the run, for the `t_*` and `time` of rows."""
@@ -105,11 +105,11 @@ class Recorder(Protocol):
         """Take one row of `frame` (schema.FRAMES). The row belongs to the recorder from now on."""
 
     def flush(self) -> None:
-        """This process may end now: see to it that no row is lost with it."""
+        """Ensures that no recorded row is lost if this process exits now."""
 
 
 class NullRecorder:
-    """Recording is off unless asked for: this is what off is."""
+    """A `Recorder` that discards all rows: the default, since recording is off unless requested."""
 
     @property
     def enabled(self) -> bool:
@@ -158,19 +158,19 @@ class RunNotClosed(RunError):
 
 
 class RecorderSilent(RunError, TimeoutError):
-    """The group is recorded, and its recorder did not answer: what is done without it would be missing in the run."""
+    """The group is recorded but its recorder did not answer; operations made without it would be missing."""
 
 
 class RowBuffer:
-    """Rows on their way, `rows_max` of them; one with `parts` counts for each key in them, too. Its lock is held for an
-    append or a swap, never over I/O."""
+    """Buffers up to `rows_max` rows; each key in a row's `parts` counts as a further row. The lock is held only for an
+    append or a swap, never during I/O."""
 
     def __init__(self, rows_max: int) -> None:
         assert rows_max > 0, f"a buffer of {rows_max} rows holds nothing"
         self._rows_max = rows_max
         self._lock = threading.Lock()
         self._waiting: list[tuple[str, Row | Lines]] = []
-        """Each with the name of its frame."""
+        """The buffered rows, each with the name of its frame."""
         self._count = 0
         self._shut = False
         self._dropped: Counter[str] = Counter()
@@ -181,7 +181,7 @@ class RowBuffer:
         self._offer(frame, row, 1, 1 + len(parts) if parts else 1)
 
     def offer_lines(self, frame: str, lines: Lines) -> None:
-        """Keep rows that were written elsewhere, if there is room."""
+        """Keep rows that were encoded elsewhere, if there is room."""
         self._offer(frame, lines, lines.row_count, lines.row_count)
 
     def _offer(self, frame: str, rows: Row | Lines, row_count: int, weight: int) -> None:
@@ -193,13 +193,13 @@ class RowBuffer:
             self._waiting.append((frame, rows))
 
     def count_dropped(self, frame: str, row_count: int) -> None:
-        """Rows that were lost before they came here."""
+        """Counts rows that were dropped before they reached this buffer."""
         if row_count:
             with self._lock:
                 self._dropped[frame] += row_count
 
     def take(self) -> list[tuple[str, Lines]]:
-        """All that waits, written; the buffer is empty afterwards."""
+        """Empties the buffer and returns its rows, encoded as lines."""
         with self._lock:
             taken, self._waiting, self._count = self._waiting, [], 0
         rows: dict[str, list[Row]] = {}
@@ -212,7 +212,7 @@ class RowBuffer:
         return [*written, *((frame, lines_of(frame, some)) for frame, some in rows.items())]
 
     def shut(self) -> None:
-        """Take nothing more: later rows are dropped and counted. What waits may still be taken."""
+        """Closes the buffer: later rows are dropped and counted. `take` still returns the buffered rows."""
         with self._lock:
             self._shut = True
 
@@ -223,16 +223,16 @@ class RowBuffer:
 
 
 class FetchedRecorder:
-    """A `Recorder` whose rows the run's recorder fetches, as it does from members: they do not know where to send them.
+    """A `Recorder` whose rows the run's recorder fetches. Members use it, as they do not know where to send rows.
 
-    It is off until it is asked first, and when it was not asked for `SILENT_S`: the run is over.
+    It is disabled before the first fetch, and after `SILENT_S` without a fetch, which means that the run is over.
     """
 
     def __init__(self) -> None:
         self._clock: RunClock | None = None
         self._rows = RowBuffer(FETCHED_ROWS_MAX)
         self._last: tuple[int, list[tuple[str, Lines]]] = 0, []
-        """What was given last, with its number: the answer may have been lost."""
+        """The last batch returned and its number, kept in case the answer was lost."""
         self._asked_s = -SILENT_S
 
     @property
@@ -249,12 +249,12 @@ class FetchedRecorder:
         """Like `Recorder.flush`."""
 
     def fetch(self, clock: RunClock, after: int) -> tuple[int, list[tuple[str, Lines]], dict[str, int]]:
-        """Rows since those with the number `after`, their number, and how many were dropped so far, by frame. `clock`:
-        that of the run; another one begins anew."""
+        """Returns the batch that follows number `after`: its number, its rows, and the drop counts so far by frame.
+        `clock` is the run's clock; the clock of a different run resets the buffer."""
         if not clock.is_of(self._clock):
             self._last = 0, []
             self._rows = RowBuffer(FETCHED_ROWS_MAX)
-        self._clock = clock  # put right again
+        self._clock = clock  # its offset may have been corrected
         self._asked_s = time.monotonic()
         if self._last[0] <= after:
             self._last = after + 1, self._rows.take()

@@ -64,9 +64,9 @@ class Column:
     values: tuple[str, ...] = ()
     """The only values a NAME column may hold; empty: any."""
     since: int = 1
-    """The format of runs that has it first; in older ones it is null."""
+    """The run format that introduced this column; in older runs it is null."""
     is_node: bool = False
-    """Whether it names members, servers and clients, as others do: in a run all of them have the same categories."""
+    """Whether the column names members, servers or clients. All such columns of a run share their categories."""
     row_name: str = ""
     """The name in a row, where it differs from the name in the frame."""
 
@@ -241,8 +241,8 @@ FRAMES: Final[Mapping[str, FrameSchema]] = {frame.name: frame for frame in (OPS,
 def column_fault(column: Column, values: Sequence[object]) -> str | None:
     """Says in a few words what is wrong with these values of a column; None: nothing.
 
-    Rows arrive from other processes and from files, so they are validated and never asserted on. Each passes here
-    beside the work that is measured, hence no loop over values where all is well.
+    Rows arrive from other processes and from files, so they are validated and never asserted on. Validation competes
+    with the work being measured, so values are checked in bulk unless a value is wrong.
     """
     present = [value for value in values if value is not None]
     if column.required and len(present) < len(values):
@@ -267,7 +267,7 @@ def _are_numbers(values: Sequence[Any]) -> bool:
 
 
 def _are_names(values: Sequence[Any]) -> bool:
-    """Members are numbers where they happen, and names in a frame."""
+    """Whether all values are valid names. Ints are allowed: members are numbers in a row and names in a frame."""
     kinds = set(map(type, values))
     if kinds - {str}:
         return kinds <= {str, int} and _are_int64(_ints(values)) and _are_names([v for v in values if type(v) is str])
@@ -293,7 +293,7 @@ _FIT: Final[Mapping[ColumnType, Callable[[Sequence[Any]], bool]]] = {
 # -- fingerprints of values -------------------------------------------------------------------------------------------
 
 PRIME: Final = 2**128 - 159
-"""The largest one of 128 bits."""
+"""The largest 128-bit prime."""
 NUMBER_BYTES: Final = 16
 DIGITS: Final = 2 * NUMBER_BYTES
 """Hexadecimal digits of the number as text."""
@@ -301,13 +301,12 @@ DIGITS: Final = 2 * NUMBER_BYTES
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Fingerprint:
-    """The fingerprint of one value: kind, size and 128 bits. They can be added where values can be appended.
+    """The fingerprint of a value: kind, size and 128 bits. Adding fingerprints corresponds to appending values.
 
-    A run would be as large as what passed through the store if it held values, and users' data do not belong in a log.
-    The fingerprint of `a + b` follows from those of `a` and `b` (Karp & Rabin 1987: the bytes are the digits of a
-    number, of which the remainder is kept), so a judge can follow appends. Equal values have equal ones. Two that
-    differ have the same one with a probability of some 2^-128 for each of their bytes, as long as they are not made on
-    purpose.
+    A run that held values would be as large as the store's traffic, and users' data does not belong in a log. The
+    fingerprint of `a + b` follows from those of `a` and `b` (Karp & Rabin 1987: the bytes are read as a number modulo a
+    prime), so a history checker can follow appends. Equal values have equal fingerprints. Different values collide with
+    a probability of about 2^-128 per byte, unless they are crafted to.
     """
 
     kind: str
@@ -317,7 +316,7 @@ class Fingerprint:
 
     @classmethod
     def of(cls, kind: str, body: bytes) -> Self:
-        """The fingerprint of a value of this kind whose bytes are these; an append puts bytes behind bytes."""
+        """Returns the fingerprint of a value with this kind and body. An append concatenates bodies."""
         return cls(kind, len(body), int.from_bytes(body) % PRIME)
 
     @staticmethod
@@ -332,9 +331,9 @@ class Fingerprint:
         return Fingerprint(self.kind, self.size_bytes + appended.size_bytes, (shifted + appended.number) % PRIME)
 
     def may_end_in(self, appended: Fingerprint) -> bool:
-        """Whether an append of this one to anything can have made the value.
+        """Whether this value can be the result of appending `appended` to some prefix.
 
-        The number of what was there before follows, and has to be one of that many bytes; of 16 bytes any may be.
+        The prefix's number can be computed, and must fit in the prefix's size; from 16 bytes up, any number fits.
         """
         size_bytes = self.size_bytes - appended.size_bytes
         if self.kind != appended.kind or size_bytes < 0:
@@ -350,7 +349,7 @@ class Fingerprint:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """The reverse of `str`. Raises ValueError for what is none."""
+        """Parses the output of `str`. Raises ValueError if `text` is not a fingerprint."""
         kind, size, number = text.split(":")
         if not (kind.isalpha() and size.isdecimal() and len(number) == DIGITS):
             raise ValueError(f"{text!r:.80} is no fingerprint of a value: it reads kind:bytes:{DIGITS} digits")

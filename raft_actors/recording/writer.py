@@ -1,10 +1,10 @@
-"""The directory of a run, while it is written.
+"""Writes the directory of a run.
 
 Never:  what a row must hold (schema.py), parquet (analysis/load.py converts a closed run), Ray (cluster/recorder.py).
 
-While a run lasts there are JSON lines for each frame, and meta.json at its start and at its end. A row is spooled
-within about `flush_interval_s`; what a SIGKILL takes is that much, and a torn last line. Rows are not synced: a run is
-a measurement, and an fsync beside the log's own would change what it measures.
+Each frame is a file of JSON lines; meta.json is written at the run's start and end. A row is spooled within about
+`flush_interval_s`, so a SIGKILL loses that interval's rows and may tear the last line. Rows are not synced: a run is a
+measurement, and an fsync competing with the log's would distort it.
 """
 
 from __future__ import annotations
@@ -41,21 +41,21 @@ FLUSH_INTERVAL_S: Final = 0.5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunFacts:
-    """Facts that are known at the start of a run. Without these a number means nothing later."""
+    """Facts known at the start of a run, needed to interpret its measurements later."""
 
     cluster_size: int
     began: str = ""
     """State of the group then: "created" (so there was nothing in it), "resumed", "running"; empty: not known."""
     nodes: tuple[str, ...] = ()
     fsync: str = ""
-    """In words: "fdatasync per write group", "memory"."""
+    """The sync policy in words: "fdatasync per write group", "memory"."""
     config: Mapping[str, Any] = field(default_factory=dict)
     versions: Mapping[str, str] = field(default_factory=dict)
     """Versions of what the run used beside Python and this package, which are added: {"ray": "2.60.0"}."""
 
 
 def new_run_directory(record_dir: Path, name: str) -> Path:
-    """Where a run that starts now goes: `<record_dir>/<UTC time>-<name>`. Makes nothing. Raises `InvalidName`."""
+    """Returns a new run's path, `<record_dir>/<UTC time>-<name>`, without creating it. Raises `InvalidName`."""
     if not RUN_NAME.fullmatch(name):
         raise InvalidName(f"a run cannot be named {name!r}; use 1 to 64 of A-Z a-z 0-9 _ . - and no dot in front")
     return record_dir / f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{name}"
@@ -112,11 +112,11 @@ class RunWriter:
         """Like `Recorder.flush`."""
 
     def append(self, frame: str, lines: Lines) -> None:
-        """Take rows that another process has written. Without room they are dropped."""
+        """Take rows that another process has encoded. They are dropped if the buffer is full."""
         self._buffer.offer_lines(frame, lines)
 
     def note_clock(self, frame: str, boot: str, bound_ns: int = 0) -> None:
-        """Rows of this frame were stamped on the machine of this boot id, which may be off by so much."""
+        """Notes that rows of `frame` were stamped on the machine `boot`, whose clock may be off by `bound_ns`."""
         if boot != self.clock.boot_id:
             self._clock_bounds[frame] = max(bound_ns, self._clock_bounds[frame])
 
@@ -124,9 +124,9 @@ class RunWriter:
         self._buffer.count_dropped(frame, row_count)
 
     def close(self, timeout_s: float = 10.0, *, clients_cut_off: int = 0) -> None:
-        """Write what waits, end the thread, complete `meta.json`. A second call does nothing more.
+        """Writes the buffered rows, stops the thread and completes `meta.json`. A second call does nothing more.
 
-        `clients_cut_off`: processes whose last rows may be missing: they never said that they had told all.
+        `clients_cut_off`: the number of processes that never confirmed their last rows, which may be missing.
 
         Raises `DaemonFailed` when the thread failed before (its failure is the cause) or does not end in time; the run
         then stays as it is, incomplete but loadable.
@@ -200,7 +200,7 @@ class RunWriter:
 
 
 def _write_all(file: BinaryIO, data: bytes) -> None:
-    """An unbuffered file may take less than it was given; then the disk is full, and the next attempt says so."""
+    """Writes all of `data`. A short write means that the disk is full, and the next write raises."""
     left = memoryview(data)
     while left:
         left = left[file.write(left) :]
@@ -235,7 +235,7 @@ def _opening_meta(name: str, facts: RunFacts, clock: RunClock) -> dict[str, Any]
 
 
 def _write_meta(directory: Path, meta: Mapping[str, Any]) -> None:
-    """Put `meta.json` in place whole or not at all: without it a directory is no run."""
+    """Writes `meta.json` atomically: a directory without it is not a run."""
     aside = directory / f"{META_FILE}.new"
     with open(aside, "w", encoding="utf-8", opener=_private_opener) as file:
         json.dump(meta, file, indent=2, allow_nan=False)

@@ -2,11 +2,11 @@
 
 Never:  where the state comes from (raft_actors/cluster/backup.py), what becomes of it (seeding.py).
 
-The form is that of a snapshot file (snapshots.py, docs/FORMATS.md): so one reader serves both, and the newest snapshot
-file of a member that is lost is as good as a backup.
+The format is that of a snapshot file (snapshots.py, docs/FORMATS.md), so one reader serves both, and a lost member's
+newest snapshot file can serve as a backup.
 
-A file gets its name only when all of it was synced, and a file that was there before stays as it was until then. A file
-is believed only as a whole: a restore reads all of it first, and again while it restores.
+A file gets its final name only after it is fully synced; until then, an existing file of that name is untouched. A file
+is trusted only as a whole: a restore verifies all of it first, and again while restoring.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from raft_actors.storage.records import MAGIC, SNAPSHOT_HEADER, read_frame, refu
 from raft_actors.storage.snapshots import RecordsWriter, SnapshotHeader, SnapshotRecords, decode_header
 
 UNFINISHED_SUFFIX: Final = ".part"
-"""Suffix of a backup that is being written, beside its name; it counts for nothing."""
+"""Suffix of the temporary file that a backup is written to; such a file is not a backup."""
 _NO_LINKS: Final = frozenset({errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})
-"""Errors of a file system without hard links: a backup may lie on any."""
+"""Errors from a file system without hard links; backups must work on any file system."""
 
 
 def header_of(record: bytes) -> SnapshotHeader:
@@ -50,10 +50,10 @@ def header_of(record: bytes) -> SnapshotHeader:
 
 
 class BackupWriter(RecordsWriter):
-    """Writes one backup file. After `BackupFailed`, `commit` or `abandon` nothing works any more."""
+    """Writes one backup file. The writer is unusable after `BackupFailed`, `commit` or `abandon`."""
 
     def __init__(self, path: str, header: SnapshotHeader, *, replace: bool) -> None:
-        """Begin it, beside its name. Raises `AlreadyThere` unless it may replace what has the name; `BackupFailed`."""
+        """Creates the temporary file. Raises `BackupFailed`, or `AlreadyThere` if `path` exists and not `replace`."""
         super().__init__(Files())
         self._path = os.path.abspath(path)
         self._replace = replace
@@ -106,12 +106,12 @@ class BackupWriter(RecordsWriter):
 
 
 class BackupReader(SnapshotRecords):
-    """A backup file, open. Its header was read; what follows is believed when `chunks` came to its end."""
+    """An open backup file whose header has been read. The rest is verified only once `chunks` is exhausted."""
 
     def __init__(self, path: str) -> None:
-        """Open it.
+        """Opens the file and reads its header.
 
-        Raises `BackupForeign`, `BackupNewer`, `BackupOlder`, `BackupDamaged`, or their root for what cannot be read.
+        Raises `BackupForeign`, `BackupNewer`, `BackupOlder`, `BackupDamaged`, or plain `BackupRefused` if unreadable.
         """
         self.path: Final = os.path.abspath(path)
         files = Files()
@@ -131,11 +131,11 @@ class BackupReader(SnapshotRecords):
             yield from super().chunks()
 
     def verify(self) -> int:
-        """Read all of it; how many bytes the state has. Raises `BackupRefused`."""
+        """Reads the whole file and returns the state's size in bytes. Raises `BackupRefused`."""
         return sum(map(len, self.chunks()))
 
     def damaged(self, offset: int, why: str) -> BackupDamaged:
-        """Cut off or changed since it was written."""
+        """Returns the error for a file that was truncated or changed after it was written."""
         return BackupDamaged(
             f"{self.path} is damaged at byte {offset}: {why}; nothing was restored, take another copy or backup",
             path=self.path,
@@ -161,7 +161,7 @@ class BackupReader(SnapshotRecords):
 
     @contextmanager
     def _readable(self) -> Iterator[None]:
-        """Turns what the operating system refuses into a refusal of the file."""
+        """Converts an OSError to `BackupRefused`."""
         try:
             yield
         except OSError as refusal:

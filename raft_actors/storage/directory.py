@@ -1,10 +1,10 @@
-"""The use of a data directory: its lock and its identity; and why a member stopped.
+"""Opens a data directory: its lock, its identity, and the file that says why its member stopped.
 
 Never:  whether data is safe there (protection.py), the log (recovery.py, wal.py).
 
-Order: everything that can be refused without touching the disk is refused first (the place, symbolic links, the owner,
-the file system, an IDENTITY of another member or version); then the lock; then modes that others widened are
-closed again, and IDENTITY is read again or drawn.
+Checks that need no write come first (the location, symbolic links, the owner, the file system, an IDENTITY of another
+member or version). Then the lock is acquired, widened permissions are restricted again, and IDENTITY is reread or
+generated.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ STOPPED: Final = "STOPPED"
 SEGMENT_SUFFIX: Final = ".seg"
 SNAPSHOT_SUFFIX: Final = ".snap"
 UNFINISHED_SUFFIX: Final = ".new"
-"""Suffix of a file that is being written; it counts for nothing."""
+"""Suffix of a file that is still being written; recovery ignores its content."""
 _OF_A_FIRST_START: Final = frozenset({LOCK, IDENTITY + UNFINISHED_SUFFIX})
 """Files that may lie in a directory that has not got its IDENTITY yet."""
 _IDENTITY_BYTES_MAX: Final = 1024
@@ -64,15 +64,15 @@ class DataDirectory:
     path: str
     descriptor: int
     lock: int
-    """Descriptor of LOCK; closing it gives the directory free."""
+    """Descriptor of LOCK; closing it releases the lock."""
     identity: Identity
     naming: threading.Lock = field(default_factory=threading.Lock, compare=False)
-    """Held from a change of names that has to last until the directory is synced: the log's thread and the one that
-    writes snapshots must not sync each other's. If the sync of the one fails, the other's says ok for both, and the
-    name is not durable (schedule 4)."""
+    """Held from creating or renaming a file until the directory is synced, so that the log thread and the snapshot
+    thread never sync each other's names. Otherwise one thread's sync could fail and the other's report success,
+    although its name is not durable (schedule 4)."""
 
     def open(self, name: str, flags: int) -> int:
-        """A file in it, checked to be a plain file of ours. Modes may be widened while we run, too: all are closed."""
+        """Opens a regular file owned by our user. If its mode was widened meanwhile, restricts the whole directory."""
         descriptor = open_file(self.files, self.descriptor, self.path, name, flags)
         try:
             if is_open_to_others(self.files, descriptor):
@@ -123,8 +123,8 @@ def open_data_directory(
             _sign(files, lock, f"member {member_id} of group {group}")
             identity = read_identity(files, descriptor, path, group, member_id)
             if not any(name.endswith((SEGMENT_SUFFIX, SNAPSHOT_SUFFIX)) for name in files.list_names(descriptor)):
-                # An id is told only when a log is there. If one was told, that log is lost with all its promises. The
-                # member that comes up now is another one, and counts for nothing under the old id.
+                # An id is announced only once a log exists. If the old id was announced, its log is lost with all its
+                # promises. The member that starts now is a different member, and must not count under the old id.
                 identity = _draw_identity(files, descriptor, path, group, member_id)
             elif identity is None:
                 raise _identity_damaged(path, "missing beside files of a log; put it back")
@@ -137,7 +137,7 @@ def open_data_directory(
 
 @contextmanager
 def named_os_errors(path: str) -> Iterator[None]:
-    """Turn what the operating system says while a directory is opened into an error that says what to do."""
+    """Converts an OSError raised while opening a directory to an error that says what to do."""
     try:
         yield
     except StorageFailed:
@@ -162,14 +162,14 @@ def named_os_errors(path: str) -> Iterator[None]:
 
 
 def write_stopped(path: str, reason: str, *, files: Files | None = None) -> None:
-    """Say durably why this member must not run again by itself. Raises OSError."""
+    """Durably records why this member must not restart by itself. Raises OSError."""
     files = files or Files()
     with closed_after(files, files.open_directory(path)) as directory:
         _replace_file(files, directory, path, STOPPED, reason.encode(errors="replace")[:_STOPPED_BYTES_MAX])
 
 
 def read_stopped(path: str, *, files: Files | None = None) -> str | None:
-    """Why this member stopped, or None when nothing says so. Raises OSError for anything but absence."""
+    """Returns why this member stopped, or None without a STOPPED file. Raises OSError for anything but absence."""
     files = files or Files()
     try:
         with closed_after(files, files.open_directory(path)) as directory:
@@ -180,7 +180,7 @@ def read_stopped(path: str, *, files: Files | None = None) -> str | None:
 
 
 def clear_stopped(path: str, *, files: Files | None = None) -> None:
-    """Let the member run again. Nothing happens when nothing says that it stopped. Raises OSError."""
+    """Removes the STOPPED file, if any, so that the member may run again. Raises OSError."""
     files = files or Files()
     with closed_after(files, files.open_directory(path)) as directory:
         with suppress(FileNotFoundError):
@@ -192,9 +192,9 @@ def clear_stopped(path: str, *, files: Files | None = None) -> None:
 
 
 def _check_unclaimed(files: Files, descriptor: int, path: str) -> None:
-    """Refuse a directory that others may use and that holds more than a first start leaves that was cut off.
+    """Refuses a directory that is open to other users and holds more than an interrupted first start leaves.
 
-    It is none of ours, so its modes are not ours to change.
+    Such a directory is not a member's, so its permissions must not be changed.
     """
     if is_open_to_others(files, descriptor) and not _OF_A_FIRST_START.issuperset(files.list_names(descriptor)):
         raise UnsafeDirectory(
@@ -213,7 +213,7 @@ def _read_small(files: Files, directory: int, path: str, name: str, size_max: in
 
 
 def _replace_file(files: Files, directory: int, path: str, name: str, content: bytes) -> None:
-    """Written aside, synced, renamed, the name synced: after a crash the file is the old one or the new one, whole."""
+    """Replaces a file atomically (write aside, sync, rename, sync the name): a crash leaves the old or new file."""
     aside = name + UNFINISHED_SUFFIX
     with suppress(FileNotFoundError):
         files.unlink(directory, aside)
@@ -241,13 +241,13 @@ def _lock(files: Files, directory: int, path: str) -> int:
 
 
 def _sign(files: Files, lock: int, holder: str) -> None:
-    """Say in LOCK who holds it. Not before others are kept out: what has this name may be another file of ours."""
+    """Writes the holder into LOCK. Shut other users out first: LOCK could be a hard link to another of our files."""
     text = f"process {files.process()}, {holder}"
     write_all(files, lock, text.encode()[: _LOCK_BYTES - 1].ljust(_LOCK_BYTES - 1) + b"\n", 0)
 
 
 def read_identity(files: Files, directory: int, path: str, group: str, member_id: MemberId) -> Identity | None:
-    """The directory's identity, None when it has none yet; refused unless it is that of this member."""
+    """Returns the directory's identity, or None if it has none yet. Raises unless it belongs to this member."""
     content = _read_small(files, directory, path, IDENTITY, _IDENTITY_BYTES_MAX)
     if content is None:
         return None
@@ -269,7 +269,7 @@ def read_identity(files: Files, directory: int, path: str, group: str, member_id
 
 
 def _draw_identity(files: Files, directory: int, path: str, group: str, member_id: MemberId) -> Identity:
-    """Before the first log file, at each start: an IDENTITY that we can read need not be durable (schedule 4)."""
+    """Writes a new IDENTITY, at each start until a log exists: a readable IDENTITY may not be durable (schedule 4)."""
     drawn = DirectoryId(files.random_bytes(DIRECTORY_ID_BYTES))
     identity = Identity(directory_id=drawn, group=group, member_id=member_id)
     sync_ancestors(files, path)

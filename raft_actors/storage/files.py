@@ -1,6 +1,6 @@
 """The seam between the storage and the operating system: few calls, each as narrow as the storage needs it.
 
-Never:  decisions. What is safe stands in protection.py, what an error means in directory.py and wal.py.
+Never:  decisions: what is safe (protection.py), what an error means (directory.py, wal.py).
 
 Files are opened relative to the descriptor of their directory, so that a directory renamed or replaced under us is not
 followed. All calls raise OSError and nothing else. A test's file system that loses, tears and refuses writes has the
@@ -37,13 +37,13 @@ class FileStatus:
     size: int
     """Bytes."""
     identity: tuple[int, int]
-    """Device and inode: the same for what is the same, whatever its name."""
+    """Device and inode, which identify the file whatever its name."""
     links: int
     """How many names it has, in this directory and in others."""
 
 
 class Room(NamedTuple):
-    """Bytes of a file system."""
+    """Free and total bytes of a file system."""
 
     free: int
     """Bytes that our user may still write."""
@@ -71,7 +71,7 @@ class Files:
         return _status(os.lstat(path))
 
     def make_directory(self, path: str) -> None:
-        """One new directory, mode 0700 whatever the umask; its parent exists."""
+        """Creates a directory with mode 0700, whatever the umask. Its parent must exist."""
         os.mkdir(path, DIRECTORY_MODE)
         os.chmod(path, DIRECTORY_MODE)  # a umask may have taken our own bits
 
@@ -119,7 +119,7 @@ class Files:
         return Room(free=answer.f_bavail * answer.f_frsize, total=answer.f_blocks * answer.f_frsize)
 
     def list_names(self, directory: int) -> list[str]:
-        """Names in the directory, in any order; in any thread."""
+        """Lists the directory's names in no particular order. Thread-safe."""
         # A descriptor has one read position, which listdir would share with another thread that lists.
         own = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=directory)
         try:
@@ -128,11 +128,11 @@ class Files:
             os.close(own)
 
     def read(self, descriptor: int, size: int, offset: int) -> bytes:
-        """At most `size` bytes from `offset`; fewer do not mean the end, none does."""
+        """Reads at most `size` bytes at `offset`. Only an empty result means end of file; a short read does not."""
         return os.pread(descriptor, size, offset)
 
     def write(self, descriptor: int, data: bytes | memoryview, offset: int) -> int:
-        """How many bytes were written at `offset`; may be fewer than given."""
+        """Writes at `offset` and returns the number of bytes written, which may be fewer than given."""
         return os.pwrite(descriptor, data, offset)
 
     def sync_data(self, descriptor: int) -> None:
@@ -148,14 +148,14 @@ class Files:
         os.rename(old, new, src_dir_fd=directory, dst_dir_fd=directory)
 
     def link(self, directory: int, old: str, new: str) -> None:
-        """A second name for a file; `new` must not exist."""
+        """Creates a hard link; `new` must not exist."""
         os.link(old, new, src_dir_fd=directory, dst_dir_fd=directory, follow_symlinks=False)
 
     def unlink(self, directory: int, name: str) -> None:
         os.unlink(name, dir_fd=directory)
 
     def lock(self, descriptor: int) -> bool:
-        """Take the file's exclusive lock, without waiting. False: another one has it. It ends with the descriptor."""
+        """Acquires the file's exclusive lock until the descriptor closes. Returns False at once if it is taken."""
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as refusal:
@@ -180,7 +180,7 @@ def _status(answer: os.stat_result) -> FileStatus:
 
 @contextmanager
 def closed_after(files: Files, descriptor: int) -> Iterator[int]:
-    """Closes an open file or directory behind the body."""
+    """Closes an open file or directory when the block exits."""
     try:
         yield descriptor
     finally:

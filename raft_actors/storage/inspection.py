@@ -1,6 +1,6 @@
-"""A member's data directory as other processes than its peer see it: its place, its owner, its deletion.
+"""Locates, inspects and deletes a member's data directory from processes other than its peer.
 
-Never:  what a log says while a peer may be writing it; whether a place is safe for data (protection.py).
+Never:  recovering a log while a peer may be writing it; whether a place is safe for data (protection.py).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raft_actors.storage.recovery import recover
 
 HOME_VARIABLE: Final = "RAFT_ACTORS_HOME"
 DATA_DIR_DEFAULT: Final = "~/.raft_actors"
-"""Unless $RAFT_ACTORS_HOME names another, on the member's node."""
+"""The data root, unless $RAFT_ACTORS_HOME is set on the member's node."""
 _VARIABLE: Final = re.compile(r"\$(\w+|\{\w+\})")
 
 ASIDE_SUFFIX: Final = ".aside"
@@ -44,7 +44,7 @@ _BESIDE: Final = "|".join(map(re.escape, (ASIDE_SUFFIX, FOUNDING_SUFFIX)))
 MOUNTS: Final = Path("/proc/self/mountinfo")
 """Linux lists a line for each mount: `id parent device root point options [tags] - type source options` (proc(5))."""
 _EMPTY_DIR: Final = "/kubernetes.io~empty-dir/"
-"""In the path of such a volume on its node, which is the root of the mount."""
+"""Part of a Kubernetes emptyDir volume's path on its node; that path is the mount's root."""
 SCANNED_BYTES: Final = 64 * 1024
 """First bytes of a segment: its header, marks, and the beginning of the first group, if there is one."""
 
@@ -56,13 +56,13 @@ def member_path(data_dir: str | None, group: str, member_id: MemberId) -> str:
 
 
 def root_without(variables: Mapping[str, str], data_dir: str | None) -> str | None:
-    """Root of the directories for processes that lack these variables. Others in it are the node's own, and stay."""
+    """Returns the data root with `variables` expanded, for processes that lack them. Each node expands the rest."""
     root = variables.get(HOME_VARIABLE) if data_dir is None else data_dir
     return root and _VARIABLE.sub(lambda found: variables.get(found[1].strip("{}"), found[0]), root)
 
 
 def member_directories(data_dir: str | None, group: str) -> list[MemberId]:
-    """Members of which there is something on this node: in their place, set aside from it, or on its way there."""
+    """Returns the members with a directory on this node: in place, set aside, or being seeded."""
     root = os.path.dirname(member_path(data_dir, group, MemberId(0)))
     names: list[str] = []
     with suppress(OSError):
@@ -72,9 +72,9 @@ def member_directories(data_dir: str | None, group: str) -> list[MemberId]:
 
 
 def goes_with(path: str, mounts: str | None = None) -> str | None:
-    """ "container" or "pod", whose end is the end of what is stored at `path`; None: nothing says so.
+    """Returns "container" or "pod" if the data at `path` is lost when that ends; None if nothing indicates so.
 
-    `mounts`: as in `MOUNTS`, which is read otherwise.
+    `mounts`: text in the format of `MOUNTS`, which is read by default.
     """
     if mounts is None:
         try:
@@ -94,14 +94,14 @@ def goes_with(path: str, mounts: str | None = None) -> str | None:
 
 
 def _unescaped(field: str) -> str:
-    """Blanks and the like stand there as octal numbers."""
+    """Decodes the octal escapes that mountinfo uses for spaces and similar characters."""
     return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), field)
 
 
 def peek_identity(path: str, *, group: str, member_id: MemberId) -> DirectoryId | None:
     """The directory id that was drawn for this member at `path`; None when there is none or it is not this member's.
 
-    Only for finding where data lies: opening the directory checks all of it.
+    Use it only to locate data; opening the directory does the full checks.
     """
     files = Files()
     try:
@@ -121,10 +121,10 @@ def inode_of(path: str) -> tuple[int, int] | None:
 
 
 def holds_anything(path: str) -> bool:
-    """Whether more than a name and starts were ever written there: an entry, a vote, a cluster that it belongs to.
+    """Whether the directory holds more than an identity and start counts: an entry, a vote or a genesis.
 
-    Without its lock, and without a look at checksums: what was begun to be written counts. So an empty directory is
-    told from one that made promises, also while its peer is at work. Raises OSError.
+    Takes no lock and verifies no checksums, so a partly written record counts. This distinguishes an empty directory
+    from a directory that has made promises, even while its peer runs. Raises OSError.
     """
     for name in os.listdir(path):
         if name.endswith(SNAPSHOT_SUFFIX):
@@ -138,7 +138,7 @@ def holds_anything(path: str) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holds:
-    """The state that a member would go on from in this directory."""
+    """The state that a member would resume from in this directory."""
 
     cluster: str | None
     """Id of its cluster in hexadecimal digits; None: it never belonged to one."""
@@ -150,7 +150,7 @@ class Holds:
 
 
 def look_into(path: str, *, group: str, member_id: MemberId) -> Holds:
-    """Read a member's directory while its lock is ours; changes nothing. There has to be one (`peek_identity`).
+    """Reads a member's directory under its lock; changes nothing. The directory must exist (`peek_identity`).
 
     Raises what opening it raises: `DirectoryLocked` while a process of the member lives, `LogDamaged`.
     """
@@ -167,7 +167,7 @@ def look_into(path: str, *, group: str, member_id: MemberId) -> Holds:
 
 
 def delete_directory(path: str, *, group: str, member_id: MemberId) -> bool:
-    """Delete a member's directory while its lock is ours (schedule 12). False when there was none.
+    """Deletes a member's directory under its lock (schedule 12). Returns False if the member has none at `path`.
 
     Raises what opening it raises: `DirectoryLocked` while a process of the member still lives.
     """
@@ -176,7 +176,7 @@ def delete_directory(path: str, *, group: str, member_id: MemberId) -> bool:
     directory = open_data_directory(path, group=group, member_id=member_id, allow_unsafe_data_dir=True, files=Files())
     with closing(directory):
         names = directory.files.list_names(directory.descriptor)
-        # The log first, then what says whose it was, the lock last: a deletion that is cut off can be done again.
+        # Delete the log first, then IDENTITY, then LOCK, so that an interrupted deletion can be retried.
         for name in sorted(names, key=lambda name: (name == LOCK, name == IDENTITY, name)):
             directory.files.unlink(directory.descriptor, name)
         directory.files.sync(directory.descriptor)
@@ -187,12 +187,11 @@ def delete_directory(path: str, *, group: str, member_id: MemberId) -> bool:
 
 
 def set_aside(path: str, *, group: str, member_id: MemberId, directory_id: DirectoryId | None) -> str | None:
-    """Give the directory at `path` another name, so that an empty one can take its place; where it is now.
+    """Renames the directory at `path` so that an empty one can take its place. Returns the new path.
 
-    Only if it is the one with this id (None: one that does not say whose it is, if there is any); else None, and
-    nothing is done. The lock is not asked for: a process that holds it is one that counts no more, it may hang for
-    ever, and it goes on with the files that it has, under whatever name. What was set aside before is deleted: there
-    is one at most. Raises OSError.
+    Does nothing and returns None unless the directory exists and has `directory_id` (None: no readable identity).
+    Ignores the lock: its holder no longer counts, may hang forever, and keeps its open files under any name. Deletes
+    the directory set aside earlier, so at most one is kept. Raises OSError.
     """
     if not os.path.isdir(path) or peek_identity(path, group=group, member_id=member_id) != directory_id:
         return None
@@ -207,15 +206,15 @@ def set_aside(path: str, *, group: str, member_id: MemberId, directory_id: Direc
 
 
 def is_between_two(path: str) -> bool:
-    """Whether a recovery was cut off between the old directory's removal from its place and the new one's naming.
+    """Whether a recovery was interrupted after setting the old directory aside and before renaming the new one.
 
-    Nothing lies in the place then, and that must not be taken for a member without data.
+    Nothing exists at `path` then, which must not be mistaken for a member without data.
     """
     return not os.path.lexists(path) and os.path.isdir(path + FOUNDING_SUFFIX) and os.path.isdir(path + ASIDE_SUFFIX)
 
 
 def delete_beside(path: str) -> None:
-    """Delete what was set aside from `path`, and what was on its way there; the group's own directory if that was all.
+    """Deletes the set-aside and half-seeded directories of `path`, and the group's directory if it is then empty.
 
     Raises OSError.
     """

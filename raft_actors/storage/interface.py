@@ -12,9 +12,9 @@ The promises (tests/storage/contract.py holds every implementation to them):
 3. Recovery returns exactly what was written and synced, or a prefix of the groups that were not; or it raises
    `LogDamaged`. It never returns changed data, and it never drops a group that a synced mark says was synced.
    It joins the log to the newest good snapshot, as ADR 10 says: a log that ends below it, or differs there, is reset.
-4. `mark_synced` makes durable that the last group was synced. Calling it twice writes once.
-5. When `SnapshotWriter.commit` returned the snapshot is durable and whole; before, and when it raised, it is not there
-   or whole. `compact` forgets nothing but what a durable snapshot covers.
+4. `mark_synced` durably records that the last group was synced. Calling it twice writes once.
+5. Once `SnapshotWriter.commit` returns, the snapshot is durable and complete. Before that, or if it raises, the
+   snapshot is either absent or complete. `compact` discards only what a durable snapshot covers.
 6. `close` releases the lock and may be called again.
 """
 
@@ -54,13 +54,13 @@ class SnapshotSink(Protocol):
     """A snapshot that is being written."""
 
     def write(self, chunk: bytes | memoryview) -> None:
-        """The next bytes of the state, 1 to 4 MiB. Raises `SnapshotFailed`."""
+        """Write the next chunk of the state, 1 byte to 4 MiB. Raises `SnapshotFailed`."""
 
     def commit(self) -> None:
-        """Make it durable and the newest one. Raises `SnapshotFailed`."""
+        """Make the snapshot durable; it becomes the newest snapshot. Raises `SnapshotFailed`."""
 
     def abandon(self) -> None:
-        """Leave nothing behind. Safe to call again, and after everything else."""
+        """Discard the snapshot if it is unfinished. Safe to call repeatedly, and after any other call."""
 
 
 class SnapshotSource(Protocol):
@@ -80,12 +80,12 @@ class SnapshotSource(Protocol):
 class Storage(Protocol):
     """A durable log with term, vote and genesis in it, and snapshots beside it.
 
-    Used by one thread at a time, but for snapshots: one other thread may write them, and any read them.
+    One thread at a time uses it, except for snapshots: one other thread may write them, and any thread may read them.
     """
 
     @property
     def recovered(self) -> Recovered:
-        """What `open` found; does not change with later writes. A compaction lets its entries go."""
+        """The state that `open` found. Later writes do not change it, but a compaction releases its entries."""
 
     @property
     def log_bytes(self) -> int:
@@ -98,7 +98,7 @@ class Storage(Protocol):
         """Make one write group durable. Raises `StorageFailed`; never returns before the sync did."""
 
     def mark_synced(self) -> None:
-        """Make durable that the last group was synced, unless that is known already. Raises `StorageFailed`."""
+        """Durably record that the last group was synced, unless that is recorded already. Raises `StorageFailed`."""
 
     def begin_snapshot(self, meta: SnapshotMeta) -> SnapshotSink:
         """Begin a snapshot newer than all others, in any thread, one at a time. Raises `SnapshotFailed`."""
@@ -106,17 +106,17 @@ class Storage(Protocol):
     def open_snapshot(self, index: LogIndex) -> SnapshotSource:
         """Read the snapshot of this index, in any thread. Raises `SnapshotDamaged`; when it is gone, `SnapshotGone`.
 
-        And what opening a directory raises for a file that is not ours to read, or OSError from the disk.
+        Also raises the errors of `open` for a foreign or incompatible file, and OSError from the disk.
         """
 
     def compact(self, to: LogIndex) -> None:
         """Forget entries up to and including `to`, the index of a durable snapshot, and the snapshots before that one.
 
-        Raises `StorageFailed` only where a failure before had stopped the storage.
+        Raises `StorageFailed` only if an earlier failure has stopped the storage.
         """
 
     def close(self) -> None:
-        """Abandon a snapshot under way, mark, release the lock, close the files. Safe to call again."""
+        """Abandon any unfinished snapshot, `mark_synced`, release the lock, close the files. Safe to call again."""
 
 
 class OpenStorage(Protocol):

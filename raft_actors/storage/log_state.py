@@ -31,9 +31,9 @@ class LogState:
     entries: list[Entry] = field(default_factory=list)
     """Consecutive from `base` on."""
     is_cut: bool = False
-    """While files are read whose earlier ones went in a compaction: what was before `base` is in a snapshot."""
+    """True while recovery reads a log whose first files were compacted away; a snapshot covers all before `base`."""
     base_is_known: bool = True
-    """False: a cut log was truncated to a place before its beginning, and only the index of that is known."""
+    """False if a cut log was truncated to before its beginning, so that only the index of `base` is known."""
 
     @property
     def last(self) -> EntryId:
@@ -48,9 +48,9 @@ class LogState:
         return 0 < position <= len(self.entries) and self.entries[position - 1].id == entry_id
 
     def reset_to(self, snapshot: SnapshotMeta | None) -> Reset | None:
-        """The reset that joins the log to the newest good snapshot, None where it goes on from there as it is (ADR 10).
+        """Returns the reset that joins the log to the newest good snapshot; None if the log continues it (ADR 10).
 
-        Raises `ImpossibleRecord` when the log begins behind everything that is known.
+        Raises `ImpossibleRecord` if entries before the log's beginning are not covered by the snapshot.
         """
         covered = 0 if snapshot is None else snapshot.last.index
         if self.base.index > covered:
@@ -68,7 +68,7 @@ class LogState:
             del self.entries[:count]
 
     def apply(self, record: LogRecord) -> None:
-        """Take one more record. Raises `ImpossibleRecord`; the state is then as before."""
+        """Applies the next record. Raises `ImpossibleRecord` and leaves the state unchanged if it cannot follow."""
         match record:
             case Append(entries=entries):
                 self._append(entries)

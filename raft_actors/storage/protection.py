@@ -2,13 +2,13 @@
 
 Never:  lock and identity (directory.py).
 
-A symbolic link and another owner are refused always; another user's directory on the way there and file systems that
-lose or share data unless `allow_unsafe_data_dir`.
+A symbolic link or another owner is always refused. Another user's directory on the path, and file systems that lose or
+share data, are refused unless `allow_unsafe_data_dir` is set.
 
-Programs that mean well widen modes: `chmod -R g+rwX`, or Kubernetes, which does so to a whole volume at each start of a
-pod with an `fsGroup`. Other users may have changed what they could write meanwhile, and no checksum tells
-(docs/SECURITY.md). A refusal would not tell either: it only ends in the same chmod, by hand, at each start. So modes
-that others widened are closed again.
+Well-meaning programs widen permissions: `chmod -R g+rwX`, or Kubernetes, which does so to a whole volume at each start
+of a pod with an `fsGroup`. Other users may then have changed the files, and no checksum detects that
+(docs/SECURITY.md). Refusing to start would not detect it either, and would only force a manual chmod at each start. So
+widened permissions are restricted again.
 """
 
 from __future__ import annotations
@@ -71,10 +71,9 @@ def check_place(files: Files, path: str, allow_unsafe: bool) -> bool:
 
 
 def _check_ancestors(files: Files, path: str) -> None:
-    """Where all users may write, as in the root of many a volume, others can rename our files, not read or change them.
-
-    They can also be there first, and what they put in our way stays theirs: that is refused.
-    """
+    """Refuses another user's directory on our path inside a world-writable directory, such as a volume's root. There,
+    other users can rename our files but not read or change them; however, they can create a directory on our path
+    first, and then own it."""
     below = os.path.dirname(path)
     while (ancestor := os.path.dirname(below)) != below:
         found, inside = _lstat(files, ancestor), _lstat(files, below)
@@ -117,7 +116,7 @@ def make_directories(files: Files, path: str) -> None:
 
 
 def sync_ancestors(files: Files, path: str) -> None:
-    """Make the way to the directory durable, however many starts it took to make it: a name is in its parent's file."""
+    """Syncs the ancestors, whichever start created them: a name is durable only once its parent is synced."""
     while path != os.path.dirname(path):
         path = os.path.dirname(path)
         if files.lstat(path).uid != files.user():
@@ -158,10 +157,10 @@ def is_open_to_others(files: Files, descriptor: int) -> bool:
 
 
 def close_to_others(files: Files, directory: int, path: str) -> None:
-    """Take a directory of ours, and all files in it, back from others. Its lock is ours, and it is our member's.
+    """Removes other users' access to our member's directory and all its files. The caller holds the lock.
 
-    Raises `UnsafeDirectory`, and changes nothing, when something lies there that others can have put there: what is no
-    plain file of our user, or has a name outside this directory too, and so may be any other file of ours.
+    Raises `UnsafeDirectory`, and changes nothing, if another user may have planted an entry: anything but a regular
+    file of our user, or a file with a hard link outside this directory, which could be any other file of ours.
     """
     with ExitStack() as opened:
         found: dict[str, tuple[int, FileStatus]] = {}

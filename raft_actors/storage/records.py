@@ -1,15 +1,15 @@
-"""The records of a log file, one by one, and their bytes. docs/FORMATS.md has the same as tables.
+"""Encodes and decodes the records of a log file. docs/FORMATS.md shows the format as tables.
 
-Never:  files, and what a broken record means: that depends on where it stands (recovery.py).
+Never:  files, or what a broken record means, which depends on its position (recovery.py).
 
 Frame, little-endian: magic, version, type, length of the body, index, term (24 bytes), the body, CRC32 (4 bytes). The
 CRC covers all 24 bytes and the body, and starts from a *chain* value: the CRC of the record before in the same write
 group. So a record that is changed, swapped, repeated or moved within its group does not verify.
 
 A group header and a synced mark start from a *seed* instead, the CRC of (directory id, segment number, offset in the
-file), and carry the chain value of the record before in their body. So each of them can be recognised alone, behind
-bytes that are broken, and nowhere but at its own place: log bytes inside a stored value never pass for one. A segment
-header and IDENTITY start from 0 and can be read without knowing whose they are.
+file), and carry the previous record's chain value in their body. So each can be recognised on its own, even after
+broken bytes, but only at its own position: log bytes inside a stored value never pass for a mark. A segment header and
+IDENTITY start from 0, so they can be read without knowing their directory.
 
     segment = segment header, then groups and synced marks in any order
     group   = group header, (genesis | hard state | entry | truncation | reset)+, group trailer
@@ -74,11 +74,11 @@ _IDENTITY: Final = Struct("<16sIB")  # directory id, member id, length of the gr
 
 FRAME_BYTES: Final = _HEAD.size + _CRC.size
 MARK_PREFIXES: Final = tuple(MAGIC + bytes((FORMAT_VERSION, kind)) for kind in (GROUP_HEADER, SYNCED_MARK))
-"""How a record begins that says that all before it was synced."""
+"""The first bytes of the records that prove that everything before them was synced."""
 
 
 class RecordFrame(NamedTuple):
-    """One record with a CRC that holds."""
+    """One record with a valid CRC."""
 
     version: int
     kind: int
@@ -124,9 +124,9 @@ class SegmentHeader:
     before: EntryId
     """The entry before the first record of this file."""
     continues: Position
-    """How far the earlier files count; everything in them from there on is void, and replaced by this file."""
+    """The end of the valid data in earlier files; anything after it is void, and replaced by this file."""
     opening_end: int
-    """Offset behind the group that repeats what recovery kept from there on; the header's end if there is none."""
+    """End offset of the group that repeats what recovery kept after `continues`; without one, the header's end."""
 
 
 def record_kinds(data: bytes) -> Iterator[int]:
@@ -148,7 +148,7 @@ def seed_of(directory_id: DirectoryId, segment: int, offset: int) -> int:
 def enclose(
     kind: int, at: EntryId, body: bytes | memoryview, chain: int, more: bytes = b""
 ) -> tuple[bytes, bytes, int]:
-    """Returns the bytes before and behind the body of one record, and the record's CRC. So a large body is not copied.
+    """Returns the bytes before and after a record's body, and the record's CRC. This avoids copying a large body.
 
     `more`: the second half of a body that comes in two pieces.
     """
@@ -164,7 +164,7 @@ def encode_frame(kind: int, at: EntryId, body: bytes, chain: int) -> tuple[bytes
 
 
 def read_length(head: bytes) -> int | None:
-    """How long the body is that these first bytes of a record announce; None if they are not those of a record."""
+    """Returns the body length declared by a record's first bytes; None if they do not begin a record."""
     if len(head) < _HEAD.size:
         return None
     magic, _, _, length, _, _ = _HEAD.unpack_from(head)
@@ -199,7 +199,7 @@ def encode_mark(
 def read_mark(
     data: bytes, at: int, end: int, directory_id: DirectoryId, segment: int
 ) -> tuple[RecordFrame, int] | None:
-    """The group header or synced mark at this place, and the chain value that it says was before it; else None."""
+    """Returns the group header or synced mark at `at` and the chain value stored in it; None if there is none."""
     frame = read_frame(data, at, end, seed_of(directory_id, segment, at))
     if frame is None or frame.version != FORMAT_VERSION or frame.kind not in (GROUP_HEADER, SYNCED_MARK):
         return None
@@ -211,7 +211,7 @@ def read_mark(
 def encode_group(
     directory_id: DirectoryId, at: Position, before: EntryId, after: EntryId, records: Sequence[LogRecord]
 ) -> tuple[bytes, int]:
-    """A write group to stand at `at`, and the CRC of its trailer. `before`, `after`: the log's last entry."""
+    """Encodes a write group at `at`; also returns its last CRC. `before`, `after`: the log's last entry around it."""
     header, chain = encode_mark(directory_id, at, before, kind=GROUP_HEADER)
     parts = [header]
     count = 0
@@ -230,7 +230,7 @@ def is_trailer_of(frame: RecordFrame, count: int, size: int) -> bool:
 
 
 def _bodies(records: Sequence[LogRecord]) -> Iterable[tuple[int, EntryId, bytes, bytes]]:
-    """Kind, place and body of each record; the body in two pieces, as an entry is kept."""
+    """Yields each record's kind, entry id and body. The body comes in two pieces, matching how an entry is stored."""
     for record in records:
         match record:
             case Append(entries=entries):
@@ -316,7 +316,7 @@ def encode_segment_header(header: SegmentHeader) -> tuple[bytes, int]:
 
 
 def decode_segment_header(frame: RecordFrame) -> SegmentHeader:
-    """The reverse. Raises `ImpossibleRecord`; another version is the caller's to see first."""
+    """Decodes a segment header. Raises `ImpossibleRecord`; the caller checks the format version first."""
     _require_this_version(frame)
     try:
         fields = _SEGMENT.unpack_from(frame.body)
@@ -347,7 +347,7 @@ def encode_identity(identity: Identity) -> bytes:
 
 
 def decode_identity(frame: RecordFrame) -> Identity:
-    """The reverse. Raises `ImpossibleRecord`; another version is the caller's to see first."""
+    """Decodes the IDENTITY record. Raises `ImpossibleRecord`; the caller checks the format version first."""
     _require_this_version(frame)
     try:
         directory_id, member_id, length = _IDENTITY.unpack_from(frame.body)
@@ -360,14 +360,14 @@ def decode_identity(frame: RecordFrame) -> Identity:
 
 
 def encode_name(group: str) -> bytes:
-    """A group's name, as the headers of files end with it."""
+    """Encodes a group's name for the end of a file header."""
     name = group.encode()
     assert 0 < len(name) <= GROUP_NAME_BYTES_MAX, f"a group's name of {len(name)} bytes should not have come this far"
     return name
 
 
 def read_name(name: bytes, length: int) -> str:
-    """The reverse; `length` is what the header announces. Raises `ImpossibleRecord` or UnicodeDecodeError."""
+    """Decodes a group's name of the declared `length`. Raises `ImpossibleRecord` or UnicodeDecodeError."""
     if len(name) != length or not name:
         raise ImpossibleRecord(f"a group's name of {len(name)} bytes where {length} are announced")
     return name.decode()
@@ -407,8 +407,8 @@ def refuse_other_format(
 ) -> None:
     """Raise `newer` or `older` for a format that another version of raft-actors wrote.
 
-    `file`: what has the format, as the text names it; `path`: the error's detail. No version wrote format 0: the caller
-    finds that damaged.
+    `file` is the name used in the message; `path` is the error's detail. No version wrote format 0, so the caller
+    reports it as damage.
     """
     if version > FORMAT_VERSION:
         raise newer(

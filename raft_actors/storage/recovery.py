@@ -1,26 +1,26 @@
-"""Reads the log of a data directory after any end of the process or the machine, or says where it is damaged.
+"""Reads a data directory's log after any exit, crash or power cut, or reports where it is damaged.
 
-Never:  writing. What must be written before anything is answered stands in wal.py, with the argument why.
+Never:  writing. wal.py explains what a start must write before the member answers, and why.
 
 **Marks.** A write group begins only after the sync of the one before returned. So a group header says that everything
 before it was synced; a synced mark says the same of an idle log; and a segment header says so of the earlier files, as
 far as its `continues` reaches. What a mark says stays true even if the mark itself never reaches the disk. Hence:
 
-- broken bytes with a mark behind them, in their file or as the `continues` of a later file: `LogDamaged`;
-- broken bytes with no mark behind them: torn. The sync of their group never returned, so it was never acknowledged.
+- broken bytes followed by a mark, in their file or as the `continues` of a later file: `LogDamaged`;
+- broken bytes with no mark after them: torn. The sync of their group never returned, so it was never acknowledged.
   (Assumption: bits do not rot in the last group before its mark is synced.)
 
-At most one group stands behind the last mark: `pending`. Its sync may or may not have returned.
+At most one group follows the last mark: `pending`. Its sync may or may not have returned.
 
-**Which files count.** A file counts if its header is whole and so is its *opening*, the group that repeats what an
-earlier start left pending. The head is the file with the highest number that counts; from it `continues` leads back to
-the first. A later file that does not count was being created when the process or the machine stopped, nothing it holds
-was answered, and what it would have repeated still stands where its `continues` points. Files that are not on the way
-from the head are void, whatever they hold: a removed file that comes back after a power cut changes nothing.
-A header is synced, with its name, before anything else is written into its file; so a mark in a file without a whole
-header is damage. A missing file is noticed because the next one names it, unless a good snapshot holds everything that
-was before some later file: then the log begins there (`_cut`), as a compaction meant it to (ADR 10). What such a file
-truncates from before its beginning is not there; the snapshot covers it.
+**Which files count.** A file counts if its header is complete and so is its *opening*, the group that repeats what an
+earlier start left pending. The head is the highest-numbered file that counts; from it `continues` leads back to the
+first. A later file that does not count was being created during a crash: nothing in it was acknowledged, and the group
+it would have repeated is still where its `continues` points. Files not reachable from the head are void, whatever they
+hold, so a removed file that reappears after a power cut changes nothing. A header and its file's name are synced before
+anything else is written to the file, so a mark in a file without a complete header is damage. A missing file is
+detected because the next file names it. If a good snapshot covers everything before some later file, the log begins at
+that file instead (`_cut`), as the compaction intended (ADR 10). Such a file may truncate entries from before its
+beginning; they are absent, and the snapshot covers them.
 """
 
 from __future__ import annotations
@@ -86,15 +86,15 @@ class LogFile:
 
     number: int
     size: int
-    """Bytes; 0 of the file that is being written."""
+    """Size in bytes; 0 for the file that is being written."""
     before: EntryId
     """The entry before its first record."""
 
 
 def first_needed(files: Sequence[LogFile], to: LogIndex) -> int:
-    """Position of the newest file that begins at or below `to`: before it nothing is that a snapshot of `to` has not.
+    """Returns the position of the newest file that begins at or below `to`; a snapshot at `to` covers all before it.
 
-    0 when no file can go.
+    Returns 0 if no file can be removed.
     """
     return next((at for at in range(len(files) - 1, 0, -1) if files[at].before.index <= to), 0)
 
@@ -105,13 +105,13 @@ def segment_name(number: int) -> str:
 
 
 def segment_numbers(directory: DataDirectory) -> list[int]:
-    """Numbers of all segment files, rising, whatever is in them. Raises OSError."""
+    """Returns the numbers of all segment files, valid or not, in ascending order. Raises OSError."""
     names = directory.files.list_names(directory.descriptor)
     return sorted(int(match[1]) for match in map(_SEGMENT_NAME.fullmatch, names) if match and int(match[1]) > 0)
 
 
 def load_segment(directory: DataDirectory, number: int, size_max: int | None = None) -> Segment:
-    """Read a file, or its first bytes. Raises when a whole header says that the file is not ours to read."""
+    """Reads a file, or its first bytes. Raises if a complete header is foreign, invalid or of another format."""
     name = segment_name(number)
     with closed_after(directory.files, directory.open(name, READ)) as descriptor:
         size = directory.files.fstat(descriptor).size
@@ -152,25 +152,25 @@ class RecoveredLog:
     number: int = 0
     """Highest number of any file; 0 when there is none."""
     continues: Position = LOG_START
-    """The last mark: everything before it is durable, only `pending` behind it counts."""
+    """Position of the last mark. Everything before it is durable; after it, only `pending` counts."""
     hard_state: HardState = field(default_factory=lambda: HardState(term=Term(0), voted_for=None))
     """Term and vote at the last mark."""
     before: EntryId = GENESIS_ID
     """The log's last entry at the last mark."""
     pending: list[LogRecord] = field(default_factory=list)
-    """Records of the whole group behind the last mark; they are in `state`, but need not be durable. The last of them
-    may be a reset that the newest snapshot asks for and no file holds yet."""
+    """Records of the complete group after the last mark; they are in `state`, but may not be durable. The last record
+    may be a reset that the newest snapshot requires and no file holds yet."""
     torn_bytes: int = 0
     files: list[LogFile] = field(default_factory=list)
     """The files that count up to the last mark."""
     void: list[str] = field(default_factory=list)
     """Other segment files: they may go once a later file is durable."""
     snapshots: FoundSnapshots
-    """The newest good one, to which the log was joined, and the others."""
+    """The newest good snapshot, to which the log was joined, and the other snapshots."""
 
 
 def recover(directory: DataDirectory) -> RecoveredLog:
-    """Read all that counts. Changes nothing.
+    """Reads the log from the files that count. Changes nothing.
 
     Raises `LogDamaged` (file, offset, index), `ForeignDirectory`, `NewerFormat`, or OSError from the disk.
     """
@@ -193,7 +193,7 @@ def recover(directory: DataDirectory) -> RecoveredLog:
             log.torn_bytes += segment.size
             headless = True
     if headless:
-        # A file that lost its header may have been told of: each start takes at least one number, so this is enough.
+        # A lost header's start count may have been announced. Each start uses a file number, which bounds the count.
         number, count = (chain[-1].number, log.start_count) if chain else (0, 0)
         log.start_count = max(log.start_count, count + log.number - number)
     _require_continued_files(directory, later, chain)
@@ -228,13 +228,13 @@ def _continue_snapshot(directory: DataDirectory, log: RecoveredLog, chain: list[
     except ImpossibleRecord as refusal:
         first = chain[0].name if chain else segment_name(1)
         raise _unreachable(directory, found, first, state.base.index, str(refusal)) from refusal
-    if not state.base_is_known:  # it lies before what the snapshot covers and the log holds: so does the next one
+    if not state.base_is_known:  # the log holds the snapshot's last entry, so the snapshot covers its first entry too
         state.compact(LogIndex(state.base.index + 1))
     state.is_cut = False
 
 
 def _unreachable(directory: DataDirectory, found: FoundSnapshots, name: str, index: int, why: str) -> LogDamaged:
-    """The log does not reach back to anything good: because a newer snapshot is damaged, or else a file is missing."""
+    """Returns the error for a gap before the log. Blames a damaged newer snapshot, or else a missing file."""
     if not found.damaged:
         return damaged(directory.path, name, 0, index, why)
     worst = found.damaged[0]
@@ -245,7 +245,7 @@ def _unreachable(directory: DataDirectory, found: FoundSnapshots, name: str, ind
 
 
 def _counts(directory: DataDirectory, segment: Segment) -> bool:
-    """Whether header and opening are whole. Raises `LogDamaged` if not, although something behind was synced."""
+    """Whether header and opening are complete. Raises `LogDamaged` if they are broken but a mark follows."""
     header = segment.header
     if header is None:
         _require_no_mark_behind(directory, segment, 0, 0)
@@ -264,8 +264,8 @@ def _counts(directory: DataDirectory, segment: Segment) -> bool:
 def _chain_of(directory: DataDirectory, head: Segment, numbers: frozenset[int], found: FoundSnapshots) -> list[Segment]:
     """The files from the first to the head, each found through the one after it.
 
-    The first is the one before which nothing ever was. Or, where that one is gone, the first that begins at or below
-    what a good snapshot covers: nothing that is needed was before it, whichever of the earlier files are still there.
+    The chain begins with the log's very first file. If that is gone, it begins with the first file that starts at or
+    below a good snapshot's index: no earlier file is needed, whether or not it still exists.
     """
     chain = [head]
     while (earlier := _header_of(chain[0]).continues.segment) != 0:
@@ -294,7 +294,7 @@ def _header_of(segment: Segment) -> SegmentHeader:
 
 
 def _require_continued_files(directory: DataDirectory, later: list[SegmentHeader], chain: list[Segment]) -> None:
-    """A file that was being created names a place that was durable before: it must still be there."""
+    """Raises `LogDamaged` if a half-created file continues a missing file: that file was already durable."""
     known = {0} | {segment.number for segment in chain}
     if chain:
         known.add(_header_of(chain[0]).continues.segment)  # gone in a compaction, or 0
@@ -313,13 +313,13 @@ class _Group:
 
     records: list[LogRecord]
     last: EntryId
-    """The log's last entry behind it, as its trailer says."""
+    """The log's last entry after this group, according to the trailer."""
     behind: int
     chain: int
 
 
 def _read_group(directory: DataDirectory, segment: Segment, at: int, chain: int, end: int) -> _Group | int:
-    """The group that begins at `at`, or the offset where it stops to hold together.
+    """Returns the group that begins at `at`, or the offset of its first broken record.
 
     Raises `LogDamaged` for records that make no sense although their CRC holds: no crash leaves those.
     """
@@ -390,7 +390,7 @@ class _Walk:
         self._log.torn_bytes += len(self._segment.data) - self._at
 
     def _walk(self, end: int) -> int | None:
-        """Take groups and marks up to `end`; the offset of what does not hold together, if that comes first."""
+        """Applies groups and marks up to `end`. Returns the offset of the first broken record, if any."""
         segment, log = self._segment, self._log
         end = min(end, len(segment.data))
         while self._at < end:

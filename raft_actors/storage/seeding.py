@@ -1,20 +1,19 @@
-"""A data directory seeded from a state: the first member of a cluster that goes on from what another one had (ADR 14).
+"""Seeds a data directory from an old cluster's state, for the first member of a new cluster (ADR 14).
 
-Never:  where the state comes from, who may ask for it (raft_actors/cluster).
+Never:  where the state comes from, when seeding is allowed (raft_actors/cluster).
 
     <place>.founding    genesis; the snapshot, if there is one; a reset to it and the entries behind it; the new
                         cluster's first command (ADR 16); term, no vote
     <place>             the same, under its name
 
 The genesis names one voter, the directory itself, and leaves the other places vacant (ADR 13). Its cluster id is
-computed from the one before it: no message of the old cluster is heard in the new one, and none of the new in the old.
+derived from the old cluster's, and neither cluster accepts the other's messages.
 
-**A crash** at any moment leaves the place as it was, or the seeded directory in it, whole. All is written through the
-promises of `Storage`, in an order in which the term comes last: a directory without one is not seeded (`is_seeded`).
-Whole and synced it is read again, as a start would read it; then it gets its name, and that is synced. What is left
-under the other name belongs to an attempt that ended; the next one removes it. Between the old directory's removal
-from the place and the new one's naming the place is empty, and what lies beside it is seeded: then the next attempt
-has nothing to do but to name it.
+**A crash** at any moment leaves the place either unchanged or holding the complete seeded directory. All writes go
+through `Storage`, the term last: a directory without a term is not seeded (`is_seeded`). Once complete and synced, the
+directory is read back as a start would read it, then renamed, and the rename is synced. The next attempt removes
+anything left under the temporary name. There is one exception: after the old directory is set aside and before the
+rename, the place is empty and the directory beside it is seeded. The next attempt then only renames it.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from raft_actors.storage.wal import FileStorage
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeedTarget:
-    """Where a directory is seeded, for whom."""
+    """The path and member for which a directory is seeded."""
 
     path: str
     group: str
@@ -64,12 +63,12 @@ class SeedTarget:
 
 
 def is_seeded(recovered: Recovered) -> bool:
-    """Whether a directory was seeded to its end, or belongs to a running cluster: the term is what comes last."""
+    """Whether a directory is fully seeded or belongs to a running cluster; seeding writes the term last."""
     return recovered.genesis is not None and recovered.hard_state.term > 0
 
 
 class SeedWriter:
-    """One directory being written. Use it as a context: what does not come to `finish` leaves nothing behind."""
+    """Writes one seeded directory. Use it as a context manager: an exception removes the unfinished directory."""
 
     def __init__(
         self,
@@ -80,10 +79,10 @@ class SeedWriter:
         *,
         files: Files | None = None,
     ) -> None:
-        """Begin it, empty, beside its place. Raises what `FileStorage.open` does, `SnapshotFailed`, OSError.
+        """Creates the directory beside its place. Raises the errors of `FileStorage.open`, `SnapshotFailed`, OSError.
 
-        origin: the record of the old cluster. places: those of the new group, the seeded member's own among them.
-        snapshot: describes the state that is written; None: there is none, the entries begin with the first.
+        `origin`: the old cluster's genesis. `places`: the new group's places, including the seeded member's.
+        `snapshot`: describes the state to be written; None if there is no snapshot and the entries begin at index 1.
         """
         assert place.member_id in places, f"member {place.member_id} is founded among {places}"
         self._place, self._files = place, files
@@ -107,16 +106,16 @@ class SeedWriter:
             self.abandon()
 
     def write(self, chunk: bytes | memoryview) -> None:
-        """The next bytes of the state, at most 4 MiB. Raises `SnapshotFailed`."""
+        """Writes the next chunk of the state, at most 4 MiB. Raises `SnapshotFailed`."""
         assert self._sink is not None, "a state without a snapshot that it belongs to"
         self._sink.write(chunk)
 
     def finish(self, entries: Sequence[Entry], term: Term, first: Command | None = None) -> None:
-        """All of the state is written: add what is behind it, and look at the whole as a start does. Not named yet.
+        """Commits the state, appends the entries and verifies the directory as a start would. Does not rename it.
 
-        `entries` are the old log's, consecutive from the state on; `term` the old term. A configuration among them is
-        of the old cluster: its place and time stay, what it said does not. `first` is what the new cluster begins
-        with, behind all of the old one's. Raises `SnapshotFailed`, `StorageFailed`, and what `FileStorage.open` does.
+        `entries` are the old log's entries after the state; `term` is the old term. An old configuration among them
+        becomes a no-op with the same id and stamp. `first` is the new cluster's first command, appended after them.
+        Raises `SnapshotFailed`, `StorageFailed`, and the errors of `FileStorage.open`.
         """
         storage, meta = self._storage, self._meta
         if meta is not None and self._sink is not None:
@@ -135,7 +134,7 @@ class SeedWriter:
         self._look_again(last.index, term)
 
     def abandon(self) -> None:
-        """Leave nothing behind. Raises nothing: what the disk keeps, the next attempt removes."""
+        """Removes the unfinished directory. Never raises: the next attempt removes any leftovers."""
         with suppress(StorageError, OSError):
             self._storage.close()
         if self._files is None:
@@ -174,7 +173,7 @@ def genesis_of(
 
 
 def _portions(entries: Sequence[Entry]) -> Iterator[tuple[Entry, ...]]:
-    """Write groups of a few MiB."""
+    """Splits the entries into write groups of a few MiB, replacing configurations with no-ops."""
     portion: list[Entry] = []
     size = 0
     for entry in entries:
@@ -197,9 +196,9 @@ def remove_unfinished(place: SeedTarget) -> None:
 
 
 def awaits_its_name(place: SeedTarget) -> bool:
-    """Whether the place is empty, and what lies beside it was seeded to its end: only `settle` is missing.
+    """Whether the place is empty and the directory beside it is fully seeded, so that only `settle` remains.
 
-    Raises what `FileStorage.open` does for a directory that is there and no good.
+    Raises the errors of `FileStorage.open` if that directory exists but is unusable.
     """
     if os.path.lexists(place.path) or not os.path.isdir(place.beside):
         return False
@@ -221,10 +220,10 @@ def settle(place: SeedTarget) -> None:
 
 
 def seed_in_place_of(place: SeedTarget, open_old: Callable[[], FileStorage], first: Command | None = None) -> Genesis:
-    """A new cluster's directory from what the old one in the place holds, which is set aside then; its record.
+    """Seeds a new cluster's directory from the old directory, then sets the old one aside. Returns the new genesis.
 
-    `open_old` opens that; `first` as for `SeedWriter.finish`. Done again after it was cut off, it goes on where it was.
-    Raises `CannotRecover`, what `open_old` and reading raise, OSError; the old directory is as it was then.
+    `open_old` opens the old directory; see `SeedWriter.finish` for `first`. A retry completes an interrupted call.
+    Raises `CannotRecover`, errors from opening and reading, or OSError; the old directory's data is then unchanged.
     """
     if awaits_its_name(place):
         settle(place)
@@ -242,7 +241,7 @@ def seed_in_place_of(place: SeedTarget, open_old: Callable[[], FileStorage], fir
 
 
 def _found_from(place: SeedTarget, storage: FileStorage, first: Command | None) -> Genesis:
-    """A new directory beside the one that is open."""
+    """Seeds a new directory beside the open `storage`, from its content. Returns the new genesis."""
     old, snapshot = storage.recovered, storage.recovered.snapshot
     if old.genesis is None:
         raise CannotRecover(
@@ -264,7 +263,7 @@ def _found_from(place: SeedTarget, storage: FileStorage, first: Command | None) 
 
 
 def configuration_of(recovered: Recovered, genesis: Genesis) -> Configuration:
-    """The newest in a log, committed or not, as a member goes by it (dissertation §4.1)."""
+    """Returns the configuration in force: the newest in the log, committed or not (dissertation §4.1)."""
     for entry in reversed(recovered.entries):
         if isinstance(entry.payload, Configuration):
             return entry.payload

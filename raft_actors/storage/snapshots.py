@@ -5,10 +5,10 @@ Never:  what the state in it is (the application), what a snapshot means for the
     snapshot = header, chunks, end      each in the frame of records.py; each CRC chains to the record before, the
                                         header's to 0
 
-A file gets its name only after all of it was synced, and nothing relies on it before the name was, too. So a file under
-its name that is not whole is damaged, never torn. A name that a start *finds* need not be durable: its sync may have
-failed, and later ones make up for nothing (schedule 4). So a start gives the snapshot that it relies on a new name, of
-the next generation. A writer and readers may work in other threads than the log's.
+A file gets its final name only after it is fully synced, and nothing relies on it until the name is synced too. So an
+incomplete file under a final name is damaged, never torn. A name that a start *finds* may not be durable: its sync may
+have failed, and later syncs do not repair that (schedule 4). So a start gives the snapshot that it relies on a new
+name, of the next generation. The writer and readers may run in threads other than the log's.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ _SNAPSHOT_NAME: Final = re.compile(r"snap-(\d{20})-(\d{8})\.snap", re.ASCII)
 
 RESERVE_BYTES_MAX: Final = 64 * 1024 * 1024
 RESERVE_SHARE: Final = 16
-"""A snapshot leaves a part of the disk free, at most so many bytes. If it filled the disk, the next write of the log
-would fail and end the process."""
+"""A snapshot leaves 1/`RESERVE_SHARE` of the disk free, capped at `RESERVE_BYTES_MAX`. If it filled the disk, the next
+log write would fail and end the process."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,12 +91,12 @@ class SnapshotName:
         return f"snap-{self.index:020d}-{self.generation:08d}{SNAPSHOT_SUFFIX}"
 
     def next(self) -> SnapshotName:
-        """A name that is not used."""
+        """Returns the next generation's name, which is unused."""
         return replace(self, generation=self.generation + 1)
 
 
 def snapshot_names(files: Iterable[str]) -> list[SnapshotName]:
-    """Names of all snapshots among these files, rising."""
+    """Returns the snapshot names among these files, in ascending order."""
     found = (SnapshotName(LogIndex(int(m[1])), int(m[2])) for m in map(_SNAPSHOT_NAME.fullmatch, files) if m)
     return sorted(found)
 
@@ -120,7 +120,7 @@ def encode_header(header: SnapshotHeader) -> tuple[bytes, int]:
 
 
 def decode_header(frame: RecordFrame) -> SnapshotHeader:
-    """The reverse. Raises `ImpossibleRecord`; another version is the caller's to see first."""
+    """Decodes a snapshot header. Raises `ImpossibleRecord`; the caller checks the format version first."""
     if frame.kind != SNAPSHOT_HEADER or frame.version != FORMAT_VERSION:
         raise ImpossibleRecord("not the header of a snapshot of a known version")
     try:
@@ -147,12 +147,12 @@ def decode_header(frame: RecordFrame) -> SnapshotHeader:
 
 
 def enclose_chunk(count: int, chunk: bytes | memoryview, chain: int) -> tuple[bytes, bytes, int]:
-    """Returns the bytes before and behind the chunk with this number, from 1 up, and the CRC of its record."""
+    """Returns the bytes before and after chunk number `count` (from 1), and the CRC of its record."""
     return enclose(SNAPSHOT_CHUNK, EntryId(Term(0), LogIndex(count)), chunk, chain)
 
 
 def encode_end(count: int, size: int, chain: int) -> bytes:
-    """The last record, behind `count` chunks of `size` bytes."""
+    """Encodes the last record, which follows `count` chunks of `size` bytes in total."""
     return encode_frame(SNAPSHOT_END, EntryId(Term(0), LogIndex(count)), _END.pack(size), chain)[0]
 
 
@@ -215,7 +215,7 @@ class RecordsWriter(ABC):
             self._at += len(part)
             self._unsynced += len(part)
         if self._unsynced >= CHUNK_BYTES_MAX:
-            self._files.sync_data(self._descriptor)  # or the last sync takes them all, beside a member's log
+            self._files.sync_data(self._descriptor)  # one large final sync would compete with a member's log
             self._unsynced = 0
 
     def _close(self) -> None:
@@ -237,9 +237,9 @@ class RecordsWriter(ABC):
 
 
 class SnapshotWriter(RecordsWriter):
-    """Writes one snapshot file of a member. After `SnapshotFailed`, `commit` or `abandon` nothing works any more."""
+    """Writes one snapshot file of a member. The writer is unusable after `SnapshotFailed`, `commit` or `abandon`."""
 
-    # There is one at a time in a directory (wal.py), and none replaces a good snapshot: indexes rise.
+    # A directory has one writer at a time (wal.py). Indexes rise, so a writer never replaces a good snapshot.
 
     def __init__(self, directory: DataDirectory, header: SnapshotHeader, name: SnapshotName) -> None:
         """Begin the file. Raises `SnapshotFailed`."""
@@ -250,7 +250,7 @@ class SnapshotWriter(RecordsWriter):
         self._final = name.file
         self._name = self._final + UNFINISHED_SUFFIX
         try:
-            with suppress(FileNotFoundError):  # one that failed, and then could not be removed
+            with suppress(FileNotFoundError):  # a failed writer may have been unable to remove its file
                 self._remove()
             self._descriptor = directory.open(self._name, CREATE_NEW)
             self._begin(header)
@@ -258,7 +258,7 @@ class SnapshotWriter(RecordsWriter):
             self._fail(refusal)
 
     def commit(self) -> None:
-        """Make it durable under its name. Raises `SnapshotFailed`; a later start may then find it, and whole."""
+        """Makes the snapshot durable. Raises `SnapshotFailed`; a later start may then still find it, complete."""
         super().commit()
         self.committed = True
 
@@ -297,10 +297,10 @@ class SnapshotWriter(RecordsWriter):
 
 
 class SnapshotRecords:
-    """The records of a snapshot, one after the other, each with its checksum, whatever file they stand in."""
+    """Reads a snapshot's records in order and verifies each checksum, from a snapshot file or a backup."""
 
     def __init__(self, files: Files, file: str, descriptor: int) -> None:
-        """Take over an open file. Raises OSError; then it is still the caller's."""
+        """Takes ownership of an open file. Raises OSError; the caller then still owns the file."""
         self._files = files
         self._file = file
         self._descriptor = descriptor
@@ -308,20 +308,20 @@ class SnapshotRecords:
         self._first: RecordFrame | None = None
 
     def header(self) -> RecordFrame:
-        """The first record; whether it is one of ours to read is the caller's question. Raises `SnapshotDamaged`."""
+        """Reads the first record; the caller checks its format version and owner. Raises `SnapshotDamaged`."""
         self._first = self._read(0, 0, HEADER_BYTES_MAX)
         return self._first
 
     def decoded(self, header: RecordFrame) -> SnapshotHeader:
-        """What the first record says. Raises `SnapshotDamaged`."""
+        """Decodes the first record. Raises `SnapshotDamaged`."""
         try:
             return decode_header(header)
         except ImpossibleRecord as refusal:
             raise self.damaged(0, str(refusal)) from refusal
 
     def chunks(self) -> Iterator[bytes]:
-        """The state, in the pieces in which it was written. Raises `SnapshotDamaged` at the first that is not good,
-        and at the end if it is not where it should be; OSError from the disk."""
+        """Yields the state in the chunks in which it was written. Raises `SnapshotDamaged` at the first bad chunk or at
+        a misplaced end, and OSError from the disk."""
         frame, count, size = self._first or self.header(), 0, 0
         while True:
             at = frame.behind
@@ -341,7 +341,7 @@ class SnapshotRecords:
         self._files.close(self._descriptor)
 
     def damaged(self, offset: int, why: str) -> RaftActorsError:
-        """The error for bytes that are not as they were written. Subclasses for other files have one of their own."""
+        """Returns the error for corrupted bytes. Subclasses for other kinds of file override it."""
         return SnapshotDamaged(
             f"{self._file} is damaged at byte {offset}: {why}; the snapshot before it or another member has the state",
             file=self._file,
@@ -360,7 +360,7 @@ class SnapshotRecords:
         frame = read_frame(read_all(self._files, self._descriptor, size, at), 0, size, chain)
         if frame is None:
             raise self.damaged(at, "a checksum that does not fit")
-        if at and frame.version != FORMAT_VERSION:  # the header's is looked at by itself
+        if at and frame.version != FORMAT_VERSION:  # the header's version is checked separately
             raise self.damaged(at, f"a record of format {frame.version} in a file of format {FORMAT_VERSION}")
         return frame._replace(behind=at + frame.behind)
 
@@ -403,7 +403,7 @@ class FoundSnapshots:
     """The snapshots of a directory."""
 
     meta: SnapshotMeta | None
-    """The newest that is whole; its every checksum was verified."""
+    """Metadata of the newest intact snapshot; all its checksums were verified."""
     genesis: Genesis | None
     name: SnapshotName | None
     names: tuple[SnapshotName, ...]
@@ -413,13 +413,13 @@ class FoundSnapshots:
     unfinished: tuple[str, ...]
     """Files that never got their name."""
     renamed: tuple[str, ...]
-    """Names that count no more once the newest good one has its next: that of today, and earlier ones of any."""
+    """Names to remove once the newest good snapshot has its next name: its current name, and all old generations."""
 
 
 def find_snapshot(directory: DataDirectory) -> FoundSnapshots:
-    """The newest snapshot that is whole.
+    """Lists the directory's snapshots and finds the newest intact one.
 
-    Raises `ForeignDirectory`, `NewerFormat`, or OSError from the disk: an error may go away, and is no damage.
+    Raises `ForeignDirectory`, `NewerFormat`, or OSError from the disk: an I/O error may be transient, unlike damage.
     """
     listed = directory.files.list_names(directory.descriptor)
     newest = newest_names(listed)

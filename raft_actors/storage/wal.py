@@ -1,6 +1,6 @@
-"""The log of one member being written: groups, marks, segments, compaction, and how a start takes over what it finds.
+"""Writes a member's log: groups, marks, segments, compaction, and how a start takes over the files it finds.
 
-Never:  retries. After an error of the disk nothing is known, so nothing is written any more (`StorageFailed`).
+Never:  retries. After a disk error the file's state is unknown, so nothing more is written (`StorageFailed`).
 
 **Writing.** `write` appends one group and returns after its fdatasync. The next group's header, or the idle mark that
 `mark_synced` writes and syncs, records that. A full segment is followed by a new one: created, header written, synced,
@@ -11,18 +11,18 @@ its name synced, all before its first group.
 1. the header, with its name: the new start counter, and `continues`, the last mark found. From there on the older files
    are void, so the torn bytes there are never judged again. The same sync of the directory makes a new name of the
    newest snapshot durable (snapshots.py);
-2. the one group behind that mark, if there is a whole one, written anew: it was read from the page cache, which a power
-   cut empties, and a sync of the old file would not help where an earlier sync failed;
-3. a synced mark. Then `open` returns, and only then can anything found here, or the start counter, be told to anyone.
+2. the group after that mark, if it is complete, written again: it was read from the page cache, which a power cut
+   empties, and syncing the old file would not help if an earlier sync failed;
+3. a synced mark. Then `open` returns; only then may the member reveal the recovered state or the start counter.
 
-*Stopped inside 1:* a file without a whole header and without a mark; it does not count, and the earlier files are as
-they were. *Inside 2:* the opening is not whole, so the file does not count, and the group still stands, as far as it
-ever was durable, where `continues` points; the header is whole, so the counter does not repeat. *Inside 3:* the file
-counts, its opening is pending again, and is repeated again. In each case the next start does the same from the same
-state; no step destroys what an earlier one relied on. Files that no longer count are removed only after 3, and one that
-comes back is not on the way from the head. So after SIGKILL, recovery, an answer and a power cut, what was answered is
-in the new segment, synced. A file whose opening is empty and that holds no group adds nothing: its successor continues
-what it continued, so idle starts leave one file behind, not many.
+*A crash in step 1* leaves a file without a complete header or a mark; it does not count, and the earlier files are
+unchanged. *In step 2* the opening is incomplete, so the file does not count, and the group remains where `continues`
+points, as far as it ever was durable; the header is complete, so the counter does not repeat. *In step 3* the file
+counts, and its opening is pending and repeated again. In each case the next start does the same from the same state; no
+step destroys what an earlier step relied on. Void files are removed only after step 3, and a file that reappears is
+unreachable from the head. So after SIGKILL, recovery, an answer and a power cut, the acknowledged data is in the new
+segment, synced. A file with an empty opening and no group adds nothing: its successor inherits its `continues`, so idle
+starts leave one file behind, not many.
 
 **Compaction** removes files, and does nothing else: a later file begins at or below what a durable snapshot covers, and
 a start can read from there (recovery.py). Which of the earlier ones are left, or come back, makes no difference; so
@@ -61,12 +61,12 @@ class FileStorage:
         self._state: LogState = log.state
         self._start_count = log.start_count + 1
         self._log_files = log.files
-        """Files that count, the one being written last."""
+        """The files that count; the last file is being written."""
         snapshot = log.snapshots.meta
         self._covered = LogIndex(0) if snapshot is None else snapshot.last.index
-        """Index of the newest snapshot that is durable, as far as `_writer` is not asked."""
+        """Index of the newest durable snapshot, not counting the snapshot of `_writer`."""
         self._writer: SnapshotWriter | None = None
-        """The newest one; only the thread that writes snapshots looks at it."""
+        """The most recent snapshot writer; only the snapshot thread and `close` use it."""
         self._descriptor: int | None = None
         self._end = log.continues
         self._marked, self._has_groups = True, False
@@ -168,11 +168,11 @@ class FileStorage:
     def compact(self, to: LogIndex) -> None:
         """Remove the files that hold only entries up to and including `to`, and older snapshots than that one.
 
-        `to` is the index of a durable snapshot. What the disk refuses to remove stays until the next time.
+        `to` is the index of a durable snapshot. A file that cannot be removed stays until the next compaction.
         """
         self._require_usable()
         self._state.compact(to)
-        self.recovered = replace(self.recovered, entries=())  # it would keep in memory what is forgotten
+        self.recovered = replace(self.recovered, entries=())  # or it would keep compacted entries in memory
         try:
             snapshots = newest_names(self._files.list_names(self._directory.descriptor))
         except OSError:
@@ -186,7 +186,7 @@ class FileStorage:
                 self._remove(name.file)
 
     def _remove(self, name: str) -> bool:
-        """Whether a file that does not count is gone. It matters for the room on the disk alone."""
+        """Removes an obsolete file and returns whether it is gone. A failure only wastes disk space."""
         try:
             self._files.unlink(self._directory.descriptor, name)
         except FileNotFoundError:
@@ -196,12 +196,12 @@ class FileStorage:
         return True
 
     def _name_of(self, index: LogIndex) -> SnapshotName:
-        """The newest name of this snapshot; one of generation 0, which no file has, where there is none."""
+        """Returns this snapshot's newest name; if it has none, a name of generation 0, which no file has."""
         names = newest_names(self._files.list_names(self._directory.descriptor))
         return names.get(index, SnapshotName(index, 0))
 
     def close(self) -> None:
-        """Mark, release the lock, close the files. Safe to call again. Raises `StorageFailed` after releasing all."""
+        """Writes a synced mark, unlocks and closes. Safe to call again. Raises `StorageFailed` only after closing."""
         if self._closed:
             return
         if self._writer is not None:
@@ -217,7 +217,7 @@ class FileStorage:
     # -- segments
 
     def _begin(self, log: RecoveredLog) -> None:
-        """The three steps of a start, then the removal of what no longer counts."""
+        """Runs the three steps of a start (see the module docstring), then removes the obsolete files."""
         directory_id, after, found = self._directory.identity.directory_id, log.state.last, log.snapshots
         for file in found.unfinished:
             self._remove(file)
@@ -227,7 +227,7 @@ class FileStorage:
                 undo.callback(self._remove, found.name.next().file)  # else each start that fails leaves a name
             undo.callback(self._close_segment)
             opening_bytes = 0
-            if log.pending:  # where it ends stands in the header that it chains to, so its length is needed first
+            if log.pending:  # the group chains to the header, which holds its end offset: compute its length first
                 opening_bytes = len(encode_group(directory_id, log.continues, log.before, after, log.pending)[0])
             self._create_segment(log.number + 1, log.hard_state, log.before, log.continues, opening_bytes)
             if log.pending:
@@ -241,7 +241,7 @@ class FileStorage:
     def _create_segment(
         self, number: int, hard_state: HardState, before: EntryId, continues: Position, opening_bytes: int
     ) -> None:
-        """A new file with a durable header and a durable name; the log goes on there. Raises `StorageFailed`."""
+        """Creates a segment with a durable header and name, and continues the log there. Raises `StorageFailed`."""
         header = SegmentHeader(
             identity=self._directory.identity,
             start_count=self._start_count,
