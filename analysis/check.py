@@ -262,12 +262,12 @@ def _rows(ops: pd.DataFrame) -> Iterator[dict[str, Any]]:
     told = told.where(told.notna(), None)
     for row in told.itertuples(index=False, name=None):
         named = dict(zip(_COLUMNS, row, strict=True))
-        yield named | {name: json.loads(named[name]) for name in ("parts", "scanned") if named[name]}
+        yield named | {name: json.loads(named[name]) for name in ("parts", "scanned", "conditions") if named[name]}
 
 
 _NUMBERED: Final = re.compile(r"(.+)-([1-9][0-9]*)")
 """Matches an `op_id` that ends in a sequence number."""
 _COLUMNS: Final = (
     *("op_id", "client", "op", "key", "status", "t_invoke", "t_return", "version", "error"),
-    *("value", "found", "if_version", "consistency", "parts", "scanned"),
+    *("value", "found", "if_version", "consistency", "parts", "scanned", "conditions", "leased"),
 )

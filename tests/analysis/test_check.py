@@ -14,10 +14,10 @@ from click.testing import CliRunner, Result
 
 from raft_actors import analysis
 from raft_actors.analysis import __main__ as command_line
-from raft_actors.analysis import check, linearizability
+from raft_actors.analysis import check, history, linearizability
 from raft_actors.analysis.history import Call
 from raft_actors.analysis.linearizability import Judgement, Spent, Verdict
-from raft_actors.recording.schema import Fingerprint, Row
+from raft_actors.recording.schema import OPS, Fingerprint, Row
 from raft_actors.recording.writer import RunFacts, RunWriter
 
 A, B = (str(Fingerprint.of("str", body)) for body in (b"a", b"b"))
@@ -61,6 +61,32 @@ def recorded(path: Path, rows: Sequence[Row], faults: Sequence[Row] = (), began:
 
 def checked(path: Path, **options: Any) -> analysis.RunVerdict:
     return analysis.check_run(analysis.load_run(path), **options)
+
+
+class TestWhatTheJudgesGet:
+    def test_every_column_that_a_history_reads(self) -> None:
+        source = Path(history.__file__).read_text()
+        assert {column.name for column in OPS.columns if f'"{column.name}"' in source} <= set(check._COLUMNS)
+
+    @pytest.mark.parametrize("parquet", [False, True])
+    @pytest.mark.parametrize(("leased", "judgement"), [(True, Judgement.OK), (None, Judgement.ILLEGAL)])
+    def test_a_key_may_go_with_its_lease(
+        self, tmp_path: Path, parquet: bool, leased: bool | None, judgement: Judgement
+    ) -> None:
+        run = recorded(tmp_path / "run", [PUT | {"leased": leased}, op("get", 20, found=False)])
+        assert not parquet or analysis.close_run(run)
+        assert checked(run).judgement is judgement
+
+    @pytest.mark.parametrize("parquet", [False, True])
+    @pytest.mark.parametrize(("seen", "judgement"), [(2, Judgement.OK), (1, Judgement.ILLEGAL)])
+    def test_two_commits_on_one_version_are_a_lost_update(
+        self, tmp_path: Path, parquet: bool, seen: int, judgement: Judgement
+    ) -> None:
+        first = op("commit", 10, None, found=True, conditions={"k": 1}, parts={"k": [2, B]})
+        second = op("commit", 20, None, found=True, conditions={"k": seen}, parts={"k": [3, A]})
+        run = recorded(tmp_path / "run", [PUT, first, second])
+        assert not parquet or analysis.close_run(run)
+        assert checked(run).judgement is judgement
 
 
 class TestVerdicts:

@@ -177,6 +177,24 @@ class TestARun:
         (directory,) = recorded(tmp_path)
         assert "late" in set(analysis.load_run(directory).ops.client)
 
+    def test_a_run_with_leases_and_transactions_is_linearizable(
+        self, group_name: str, data_dir: str, tmp_path: Path
+    ) -> None:
+        def count(t: kv.Transaction) -> None:
+            t.put("count", t.get("count", 0) + t.get("step", 1))
+
+        with kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path)) as store:
+            with ThreadPoolExecutor(3) as threads:
+                with store.lease() as lease:
+                    store.put("step", 1, lease=lease)
+                    counted = [threads.submit(store.transact, count, timeout_s=60) for _ in range(30)]
+                    counted[10].result()
+                assert store.get("step") is None
+            assert store.get("count") == 30
+            kv.shutdown(group_name)
+        verdict = analysis.check_run(analysis.load_run(*recorded(tmp_path)))
+        assert verdict.judgement is Judgement.OK, verdict.reasons
+
     def test_the_faults_of_two_injectors_have_ids_of_their_own(
         self, group_name: str, data_dir: str, tmp_path: Path
     ) -> None:
