@@ -9,7 +9,7 @@ Colours are those of Okabe and Ito, which most people can tell apart, in print t
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from io import BytesIO
 from itertools import cycle
 from textwrap import fill
@@ -330,13 +330,3 @@ def _over_time(axes: Axes, run: Run, title: str, *, leaders: bool = True, named:
     if handles:
         axes.legend(handles=handles, loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
     return axes
-
-
-PICTURES: Final[dict[str, Callable[[Run], Axes]]] = {
-    "rate": plot_rate,
-    "latency": plot_latency,
-    "percentiles": plot_percentiles,
-    "members": plot_members,
-    "tail": plot_tail,
-    "lag": plot_lag,
-}

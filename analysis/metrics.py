@@ -87,7 +87,7 @@ def columns_of(frame: pd.DataFrame, by: str | Sequence[str], name: str) -> list[
 def quantiles_by(
     values: pd.Series[float], groups: pd.Series[int], group_count: int, quantiles: Mapping[str, float] = QUANTILES
 ) -> dict[str, Any]:
-    """Maps each quantile's name to the `nearest_rank` of every group, NaN for a group with too few values. Sorts all
+    """Maps each quantile's name to the nearest rank of every group, NaN for a group with too few values. Sorts all
     groups at once, because sorting 25,000 groups one by one takes minutes."""
     is_there = values.notna()
     of_group, known = groups[is_there].to_numpy(), values[is_there].to_numpy(dtype="float64")
@@ -107,14 +107,6 @@ def is_enough(count: Any, share: float) -> Any:
     """Whether `count` values (a number or an array) are enough for this quantile: p99 needs a hundred, p99.9 a
     thousand, the maximum only one."""
     return (count > 0) & ((share == 1) | (count * (1 - share) >= 1 - 1e-9))
-
-
-def nearest_rank(values: pd.Series[float], share: float) -> float:
-    """Returns the smallest value that at least `share` of the values do not exceed; NaN if there are none."""
-    ordered = values.dropna().sort_values()
-    if ordered.empty:
-        return math.nan
-    return float(ordered.iloc[max(math.ceil(round(share * len(ordered), 6)) - 1, 0)])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -57,7 +57,7 @@ SENTENCES: Final = {
     Judgement.UNKNOWN: ("open", "Whether all that clients were told has an order could not be decided."),
 }
 
-PAGE: Final = Template("""<!doctype html>
+PAGE: Final = Template(r"""<!doctype html>
 <html lang="en">
 <head>
 <meta charset="utf-8">

@@ -19,12 +19,16 @@ from matplotlib.text import Text
 
 from raft_actors import analysis
 from raft_actors.analysis import figures
-from raft_actors.analysis.figures import PICTURES
 from raft_actors.analysis.load import Run
+from raft_actors.analysis.report import PAGE
 from raft_actors.recording.schema import FRAMES
 
 MS = 1_000_000
 S = 1_000 * MS
+
+PICTURES = {
+    name: getattr(figures, f"plot_{name}") for name in ("rate", "latency", "percentiles", "members", "tail", "lag")
+}
 
 
 def op(begin_s: float, ms: float, status: str = "ok", name: str = "put", number: int = 0) -> dict[str, Any]:
@@ -462,3 +466,8 @@ def test_a_summary_of_25000_keys_takes_seconds() -> None:
     found = analysis.summary(many, by=["key"])
     assert found["count"].sum() == count
     assert time.process_time() - began_s < 20
+
+
+def test_the_page_has_no_control_characters() -> None:
+    """Python reads an escape of CSS as an octal one."""
+    assert PAGE.template.replace("\n", "").isprintable()
