@@ -134,6 +134,12 @@ class CannotRecover(RefusedError):
 class MembershipError(RaftActorsError):
     """The members of a group were not changed as asked, or leadership was not moved."""
 
+    @property
+    def outcome(self) -> Outcome:
+        """Is "unknown" if the change may have been made or may yet be made, else "not_done"."""
+        outcome: Outcome = self.details.get("outcome", "not_done")
+        return outcome
+
 
 class NoLeader(MembershipError):
     """No leader could be found that a majority confirms; without one the members cannot be changed."""

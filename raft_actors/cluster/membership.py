@@ -10,7 +10,8 @@ only if the change is missing. The keeper does the work on the nodes; these call
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final, NoReturn
@@ -343,10 +344,11 @@ class Members:
 
         `change` is also told whether an earlier request may have taken effect; a refused request has not.
         """
-        why, may_be_done, nobody_knows = "another change is not committed yet", False, False
+        why, may_be_done, was_unanswered = "another change is not committed yet", False, False
         while True:
-            view = self._view(deadline_s)
-            wanted = change(view, may_be_done)
+            with _unknown_if(may_be_done):
+                view = self._view(deadline_s)
+                wanted = change(view, may_be_done)
             if view.committed:
                 if wanted is None:
                     return
@@ -358,10 +360,11 @@ class Members:
                     continue
                 if isinstance(answer, ChangeRefused):
                     if answer.reason not in PASSING:
-                        refuse(answer.reason)
-                    why, may_be_done = answer.reason.value, nobody_knows
+                        with _unknown_if(was_unanswered):
+                            refuse(answer.reason)
+                    why, may_be_done = answer.reason.value, was_unanswered
                 else:
-                    why, may_be_done, nobody_knows = "the leader did not answer", True, True
+                    why, may_be_done, was_unanswered = "the leader did not answer", True, True
             if time.monotonic() > deadline_s:
                 outcome = "nobody knows yet whether they were" if may_be_done else "they were not"
                 raise ChangeUnderWay(
@@ -396,8 +399,9 @@ class Members:
                 return  # it removes itself, or is told that it is the last voter
 
     def _leader_after(self, before: Membership, deadline_s: float) -> MemberId:
-        while (view := self._view(deadline_s)).term <= before.term:
-            time.sleep(POLL_S)
+        with _unknown_if(True):
+            while (view := self._view(deadline_s)).term <= before.term:
+                time.sleep(POLL_S)
         return view.leader
 
     # -- the keeper's part --------------------------------------------------------------------------------------------
@@ -406,7 +410,8 @@ class Members:
         """Waits until this place has a voter. Repeats the request for `node`, because the keeper may forget it."""
         said = ""
         while True:
-            line = self._line(member_id, deadline_s)
+            with _unknown_if(True):
+                line = self._line(member_id, deadline_s)
             if line.voter:
                 return
             keeper = find_actor(keeper_name(self._group))
@@ -460,3 +465,15 @@ def _require_others(view: Membership, replaced: MemberLine) -> None:
             f"member {on_their_way[0]} does not vote yet, and without member {replaced.member_id} too few would: "
             "wait for it (`raft-kv member list` shows how far it is), or remove it"
         )
+
+
+@contextmanager
+def _unknown_if(may_be_done: bool) -> Iterator[None]:
+    """Gives an error the outcome "unknown" if the leader may already have accepted the change."""
+    try:
+        yield
+    except MembershipError as failure:
+        if may_be_done:
+            failure.details["outcome"] = "unknown"
+            failure.message += "; the change was requested before that, and may have been made"
+        raise

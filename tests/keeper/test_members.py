@@ -20,6 +20,7 @@ from raft_actors.errors import (
     ChangeUnderWay,
     LastVoter,
     MembershipError,
+    NoLeader,
     NotMember,
     TooFewLeft,
     TransferFailed,
@@ -283,3 +284,39 @@ class TestRefusals:
         leader = three()
         leader.add(9)
         assert leader.asked == [AddMember(member=add_vacant(9).member)]
+
+
+class TestAMajorityThatIsLost:
+    """`NoLeader` says whether the change may have been made."""
+
+    @staticmethod
+    def outcome(leader: Leader, is_lost: Callable[[], object], call: Callable[[], object]) -> str:
+        view = leader._view
+
+        def view_until_lost(deadline_s: float) -> Membership:
+            if is_lost():
+                raise NoLeader("no majority")
+            return view(deadline_s)
+
+        leader._view = view_until_lost  # type: ignore[method-assign]
+        with pytest.raises(NoLeader) as failure:
+            call()
+        return failure.value.outcome
+
+    def test_before_the_request(self) -> None:
+        leader = three()
+        assert self.outcome(leader, lambda: True, lambda: leader.remove(1)) == "not_done"
+
+    def test_after_the_leader_has_appended_the_change(self) -> None:
+        leader = three()
+        assert self.outcome(leader, lambda: leader.asked, lambda: leader.remove(1)) == "unknown"
+
+    def test_while_a_place_is_filled(self) -> None:
+        leader = three()
+        assert (
+            self.outcome(leader, lambda: True, lambda: Members._fill(leader, MemberId(1), None, 0, None)) == "unknown"
+        )
+
+    def test_after_leadership_has_moved(self) -> None:
+        leader = Moving(0, 1)
+        assert self.outcome(leader, lambda: leader.transfers, leader.move_leader) == "unknown"
