@@ -329,7 +329,8 @@ class RemoteRecorder:
             if connection() != self._connection:
                 return  # the run belonged to an earlier Ray connection
             if time.monotonic() >= self._compare_at_s:
-                self._compare()
+                with contextlib.suppress(RayError):  # the rows go all the same; the next round compares again
+                    self._compare()
             if written or news or had_more != self._more_may_come:
                 sent = self._actor.append.remote(
                     written, dict(news), boot_id(), self._bound_ns, self._name, self._more_may_come
@@ -412,7 +413,9 @@ def find_recorder(group: str) -> RemoteRecorder | None:
         known = next((recorder for recorder in list(_HERE) if recorder.is_for(actor)), None)
         if known is not None:
             return known
-        clock = None if actor is None else result_of(actor.clock.remote(), ANSWER_TIMEOUT_S)
+        if actor is None:
+            return None
+        return RemoteRecorder(group, actor, result_of(actor.clock.remote(), ANSWER_TIMEOUT_S))
     except ActorDiedError:
         return None  # the run ended with its actor, and is marked incomplete
     except RayError as failure:
@@ -420,7 +423,6 @@ def find_recorder(group: str) -> RemoteRecorder | None:
             f"the recorder of group {group!r} does not answer ({type(failure).__name__}): try again, or start the "
             "group without record_dir"
         ) from failure
-    return None if clock is None else RemoteRecorder(group, actor, clock)
 
 
 def stop_recorder(group: str, timeout_s: float = 15.0) -> str | None:

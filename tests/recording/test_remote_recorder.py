@@ -7,6 +7,7 @@ import queue
 import subprocess
 import sys
 import threading
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -76,6 +77,23 @@ def test_a_row_that_cannot_be_written_costs_no_other(monkeypatch: pytest.MonkeyP
     assert (frame, lines.row_count, lines.malformed_count) == ("events", 1, 1)
 
 
+def unanswered(*_: object) -> None:
+    raise GetTimeoutError("the recorder is busy")
+
+
+def test_a_comparison_of_clocks_that_times_out_costs_no_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    sent: list[int] = []
+    append = SimpleNamespace(remote=lambda written, *_: sent.append(written[0][1].row_count))
+    monkeypatch.setattr(recorder, "result_of", lambda ref, timeout_s: ref)
+    monkeypatch.setattr(RemoteRecorder, "_send_for_ever", lambda _: None)
+    actor = SimpleNamespace(append=append, now_ns=SimpleNamespace(remote=unanswered))
+    rows = RemoteRecorder("g", actor, RunClock.start())
+    rows._compare_at_s = 0.0  # as on another machine
+    rows.record("events", EVENT)
+    rows.close()
+    assert sent == [1]
+
+
 class TestFindingIt:
     """Only where there is no such actor is nothing recorded."""
 
@@ -104,6 +122,15 @@ class TestFindingIt:
         assert second is not first
         monkeypatch.setattr(recorder, "connection", lambda: "another Ray")
         assert find_recorder("twice") not in (first, second)
+
+    def test_one_on_another_machine_that_falls_silent_is_told(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        clock = SimpleNamespace(remote=lambda: replace(RunClock.start(), boot_id="another machine"))
+        actor = SimpleNamespace(clock=clock, now_ns=SimpleNamespace(remote=unanswered))
+        monkeypatch.setattr(recorder, "connection", lambda: "this one")
+        monkeypatch.setattr(recorder, "find_actor", lambda name: actor)
+        monkeypatch.setattr(recorder, "result_of", lambda ref, timeout_s: ref)
+        with pytest.raises(RecorderSilent):
+            find_recorder("far")
 
     def test_one_that_does_not_answer_is_told(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(recorder, "connection", lambda: "this one")
