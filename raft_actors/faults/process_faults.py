@@ -155,7 +155,7 @@ class ProcessFaults:
             fault.ended_ns = now_ns()
 
     async def wipe(self, node: Node) -> bool:
-        processes = await self._processes(node, None)
+        processes = await self._processes(_member(node), None)
         fault = await self._begin("wipe", node, processes, {})
         await self._do(fault, processes, "wipe", _member(node))
         self._gone(processes)
@@ -163,7 +163,7 @@ class ProcessFaults:
 
     async def damage(self, node: Node, what: str) -> str:
         """Kills the member and flips a bit in its log or its newest snapshot. Returns the file's name and offset."""
-        processes = await self._processes(node, None)
+        processes = await self._processes(_member(node), None)
         fault = await self._begin("damage", node, processes, {"what": what})
         seed = self._rng.getrandbits(64)
         where: str = await self._do(fault, processes, "damage", _member(node), what, seed)
@@ -332,7 +332,9 @@ class ProcessFaults:
         except RayError as failure:
             if isinstance(failure, ActorDiedError):  # otherwise the handle keeps the agent and its faults alive
                 self._agents.pop(node_id, None)
-            raise FaultUnanswered(f"nobody there does it ({type(failure).__name__}): is that raylet gone?") from None
+            raise FaultUnanswered(
+                f"the agent on that node does not answer ({type(failure).__name__}): is that raylet gone?"
+            ) from None
 
     def _agent(self, node_id: str) -> Any:
         agent = self._agents.get(node_id)

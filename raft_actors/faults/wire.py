@@ -184,7 +184,7 @@ class FaultyWire:
                 try:
                     do()
                 except Exception:  # raised by one caller's callback; the other calls go on
-                    log.exception("%s: whoever was told the end of a call raised", self._thread.name)
+                    log.exception("%s: the callback of a call raised", self._thread.name)
 
 
 def size_of(answer: object) -> int:

@@ -114,6 +114,20 @@ def test_a_disk_that_fails_hits_whoever_writes(
     assert [(fault.took_effect, fault.ended_ns is not None) for fault in w.fault_log.faults] == [(took_effect, True)]
 
 
+@pytest.mark.parametrize("fault", [("wipe", "s0"), ("damage", "s0", "log")])
+def test_a_disk_named_by_its_server_takes_the_peer_along(
+    world: Callable[[Agent], World], fault: tuple[str, ...]
+) -> None:
+    w = world(Agent(end=0))
+
+    async def play() -> None:
+        await w.faults.do("last", 0, "pause", 60.0, None)
+        await w.faults.do(*fault)
+
+    asyncio.run(play())
+    assert not w.faults.stands_still(0, 7)
+
+
 def test_a_refusal_to_kill_a_node_is_told_at_once(
     world: Callable[[Agent], World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
