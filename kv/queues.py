@@ -43,7 +43,6 @@ from raft_actors.kv.waiting import (
     awaited,
     blocking,
     gives_back,
-    run,
     run_async,
 )
 from raft_actors.kv.watch import AsyncWatch, Line, Watch
@@ -131,7 +130,7 @@ class Claim(_Item, Lease):
 
     def ack(self, *, timeout_s: float | None = None) -> None:
         """Removes the item as done. Raises `ClaimLost` if that is too late: another consumer may process it, too."""
-        run(self.acking(timeout_s))
+        self.leases.calls.run(self.acking(timeout_s))
 
     def release(self) -> None:
         """Give the item back, for the next consumer."""
@@ -398,7 +397,8 @@ class Queue(_Queue):
 
     @blocking
     def get_nowait_batch(self, num_items: int) -> Steps[list[Any]]:
-        """Removes and returns `num_items` items. Raises `Empty`, and takes none, if fewer are waiting."""
+        """Removes and returns `num_items` items. Raises `Empty`, and takes none, if fewer are waiting. Returns fewer if
+        a claim is lost or the store fails meanwhile; the other items stay in the queue."""
         return self._getting_many(num_items)
 
     @blocking

@@ -357,6 +357,8 @@ class Requests:
 
 def each_once(keys: Iterable[Any]) -> tuple[Any, ...]:
     """Returns the keys without duplicates, NumPy's as plain values. Raises `ArgumentInvalid` if they cannot be keys."""
+    if isinstance(keys, str):
+        raise ArgumentInvalid(f"{keys!r:.80} is one key, and nothing was sent: put it into a list, or use get")
     try:
         return tuple(dict.fromkeys(map(plain, keys)))
     except TypeError as failure:

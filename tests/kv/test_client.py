@@ -252,7 +252,7 @@ class TestOpaqueValues:
         store.put_many({"a": 1, "b": Opaque(), "c": 3})
         with client(servers, allow_pickle=False) as given:
             found = given.scan()
-            assert found == given.get_many("abc") == dict(given.scan_iter())
+            assert found == given.get_many(["a", "b", "c"]) == dict(given.scan_iter())
             assert (found["a"], found["b"].kind, found["c"]) == (1, ValueKind.OPAQUE, 3)
         store.put("b", Unreadable())
         with pytest.raises(ValueUnreadable, match=r"key 'b'.*installed here"):
@@ -457,3 +457,8 @@ class TestRecords:
         assert parts[:3] == [{"a": [1, one], "b": [2, two]}, {"a": [1, one], "c": [0, None]}, {"a": [1, one]}]
         assert recorder.rows[2]["scanned"] == {"prefix": "", "start_after": None, "more": True}
         assert [parts[3] and len(parts[3]), *parts[4:]] == [PARTS_MAX, None, None, {}, {"a": [None, three]}]
+
+
+def test_one_key_is_not_taken_for_the_keys_of_its_letters(store: Client) -> None:
+    with pytest.raises(ArgumentInvalid, match="a list"):
+        store.get_many("jobs")

@@ -400,6 +400,18 @@ class TestRaysCalls:
 
         asyncio.run(main())
 
+    def test_a_blocking_ack_in_a_coroutine_changes_nothing(self, store: kv.Client) -> None:
+        store.queue("x").put("a")
+        item = store.queue("x").claim()
+        assert item is not None
+
+        async def main() -> None:
+            with pytest.raises(kv.UseAio):
+                item.ack()
+
+        asyncio.run(main())
+        item.ack()
+
     def test_all_are_there_for_coroutines(self, store: kv.Client) -> None:
         for name, call in vars(kv.Queue).items():
             if not name.startswith("_"):
