@@ -112,7 +112,7 @@ def restore(common: Common, file: str, **options: Any) -> None:
 @command_options
 @click.argument("file", default="-", type=click.Path(allow_dash=True, dir_okay=False))
 @force_option
-@click.option("--backup", type=click.Path(dir_okay=False), help="Of what `snapshot save` wrote there, without a store.")
+@click.option("--backup", type=click.Path(dir_okay=False), help="Read this file of `snapshot save` instead of a store.")
 def dump(common: Common, file: str, force: bool, backup: str | None) -> None:
     """Write all keys and values, and what is in queues, as lines of text.
 

@@ -10,6 +10,7 @@ operation spent waiting behind a stall.
 from __future__ import annotations
 
 import itertools
+import math
 import random
 import secrets
 import threading
@@ -171,10 +172,10 @@ def play(store: kv.Client, calls: Iterable[Call], outstanding_max: int, seconds:
     default=3.0,
     show_default=True,
     type=click.FloatRange(min=0, max=SECONDS_MAX, min_open=True),
-    help="Of each load.",
+    help="Duration of each load.",
 )
 @click.option(
-    "--value-bytes", default=100, show_default=True, type=click.IntRange(1, VALUE_BYTES_MAX), help="Of each value."
+    "--value-bytes", default=100, show_default=True, type=click.IntRange(1, VALUE_BYTES_MAX), help="Size of each value."
 )
 def bench(
     common: Common,
@@ -198,7 +199,7 @@ def bench(
             calls = recorded(replay, prefix)
         except (RunError, ImportError) as refusal:
             raise click.ClickException(str(refusal)) from refusal
-        keys, seconds = sorted({call.key for call in calls}), SECONDS_MAX
+        keys, seconds = sorted({call.key for call in calls}), math.inf
         loads.append((f"replay of {replay.name}", calls, OUTSTANDING_MAX))
     else:
         for name in workloads:

@@ -301,8 +301,8 @@ def _since(began_s: float) -> str:
 
 @click.command("demo", cls=Question)
 @click.option("--address", help="A running Ray cluster; without it one is started meanwhile.")
-@click.option("--members", default=3, show_default=True, type=click.IntRange(1, 15), help="How many.")
-@click.option("--clients", default=8, show_default=True, type=click.IntRange(1, 64), help="How many.")
+@click.option("--members", default=3, show_default=True, type=click.IntRange(1, 15), help="Number of members.")
+@click.option("--clients", default=8, show_default=True, type=click.IntRange(1, 64), help="Number of clients.")
 @click.option("--keys", default=100_000, show_default=True, type=click.IntRange(1), help="Words to load.")
 @click.option(
     "--seconds",
@@ -313,7 +313,7 @@ def _since(began_s: float) -> str:
 )
 @click.option("--data-dir", help="Kept afterwards; without it a temporary directory is used.")
 @click.option("--record-dir", default="runs", show_default=True, help="Where the run is recorded.")
-@click.option("--seed", default=1, show_default=True, help="Of what the clients do.")
+@click.option("--seed", default=1, show_default=True, help="Seed of the clients' random operations.")
 @click.pass_context
 def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
     """Load real data, kill the leader half way, restart everything, and check that nothing was lost."""

@@ -153,7 +153,7 @@ def delete(common: Common, key: str, if_version: int | None) -> None:
 @command_options
 @click.argument("prefix", default="")
 @click.option("--limit", type=click.IntRange(1), help="Keys at most. [default: all]")
-@click.option("--start-after", help="Begin behind this key.")
+@click.option("--start-after", help="Start after this key.")
 @stale_option
 @pickle_option
 def scan(
@@ -189,7 +189,7 @@ def _pages(read: Callable[..., dict[str, Any]], start_after: str | None, limit: 
 @click.command(cls=WordsCommand)
 @command_options
 @click.argument("prefix", default="")
-@click.option("--since", type=click.IntRange(0), metavar="VERSION", help="Go on behind this change.")
+@click.option("--since", type=click.IntRange(0), metavar="VERSION", help="Resume after this change.")
 @pickle_option
 def watch(common: Common, prefix: str, since: int | None, allow_pickle: bool) -> None:
     """What is there below PREFIX, then every change, until Ctrl-C.

@@ -213,7 +213,10 @@ def _delimiter(_: click.Context, parameter: click.Parameter, value: str | None) 
 @click.argument("file", type=click.Path(allow_dash=True, dir_okay=False))
 @click.option("--input-format", type=click.Choice(INPUT_FORMATS), help="[default: by FILE's suffix]")
 @click.option(
-    "--delimiter", callback=_delimiter, metavar="CHARACTER", help="Of CSV; `tab` is one, too. [default: a comma]"
+    "--delimiter",
+    callback=_delimiter,
+    metavar="CHARACTER",
+    help="The character between CSV fields, or `tab`. [default: a comma]",
 )
 @click.option(
     "--columns", nargs=2, metavar="KEY VALUE", help="What the first line of CSV calls them. [default: key value]"

@@ -162,11 +162,13 @@ def _options(expose_value: bool) -> tuple[Callable[[Any], Any], ...]:
         click.option(
             "--address",
             metavar="HOST:PORT",
-            help="Of the Ray cluster. [default: $RAY_ADDRESS, else the one on this machine]",
+            help="Address of the Ray cluster. [default: $RAY_ADDRESS, else the one on this machine]",
             expose_value=expose_value,
             callback=_remember,
         ),
-        click.option("--name", help="Of the store. [default: default]", expose_value=expose_value, callback=_remember),
+        click.option(
+            "--name", help="Name of the store. [default: default]", expose_value=expose_value, callback=_remember
+        ),
         click.option(
             "--timeout",
             type=float,
@@ -178,7 +180,7 @@ def _options(expose_value: bool) -> tuple[Callable[[Any], Any], ...]:
         click.option(
             "--format",
             type=click.Choice(FORMATS),
-            help="Of the data on stdout. [default: table]",
+            help="Format of the data on stdout. [default: table]",
             expose_value=expose_value,
             callback=_remember,
         ),
@@ -215,7 +217,9 @@ START_TIMEOUT_S: Final = 60.0
 def start_options(members_default: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Returns a decorator that adds the start options. The command receives them by name, for `start_arguments`."""
     options = (
-        click.option("--members", type=click.IntRange(1, MEMBERS_MAX), help=f"How many. [default: {members_default}]"),
+        click.option(
+            "--members", type=click.IntRange(1, MEMBERS_MAX), help=f"Number of members. [default: {members_default}]"
+        ),
         click.option(
             "--data-dir", help="Root of the data on each node. [default: $RAFT_ACTORS_HOME or ~/.raft_actors]"
         ),

@@ -129,7 +129,9 @@ def quantile(counts: Sequence[int], share: float) -> float | None:
 
 @click.command()
 @command_options
-@click.option("--interval", default=2.0, show_default=True, type=click.FloatRange(0.2, 3600), help="Seconds.")
+@click.option(
+    "--interval", default=2.0, show_default=True, type=click.FloatRange(0.2, 3600), help="Seconds between updates."
+)
 @click.option("--count", type=click.IntRange(1), help="How many times. [default: until Ctrl-C]")
 def top(common: Common, interval: float, count: int | None) -> None:
     """Watch the store at work: members, rates, latencies, locks and queues.
