@@ -30,7 +30,6 @@ class SnapshotContent:
     leases: list[LeaseRow]
     rates: list[tuple[bytes, int]]
     """Rows of `RateTable`."""
-    key_count: int
     items: Iterator[tuple[bytes, Rope]]
     """Keys and values, ascending, read lazily; iteration may raise `Malformed`."""
 
@@ -59,7 +58,6 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
         write_count=write_count,
         leases=leases,
         rates=[(reader.read(bytes), reader.read(int)) for _ in range(rate_count)],
-        key_count=key_count,
         items=_read_items(reader, write_count, {lease.lease_id for lease in leases}, key_count),
     )
 

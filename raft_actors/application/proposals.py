@@ -178,8 +178,8 @@ class Proposals:
     def next_proposal(self, preface: bytes | None) -> Proposal | None:
         """Returns the next log entry, oldest attempts first; None if nothing is queued or too many are in flight.
 
-        Urgent attempts go first and get their own entry, for which the peer has extra capacity. `preface`: a command
-        without a session, applied right before the clients' commands.
+        Urgent attempts go first, the newest in front, and get their own entry, for which the peer has extra capacity.
+        `preface`: a command without a session, applied right before the clients' commands.
         """
         if not self._queue or len(self._handed) >= self._limits.proposals_in_flight_max:
             return None

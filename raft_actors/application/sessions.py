@@ -174,7 +174,7 @@ class Sessions:
     def _read_clients(self, reader: FieldReader, index: int, stamp_ms: int) -> None:
         count = reader.read_count(self.limits.sessions_max - len(self._sessions))
         if count == 0:
-            raise Malformed(f"nobody was last used at {index}")
+            raise Malformed(f"no session was last used at {index}")
         before = b""
         for _ in range(count):
             client_id = ClientId(reader.read(bytes))

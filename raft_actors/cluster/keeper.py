@@ -130,7 +130,7 @@ class Keeper:
             "failed": [int(member_id) for member_id in self._failed],
             "looks": self._looks,
             "looked_in": self._looked_in,
-            "trouble": "it is being shut down; if nobody does any more, shut it down again" if ends else self._trouble,
+            "trouble": "it is being shut down; if that was interrupted, shut it down again" if ends else self._trouble,
             "waiting_for": {int(member_id): why for member_id, why in sorted(self._waiting_for.items())},
         }
 

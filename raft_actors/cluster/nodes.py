@@ -5,7 +5,6 @@ Never:  which member goes where (placement.py); killing an actor that may still 
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -32,8 +31,6 @@ from raft_actors.storage.inspection import (
     peek_identity,
     set_aside,
 )
-
-LOG: Final = logging.getLogger("raft_actors.cluster")
 
 PROBE_TIMEOUT_S: Final = 20.0
 PIN_AMOUNT: Final = 0.001

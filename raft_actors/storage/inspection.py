@@ -150,7 +150,7 @@ class Holds:
 
 
 def look_into(path: str, *, group: str, member_id: MemberId) -> Holds:
-    """Reads a member's directory under its lock; changes nothing. The directory must exist (`peek_identity`).
+    """Reads a member's directory under its lock; changes no log. The directory must exist (`peek_identity`).
 
     Raises what opening it raises: `DirectoryLocked` while a process of the member lives, `LogDamaged`.
     """

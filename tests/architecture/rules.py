@@ -321,7 +321,7 @@ def vague_docstrings(sources: Sources) -> Iterator[str]:
                     yield f"{file.path}:{node.lineno}: {found[0]!r} in a docstring; say who or what it is"
 
 
-VAGUE = re.compile(r"\b(?:whoever|nobody)\b|^(?:Of|As|Who|Whose|The same)\b", re.IGNORECASE)
+VAGUE = re.compile(r"\b(?:whoever|nobody|somebody|he|him|his|himself)\b|^(?:Of|As|Who|Whose|The same)\b", re.IGNORECASE)
 
 
 def missing_inits(sources: Sources) -> Iterator[str]:
