@@ -248,6 +248,7 @@ class _Order:
                 raise NoOrder(
                     fault, call, self._index.call_of(lowest), self._index.call_of(start), self._index.call_of(end)
                 )
+        self._doubt_missing(operation, lowest - 1)
 
     def _place(self, operation: OperationAnswers, floor: int, holder: OperationAnswers | None) -> None:
         position, is_open = floor, True
@@ -267,6 +268,10 @@ class _Order:
                 early,
                 late,
             )
+        self._doubt_missing(operation, position)
+
+    def _doubt_missing(self, operation: OperationAnswers, position: int) -> None:
+        """Leaves a key to the other judge if the operation found it missing where no known removal says so."""
         for call in operation.calls:
             key = self._index.keys[call.key]
             newest = _number_before(key, position + 1)

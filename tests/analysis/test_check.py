@@ -88,6 +88,11 @@ class TestWhatTheJudgesGet:
         assert not parquet or analysis.close_run(run)
         assert checked(run).judgement is judgement
 
+    def test_the_end_of_a_lease_does_not_explain_every_missing_key(self, tmp_path: Path) -> None:
+        on_missing = op("commit", 20, None, found=True, conditions={"k": 0}, parts={"j": [4, A]})
+        rows = [PUT | {"leased": True}, AGAIN, on_missing, op("get", 30, version=2, value=B, found=True)]
+        assert checked(recorded(tmp_path / "run", rows)).judgement is Judgement.ILLEGAL
+
 
 class TestVerdicts:
     @pytest.mark.parametrize("parquet", [False, True])
