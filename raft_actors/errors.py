@@ -128,11 +128,11 @@ class CannotRecover(RefusedError):
     """No new cluster can be founded in that place or from that data; the message says why and what to do."""
 
 
-# -- membership: what was asked for was not done --------------------------------------------------------------------
+# -- membership -----------------------------------------------------------------------------------------------------
 
 
 class MembershipError(RaftActorsError):
-    """The members of a group were not changed as asked, or leadership was not moved."""
+    """A change of members or a transfer of leadership failed, or was not confirmed; `outcome` says which."""
 
     @property
     def outcome(self) -> Outcome:

@@ -345,8 +345,9 @@ class Members:
         `change` is also told whether an earlier request may have taken effect; a refused request has not.
         """
         why, may_be_done, was_unanswered = "another change is not committed yet", False, False
+        may_be_logged = False  # never reset: a deposed leader may be elected again, and commit what it appended
         while True:
-            with _unknown_if(may_be_done):
+            with _unknown_if(may_be_logged):
                 view = self._view(deadline_s)
                 wanted = change(view, may_be_done)
             if view.committed:
@@ -355,22 +356,23 @@ class Members:
                 answer = self._ask_leader(view, partial(ChangeRequested, made_for=view.index, change=wanted))
                 if isinstance(answer, NotLeader):  # the leader has just stopped
                     answer = ChangeRefused(question_id=0, reason=ChangeRefusal.NOT_LEADER, leader=None)
+                may_be_logged = may_be_logged or not isinstance(answer, ChangeRefused)
                 if isinstance(answer, ChangeStarted):
                     may_be_done = True
                     continue
                 if isinstance(answer, ChangeRefused):
                     if answer.reason not in PASSING:
-                        with _unknown_if(was_unanswered):
+                        with _unknown_if(may_be_logged):
                             refuse(answer.reason)
                     why, may_be_done = answer.reason.value, was_unanswered
                 else:
                     why, may_be_done, was_unanswered = "the leader did not answer", True, True
             if time.monotonic() > deadline_s:
-                outcome = "nobody knows yet whether they were" if may_be_done else "they were not"
+                outcome = "nobody knows yet whether they were" if may_be_logged else "they were not"
                 raise ChangeUnderWay(
                     f"the members of group {self._group!r} could not be changed in time ({why}), {outcome}: see "
                     "`raft-kv member list`, and try again",
-                    outcome="unknown" if may_be_done else "not_done",
+                    outcome="unknown" if may_be_logged else "not_done",
                 )
             time.sleep(POLL_S)
 
@@ -475,5 +477,9 @@ def _unknown_if(may_be_done: bool) -> Iterator[None]:
     except MembershipError as failure:
         if may_be_done:
             failure.details["outcome"] = "unknown"
-            failure.message += "; the change was requested before that, and may have been made"
+            failure.message += "; a change that was under way may have been made"
+        raise
+    except UnknownGroup as gone:
+        if may_be_done:
+            raise NoLeader(f"{gone}; a change that was under way may have been made", outcome="unknown") from gone
         raise

@@ -172,7 +172,7 @@ def _judge(state: State, leading: Leading, request: ChangeRequested) -> Configur
 
 
 def _lags(state: State, progress: Progress, now_ms: int) -> bool:
-    """Whether the member lags (bug D8). A probed member has confirmed nothing: it may be new, or have restarted."""
+    """Whether the member lags (bug D8). A probed member's position is unconfirmed: it may be new, or restarted."""
     far = progress.match_index + state.settings.promotion_lag_max < state.commit_index
     return far or progress.probing or _is_silent(state, progress, now_ms)
 

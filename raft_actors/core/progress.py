@@ -65,7 +65,7 @@ class Progress:
         self.appends.clear()
 
     def restart(self) -> None:
-        """Probe a restarted member afresh. Calls in flight to its old process end when their slots are freed."""
+        """Probe a restarted member afresh, and forget the appends in flight to its old process."""
         self.match_index = LogIndex(0)
         self.restarted = True
         self.probe(self.next_index)

@@ -67,8 +67,8 @@ class DataDirectory:
     """Descriptor of LOCK; closing it releases the lock."""
     identity: Identity
     naming: threading.Lock = field(default_factory=threading.Lock, compare=False)
-    """Held from creating or renaming a file until the directory is synced, so that the log thread and the snapshot
-    thread never sync each other's names. Otherwise one thread's sync could fail and the other's report success,
+    """Held from a change of names that must be durable until the directory is synced, so that the log thread and the
+    snapshot thread never sync each other's names. Otherwise one sync could fail and the other's report success,
     although its name is not durable (schedule 4)."""
 
     def open(self, name: str, flags: int) -> int:

@@ -62,6 +62,11 @@ def test_what_decides_and_what_stores_loads_without_ray_and_pandas(ours: Sources
     assert loaded_with(pure, ["ray", "pandas"]) == []
 
 
+def test_worlds_load_without_ray_and_pandas() -> None:
+    """Long campaigns run on PyPy, for which there is no Ray."""
+    assert loaded_with(["tests.sim.__main__"], ["ray", "pandas"]) == []
+
+
 def test_the_analysis_loads_without_ray(ours: Sources) -> None:
     modules = [file.module for file in ours.files if file.path.startswith("analysis/")]
     assert loaded_with(modules, ["ray", "raft_actors.kv"]) == []

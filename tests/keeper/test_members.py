@@ -24,6 +24,7 @@ from raft_actors.errors import (
     NotMember,
     TooFewLeft,
     TransferFailed,
+    UnknownGroup,
 )
 from raft_actors.peer.membership import MemberLine, Membership
 from tests.core.builders import configuration, directory
@@ -310,6 +311,24 @@ class TestAMajorityThatIsLost:
     def test_after_the_leader_has_appended_the_change(self) -> None:
         leader = three()
         assert self.outcome(leader, lambda: leader.asked, lambda: leader.remove(1)) == "unknown"
+
+    def test_after_a_second_leader_has_refused_what_the_first_one_appended(self) -> None:
+        """The first one may be elected again, and commit it."""
+        leader = three()
+        leader.make = lambda change: leader.going_wrong.append(ChangeRefusal.TERM_NOT_COMMITTED)  # type: ignore[method-assign]
+        assert (
+            self.outcome(leader, lambda: leader.asked and not leader.going_wrong, lambda: leader.remove(1)) == "unknown"
+        )
+
+    def test_with_the_whole_group(self) -> None:
+        """`UnknownGroup` would say that nothing has changed."""
+        leader = three()
+
+        def look() -> None:
+            if leader.asked:
+                raise UnknownGroup.of("g")
+
+        assert self.outcome(leader, look, lambda: leader.remove(1)) == "unknown"
 
     def test_while_a_place_is_filled(self) -> None:
         leader = three()
