@@ -192,10 +192,7 @@ class Campaign:
 
     def _close(self, state: RunState, path: Path, end: str) -> Report:
         goes_on = end == INTERRUPTED or (end == MINUTES_UP and self._units is not None)
-        if goes_on:
-            state.save(path)
-        else:
-            path.unlink(missing_ok=True)
+        state.save(path)  # until the results are written: if that fails, the same command writes them
         never_seen = tuple(each for each in self._must_be_seen if not state.counters[each]) if end == COMPLETE else ()
         void = (*(f"{each}: never seen" for each in never_seen), *(self._why_void(state) if end == COMPLETE else ()))
         if self._options.results is not None and state.units_done:
@@ -211,6 +208,8 @@ class Campaign:
         self._print_end(state, end, void)
         if goes_on:
             self._say_line(f"{end}: the same command goes on from here ({state.units_done} units are done)")
+        else:
+            path.unlink()
         return Report(end=end, state=state, never_seen=never_seen, void=void)
 
     @contextmanager

@@ -18,6 +18,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from tests.campaigns.outcome import ROOT
 from tests.campaigns.state import RunState
 
@@ -46,7 +48,7 @@ def row_of(state: RunState, *, noun: str, end: str, planned: int | None, workers
         "started": state.started,
         "commit": commit(),
         "python": f"{platform.python_implementation()} {platform.python_version()}".removeprefix("CPython "),
-        "cores": str(len(os.sched_getaffinity(0))),
+        "cores": str(len(psutil.Process().cpu_affinity())),
         "workers": str(workers),
         "end": end,
         "units": str(state.units_done),
