@@ -197,3 +197,13 @@ class TestGoingOn:
         again = campaign(tmp_path / "counted", units=1000, minutes=0.01, run_unit=unit)
         assert again.state.started == counted.state.started
         assert again.state.units_done > counted.state.units_done
+
+
+def test_a_run_whose_results_cannot_be_written_is_not_lost(tmp_path: Path) -> None:
+    (tmp_path / "results").write_text("a file in the folder's place")
+    with pytest.raises(FileExistsError):
+        campaign(tmp_path)
+    (tmp_path / "results").unlink()
+    campaign(tmp_path)
+    assert len(ended(tmp_path)) == 5, "no unit ran again"
+    assert [row["units"] for row in rows(tmp_path)] == ["5"]
