@@ -29,6 +29,7 @@ from raft_actors.analysis.linearizability import MEMORY_BUDGET_MB, STATE_BYTES, 
 from raft_actors.analysis.load import Run, gaps_of, void
 from raft_actors.analysis.plain_order import plain_calls
 from raft_actors.analysis.write_order import OrderVerdict, judge_by_version
+from raft_actors.recording.schema import OPS, ColumnType
 
 TIME_BUDGET_S: Final = 60.0
 """Seconds of the search, for all keys together."""
@@ -262,7 +263,7 @@ def _rows(ops: pd.DataFrame) -> Iterator[dict[str, Any]]:
     told = told.where(told.notna(), None)
     for row in told.itertuples(index=False, name=None):
         named = dict(zip(_COLUMNS, row, strict=True))
-        yield named | {name: json.loads(named[name]) for name in ("parts", "scanned", "conditions") if named[name]}
+        yield named | {name: json.loads(named[name]) for name in _JSON_COLUMNS if named[name]}
 
 
 _NUMBERED: Final = re.compile(r"(.+)-([1-9][0-9]*)")
@@ -271,3 +272,4 @@ _COLUMNS: Final = (
     *("op_id", "client", "op", "key", "status", "t_invoke", "t_return", "version", "error"),
     *("value", "found", "if_version", "consistency", "parts", "scanned", "conditions", "leased"),
 )
+_JSON_COLUMNS: Final = [each.name for each in OPS.columns if each.kind is ColumnType.DETAILS and each.name in _COLUMNS]

@@ -55,7 +55,7 @@ STATES_MAX: Final = 1_000_000
 """Maximum visited pairs and values that one key's search may keep, beyond those of a single pass over its history. The
 operating system may kill a process that asks for too much before Python can raise MemoryError."""
 STATE_BYTES: Final = 400
-"""Approximate memory of one such pair or value."""
+"""The search needs about this many bytes for each pair or value that it keeps."""
 MEMORY_BUDGET_MB: Final = STATES_MAX * STATE_BYTES // 1_000_000
 
 

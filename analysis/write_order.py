@@ -10,9 +10,9 @@ Positions. A call at position p takes effect after the write numbered p and befo
 is at v itself. A call that saw version v of a key has a position in [v, next known number of this key). A call that
 found the key missing is below the key's first number, or where a removal explains it (answers_index.py). The parts of
 an operation (calls with one `op_id`) take effect atomically: a read's interval is the intersection of its parts'
-intervals, and nothing takes effect strictly inside the numbers of one put_many or commit. A commit's conditions must
-hold right before its first number. Known numbers are those of acknowledged writes and those that a call saw or named in
-a condition that held.
+intervals. A put_many or a commit takes consecutive numbers, and no other call takes effect between them. A commit's
+conditions must hold right before its first number. The judge knows the numbers of acknowledged writes, and those that a
+call saw or named in a condition that held.
 
 The clock. One sweep over invocations. A call's floor is the largest position of the calls that returned before it
 began. A write needs a number above its floor; a read takes the smallest position in its interval that is not below its
@@ -22,9 +22,9 @@ first, then its reads by invocation) gives an order; otherwise no order exists.
 
 Unknown outcomes. A put of unknown outcome that no read saw is left out: it need not have happened, and no answer needs
 it. A number that was seen but never acknowledged belongs to such a put, with the value seen and a floor below the
-number. Floors do not depend on this matching, so among puts of one value the lowest numbers take the puts with the
-lowest floors: if that fails, every matching does. A conditional put can have only one number, and takes it first.
-Unknown appends and deletes are left out too: an order without them is a valid order.
+number. The judge sorts the puts that wrote the same value by their floors, and hands out the numbers in that order. If
+this matching fails, all do, because no matching changes a floor. A conditional put fits only one number, and takes it
+first. Unknown appends and deletes are left out too: an order without them is a valid order.
 
 Undecided keys. A key is undecided if something left out or not recorded could explain a call that otherwise fits no
 order: a removal with an unknown number, a type refusal, an unrecorded value that matters, or a put_many of unknown

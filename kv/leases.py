@@ -19,7 +19,7 @@ import socket
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, Self, TypeVar
@@ -153,6 +153,21 @@ class Held(LeaseToken):
         if self.give_back():
             self.leases.end_soon(self, self.unused(self.id))
 
+    @contextlib.contextmanager
+    def _releasing(self) -> Iterator[None]:
+        """Wraps the request that ends the lease, and retries it in the background if no answer arrives."""
+        try:
+            yield
+        except UseAio:  # nothing was sent
+            self._is_over = self.is_given_back = False
+            _renewer.add(self)
+            raise
+        except UNREACHABLE:
+            self._end_later()
+        except BaseException:  # Ctrl-C or a cancellation: the request may not have been sent
+            self._end_later()
+            raise
+
     def _end_later(self) -> None:
         """Ends the lease in the background. The store has not confirmed its end, so others might wait for expiry."""
         self.leases.end_soon(self, self.leases.requests.end_lease(self.id).data)
@@ -179,17 +194,8 @@ class Lease(Held):
     def end(self, *, timeout_s: float | None = None) -> None:
         """Releases the lease and deletes its keys. Retries in the background if the store does not answer."""
         if self.give_back():
-            try:
+            with self._releasing():
                 self._was_taken = not self.leases.calls.wait(self.leases.requests.end_lease(self.id), timeout_s)
-            except UseAio:  # nothing was sent
-                self._is_over = self.is_given_back = False
-                _renewer.add(self)
-                raise
-            except UNREACHABLE:
-                self._end_later()
-            except BaseException:  # Ctrl-C: the request may not have been sent, or may go unanswered
-                self._end_later()
-                raise
 
     def __enter__(self) -> Self:
         return self
@@ -225,13 +231,8 @@ class AsyncLease(Held):
         """Like `Lease.end`."""
         if self.give_back():
             request = self.leases.requests.end_lease(self.id)
-            try:
+            with self._releasing():
                 self._was_taken = not await self.leases.calls.perform(request, timeout_s)
-            except UNREACHABLE:
-                self._end_later()
-            except asyncio.CancelledError:  # the request may have been withdrawn
-                self._end_later()
-                raise
 
     def may_last(self) -> bool:
         """Like `Held.may_last`, but inside a block the clock counts too: the body must be cancelled on expiry."""

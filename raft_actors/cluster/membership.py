@@ -474,12 +474,8 @@ def _unknown_if(may_be_done: bool) -> Iterator[None]:
     """Gives an error the outcome "unknown" if the leader may already have accepted the change."""
     try:
         yield
-    except MembershipError as failure:
-        if may_be_done:
-            failure.details["outcome"] = "unknown"
-            failure.message += "; a change that was under way may have been made"
-        raise
-    except UnknownGroup as gone:
-        if may_be_done:
-            raise NoLeader(f"{gone}; a change that was under way may have been made", outcome="unknown") from gone
-        raise
+    except (MembershipError, UnknownGroup) as failure:
+        if not may_be_done:
+            raise
+        kind = NoLeader if isinstance(failure, UnknownGroup) else type(failure)
+        raise kind(f"{failure}; a change that was under way may have been made", outcome="unknown") from failure

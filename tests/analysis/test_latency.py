@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raft_actors.analysis import frame_from_rows, summary
-from raft_actors.analysis.metrics import is_enough, quantiles_by
+from raft_actors.analysis.metrics import quantiles_by
 
 MS = 1_000_000
 
@@ -114,5 +114,6 @@ def test_nearest_rank_is_the_smallest_value_that_the_share_does_not_exceed(value
         return sum(value <= bound for value in values) / len(values)
 
     dumb = min(value for value in values if share_up_to(value) >= share)
-    (found,) = quantiles_by(pd.Series(values, dtype="float64"), pd.Series([0] * len(values)), 1, {"q": share})["q"]
-    assert found == dumb if is_enough(len(values), share) else pd.isna(found)
+    enough = pd.Series(values * 100, dtype="float64")  # p99 needs a hundred values; copies move no quantile
+    (found,) = quantiles_by(enough, pd.Series([0] * len(enough)), 1, {"q": share})["q"]
+    assert found == dumb

@@ -16,8 +16,6 @@ from typing import Any, Final, TypeAlias
 Act: TypeAlias = Callable[..., object]
 
 SECOND_US: Final = 1_000_000
-COUNT_BITS: Final = 30
-"""A key in the heap is a time, and below it a count of this many bits: numbers are compared faster than tuples."""
 
 
 class Process:
@@ -44,15 +42,12 @@ class Timeline:
         self.now_us = 0
         self._count = 0
         self._halted = False
-        self._heap: list[int] = []
-        self._happenings: dict[int, tuple[Process | None, Act, tuple[Any, ...]]] = {}
+        self._heap: list[tuple[int, int, Process | None, Act, tuple[Any, ...]]] = []
 
     def after(self, delay_us: int, process: Process | None, act: Act, *arguments: Any) -> None:
         """`act(*arguments)` happens to the process, `delay_us` from now, if it still lives then."""
         self._count += 1
-        key = (self.now_us + delay_us) << COUNT_BITS | self._count
-        self._happenings[key] = process, act, arguments
-        heappush(self._heap, key)
+        heappush(self._heap, (self.now_us + delay_us, self._count, process, act, arguments))
 
     def play(self, happenings_max: int) -> bool:
         """One thing after the other happens, until one of them says `halt`. False: none did; so many have happened, or
@@ -62,9 +57,7 @@ class Timeline:
         for _ in range(happenings_max):
             if not heap:
                 return False
-            key = pop(heap)
-            self.now_us = key >> COUNT_BITS
-            process, act, arguments = self._happenings.pop(key)
+            self.now_us, _, process, act, arguments = pop(heap)
             if process is None:
                 act(*arguments)
             elif process.alive:
