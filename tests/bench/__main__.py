@@ -48,6 +48,8 @@ from tests.bench.snapshot import growth, missing_memory, run_pause
 from tests.bench.soak import CONFIG as SOAK_CONFIG
 from tests.bench.soak import Load, Soak, run_soak
 from tests.bench.stores import fresh_store
+from tests.bench.suite import COLUMNS as COLUMNS_OF_SUITE
+from tests.bench.suite import run_suite
 from tests.bench.transfer import missing as missing_for_transfer
 from tests.bench.transfer import run_restart, run_transfer
 
@@ -126,6 +128,13 @@ def coordination(record: Path | None) -> None:
 def against(base: str, turns: int, seconds: float) -> None:
     """The present files against another COMMIT, in turns: puts per second, latency, CPU time."""
     click.echo(rows_text(run_against(base, turns, seconds, _say), "table", COLUMNS))
+
+
+@main.command(cls=Question)
+@click.argument("commit")
+def suite(commit: str) -> None:
+    """CPU time of `make test` at COMMIT, by part, summed over all processes."""
+    click.echo(rows_text(run_suite(commit, _say), "table", COLUMNS_OF_SUITE))
 
 
 @main.command(cls=Question)

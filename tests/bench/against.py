@@ -39,7 +39,7 @@ def run_against(base: str, turns: int, seconds: float, say: Callable[[str], obje
     of_base: list[Turn] = []
     of_here: list[Turn] = []
     here = Path(__file__).resolve().parents[2]
-    with _checkout(here, base) as there:
+    with checkout(here, base) as there:
         for turn in range(turns):
             pairs = [(there, of_base), (here, of_here)]
             for tree, measured in pairs if turn % 2 == 0 else reversed(pairs):
@@ -62,7 +62,7 @@ def rows(of_base: Sequence[Turn], of_here: Sequence[Turn]) -> list[dict[str, Any
 
 
 @contextmanager
-def _checkout(repository: Path, commit: str) -> Iterator[Path]:
+def checkout(repository: Path, commit: str) -> Iterator[Path]:
     """The files of this commit, in a folder that goes afterwards."""
     folder = fresh_directory("base")
     tree = folder / "tree"

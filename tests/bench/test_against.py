@@ -65,7 +65,7 @@ def repository(tmp_path: Path) -> Path:
 
 
 def test_the_other_commits_files_are_there_meanwhile(repository: Path) -> None:
-    with against._checkout(repository, "HEAD~1") as tree:
+    with against.checkout(repository, "HEAD~1") as tree:
         assert (tree / "file").read_text() == "old"
     assert not tree.parent.exists()
     listed = subprocess.run(
@@ -75,5 +75,5 @@ def test_the_other_commits_files_are_there_meanwhile(repository: Path) -> None:
 
 
 def test_a_commit_that_is_not_there_is_named(repository: Path) -> None:
-    with pytest.raises(click.ClickException, match="nowhere"), against._checkout(repository, "nowhere"):
+    with pytest.raises(click.ClickException, match="nowhere"), against.checkout(repository, "nowhere"):
         pass
