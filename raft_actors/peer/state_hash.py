@@ -66,10 +66,13 @@ class OwnChains:
     def computed(self, checkpoint: Checkpoint) -> Checkpoint | None:
         """Record our own checkpoint. Returns the agreed checkpoint if it differs: this member must then fail."""
         agreed = self._agreed.get(checkpoint.index)
-        if agreed is not None:
-            return None if agreed == checkpoint.chain else Checkpoint(index=checkpoint.index, chain=agreed)
-        self._computed[checkpoint.index] = checkpoint.chain
-        _forget_oldest(self._computed)
+        if agreed is None:
+            self._computed[checkpoint.index] = checkpoint.chain
+            _forget_oldest(self._computed)
+        elif agreed != checkpoint.chain:
+            return Checkpoint(index=checkpoint.index, chain=agreed)
+        elif self.confirmed is None or self.confirmed.index < checkpoint.index:
+            self.confirmed = checkpoint  # this member lagged, and heard of the agreement first
         return None
 
     def agreed(self, checkpoint: Checkpoint) -> bool:
@@ -191,6 +194,7 @@ class ChainWatch:
             if self._own.computed(checkpoint) is not None:
                 self._differs(checkpoint)
                 return
+            self._vouch_if_confirmed(checkpoint)
         if news:
             self.report()
 
@@ -228,9 +232,13 @@ class ChainWatch:
         self._agreed(agreed)
 
     def _agreed(self, checkpoint: Checkpoint) -> None:
-        if not self._own.agreed(checkpoint):
+        if self._own.agreed(checkpoint):
+            self._vouch_if_confirmed(checkpoint)
+        else:
             self._differs(checkpoint)
-        elif self._own.confirmed == checkpoint and checkpoint.index > self._copied_to:
+
+    def _vouch_if_confirmed(self, checkpoint: Checkpoint) -> None:
+        if self._own.confirmed == checkpoint and checkpoint.index > self._copied_to:
             # The state is confirmed correct, so from here on it counts as this member's own computation.
             self._computed_by = self._state.directory_id
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from raft_actors.application.peer_protocol import Checkpoint
-from raft_actors.core.types import DirectoryId, LogIndex
-from raft_actors.peer.state_hash import KEPT_MAX, ChainComparison, OwnChains
-from tests.core.builders import directory
+import pytest
+
+from raft_actors.application.peer_protocol import Checkpoint, ClusterId, Provenance
+from raft_actors.core.types import DirectoryId, LogIndex, MemberId
+from raft_actors.peer.state_hash import KEPT_MAX, ChainComparison, ChainReport, ChainWatch, OwnChains
+from tests.core.builders import directory, restored
 
 RIGHT, WRONG = b"right", b"wrong"
 FIVE = [directory(number) for number in range(1, 6)]
@@ -130,6 +132,35 @@ class TestCopies:
         assert report(comparison, FIVE[3], at(1024), FIVE)
 
 
+class NoPorts:
+    """A follower that knows no leader sends nothing, and one with the agreed chain does not fail."""
+
+    def report_chains(self, to: MemberId, report: ChainReport) -> None:
+        raise AssertionError(report)
+
+    def failed(self, why: str) -> None:
+        raise AssertionError(why)
+
+
+class TestACopyThatLags:
+    """It hears of an agreement before its application has reached that index."""
+
+    @pytest.mark.parametrize(("copied_to", "is_own"), [(1000, True), (1024, False)])
+    def test_counts_for_itself_once_it_has_computed_an_agreed_chain(self, copied_to: int, is_own: bool) -> None:
+        state, origin = restored().state, directory(9)
+        watch = ChainWatch(state, NoPorts())
+        watch.attached(LogIndex(copied_to), Provenance(computed_by=origin, agreed=None))
+        cluster_id = ClusterId(state.cluster_id)
+        watch.reported(
+            ChainReport(
+                cluster_id=cluster_id, directory_id=origin, computed_by=origin, agreed=True, checkpoints=(at(1024),)
+            )
+        )
+        assert watch.provenance().computed_by == origin
+        watch.computed([at(1024)])
+        assert watch.provenance().computed_by == (state.directory_id if is_own else origin)
+
+
 class TestOwn:
     def test_what_is_not_agreed_is_reported_again_and_again(self) -> None:
         own = OwnChains()
@@ -172,6 +203,15 @@ class TestOwn:
         assert own.agreed(at(1024))
         assert own.computed(at(1024)) is None
         assert own.computed(at(1024, WRONG)) == at(1024)
+
+    def test_a_member_that_lagged_tells_another_leader_what_was_agreed_too(self) -> None:
+        own = OwnChains()
+        own.agreed(at(1024))
+        own.agreed(at(2048))
+        for index in (1024, 2048, 1024):  # its application restarts, and applies the log again
+            own.computed(at(index))
+        own.reopen()
+        assert own.open() == (at(2048),)
 
     def test_what_is_kept_is_bounded(self) -> None:
         own = OwnChains()
