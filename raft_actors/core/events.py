@@ -138,6 +138,13 @@ class SnapshotStored:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class CompactionRequested:
+    """The log is too large: it is to begin at the newest snapshot instead of the one before (ADR 10)."""
+
+    now_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class AddMember:
     """Add a directory at a place as a non-voter: it receives entries, but counts towards no majority.
 
@@ -215,5 +222,6 @@ Event: TypeAlias = (
     | IncarnationEnded
     | StepDownRequested
     | SnapshotStored
+    | CompactionRequested
     | Question
 )

@@ -21,7 +21,8 @@ there. If only the newest snapshot counted, a follower under load would fetch on
 Everything acknowledged is durable: the file before the core learns of it, and the log or the reset before the reply
 leaves (`SendReply.after`).
 
-The log begins at the snapshot before the newest (ADR 10), which leaves slow members a snapshot's worth of entries.
+The log begins at the snapshot before the newest (ADR 10), which leaves slow members a snapshot's worth of entries. An
+idle log that is too large for that begins at the newest.
 """
 
 from __future__ import annotations
@@ -132,8 +133,14 @@ def snapshot_stored(state: State, snapshot: SnapshotMeta, out: list[Effect]) -> 
     # Otherwise no correct leader sent it: it conflicts with committed entries (Leader Completeness, Raft §5.4).
 
 
+def compact_to_newest(state: State, out: list[Effect]) -> None:
+    """Forget what the newest snapshot covers. It is durable, and all that it covers is committed."""
+    if state.snapshot is not None and state.log.base.index < state.snapshot.last.index:
+        _compact(state, state.snapshot.last.index, out)
+
+
 def _compact(state: State, to: LogIndex, out: list[Effect]) -> None:
-    """Forget what the older snapshot covers. Members that would have needed it are offered the newer one."""
+    """Forget what a durable snapshot covers. Members that would have needed it are offered the newest one."""
     state.log.compact(to)
     state.configurations.compacted(to)
     out.append(Compact(to=to))

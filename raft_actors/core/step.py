@@ -23,6 +23,7 @@ from raft_actors.core import (
 from raft_actors.core.effects import Dropped, DropReason, Effect, Refuse
 from raft_actors.core.events import (
     ChangeRequested,
+    CompactionRequested,
     Durable,
     ElectionTimedOut,
     Event,
@@ -116,6 +117,8 @@ def _dispatch(state: State, event: Event, out: list[Effect]) -> None:
                 incarnations.incarnation_ended(state, incarnation, out)
         case SnapshotStored(snapshot=snapshot):
             snapshotting.snapshot_stored(state, snapshot, out)
+        case CompactionRequested():
+            snapshotting.compact_to_newest(state, out)
         case ChangeRequested():
             membership.change_membership(state, event, out)
         case TransferRequested(question_id=question_id, to=target, now_ms=now_ms):

@@ -232,6 +232,8 @@ class PeerEngine:
         self.snapshots.look(
             now_ms, applied_index=self.feed.applied_index if may_take else None, log_bytes=self.log_bytes
         )
+        if self.snapshots.needs_compaction(self.log_bytes, now_ms):
+            self.handle(events.CompactionRequested(now_ms=now_ms))
 
     # -- the application ----------------------------------------------------------------------------------------------
 
@@ -336,6 +338,7 @@ class PeerEngine:
                 if (stored := self.snapshots.offered(effect, now_ms)) is not None:
                     self._internal.append(events.SnapshotStored(now_ms=now_ms, snapshot=stored))
             case effects.Compact(to=to):
+                self.snapshots.compacting()
                 self._ports.compact(to)
             case effects.StateReplaced(snapshot=snapshot):
                 self._ports.note("state_replaced", {"index": snapshot.last.index})

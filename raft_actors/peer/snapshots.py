@@ -18,6 +18,9 @@ The argument.
 - Every job ends. A job that receives nothing for PATIENCE_MS is abandoned, whatever the application or the other peer
   does (only the disk has no timeout). Retries back off after each failure, and no job starts before the previous job's
   file is reported ended. An offered snapshot takes priority over a local snapshot.
+- An idle log shrinks to its target size. A burst of writes beside a slow snapshot leaves it larger, and no further
+  growth comes to trigger the next snapshot. So that snapshot is taken anyway. If the newest snapshot covers the whole
+  log, there is no next one to take, and the log is compacted up to the newest.
 """
 
 from __future__ import annotations
@@ -95,6 +98,8 @@ SLICES_AHEAD_MAX: Final = 2
 """Most slices received but not yet written: one is written while the next is in transit."""
 SMALL_STATE_BYTES: Final = 64 * 1024
 """A state up to this size takes no longer to write than an empty state."""
+IDLE_MS: Final = 250
+"""A log without a write for this long is idle."""
 OFFERS_APART: Final = 4
 """Number of heartbeat intervals after which an offer expires unless it is repeated."""
 
@@ -161,6 +166,10 @@ class SnapshotManager:
             self._covered_bytes = max(0, log_bytes - state.log.size_of_last(held))
         self._state_bytes = 0
         """Size of the newest snapshot that this process wrote; 0 before the first."""
+        self._written: tuple[WriteSeq, int] | None = None
+        """The newest write to the log, and when `look` first saw it."""
+        self._compactions = 0
+        """Compactions that the disk has not finished; until then the log's size says nothing."""
         self._job: Job | None = None
         self._jobs = state.incarnation.start_count << 32
         """The last job number. Unique across restarts, so late slices meant for an earlier process are ignored."""
@@ -223,6 +232,8 @@ class SnapshotManager:
 
     def look(self, now_ms: int, *, applied_index: LogIndex | None, log_bytes: int) -> None:
         """Advance or start a job; called on every tick. `applied_index` is None if no application may be asked."""
+        if self._written is None or self._written[0] != self._state.write_seq:
+            self._written = self._state.write_seq, now_ms
         job = self._job
         if job is not None:
             self._look_after(job, now_ms)
@@ -243,21 +254,33 @@ class SnapshotManager:
         if now_ms < self._taking.not_before_ms or not self._stored_index < applied_index <= self._state.commit_index:
             return False
         is_wanted = any(index <= applied_index for index in self._wanted.values())
-        return is_wanted or self.behind(log_bytes) >= self._growth_bytes()
+        has_grown = self.behind(log_bytes) >= self._target_bytes() // 2
+        return is_wanted or has_grown or self._is_idle_and_too_large(log_bytes, now_ms)
+
+    def needs_compaction(self, log_bytes: int, now_ms: int) -> bool:
+        """Whether the log is idle and too large, and only a compaction up to the newest snapshot can shrink it."""
+        log, snapshot = self._state.log, self._state.snapshot
+        if snapshot is None or not log.base.index < snapshot.last.index == log.last.index:
+            return False
+        # The target depends on the state's size, which a process learns from its first snapshot.
+        return self._state_bytes > 0 and self._is_idle_and_too_large(log_bytes, now_ms)
+
+    def _is_idle_and_too_large(self, log_bytes: int, now_ms: int) -> bool:
+        is_idle = self._written is not None and now_ms - self._written[1] >= IDLE_MS
+        return is_idle and not self._compactions and log_bytes > self._target_bytes()
 
     def behind(self, log_bytes: int) -> int:
         """Returns roughly how many of `log_bytes` come after the newest snapshot."""
         return log_bytes - self._covered_bytes
 
-    def _growth_bytes(self) -> int:
-        """Returns the log growth between two snapshots: half the log's target size, because the log begins at the
-        snapshot before the newest. If the state is larger than that target, and not small, returns half the state's
-        size: a snapshot writes the whole state, so snapshots then write at most twice as much as the log. The result is
-        capped so that the log never fills up.
+    def _target_bytes(self) -> int:
+        """Returns the log's target size. Snapshots are half of it apart: the log begins at the one before the newest.
+
+        The target is `snapshot_log_bytes`, or the state's size if that is larger and not small: a snapshot writes the
+        whole state, so snapshots then write about twice as much as the log. It is capped so that the log never fills.
         """
         large = self._state_bytes if self._state_bytes > SMALL_STATE_BYTES else 0
-        keep_near = max(self._config.snapshot_log_bytes, large)
-        return min(keep_near // 2, self._config.log_bytes_max // 4)
+        return min(max(self._config.snapshot_log_bytes, large), self._config.log_bytes_max // 2)
 
     def _begin(self, source: MemberId | None, now_ms: int) -> Job:
         self._jobs += 1
@@ -380,8 +403,13 @@ class SnapshotManager:
             job.naming = True
             self._ports.file(NameSnapshot(job=job.number))
 
+    def compacting(self) -> None:
+        """The core has ordered a compaction; `compacted` follows."""
+        self._compactions += 1
+
     def compacted(self, removed_bytes: int) -> None:
         """The log's files became smaller by this much."""
+        self._compactions -= 1
         self._covered_bytes = max(0, self._covered_bytes - removed_bytes)
         if self._job is not None:
             self._job.log_bytes = max(0, self._job.log_bytes - removed_bytes)

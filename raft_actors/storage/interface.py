@@ -112,7 +112,7 @@ class Storage(Protocol):
     def compact(self, to: LogIndex) -> None:
         """Forget entries up to and including `to`, the index of a durable snapshot, and the snapshots before that one.
 
-        Raises `StorageFailed` only if an earlier failure has stopped the storage.
+        Raises `StorageFailed`.
         """
 
     def close(self) -> None:

@@ -24,9 +24,10 @@ unreachable from the head. So after SIGKILL, recovery, an answer and a power cut
 segment, synced. A file with an empty opening and no group adds nothing: its successor inherits its `continues`, so idle
 starts leave one file behind, not many.
 
-**Compaction** removes files, and does nothing else: a later file begins at or below what a durable snapshot covers, and
-a start can read from there (recovery.py). Which of the earlier ones are left, or come back, makes no difference; so
-nothing is synced.
+**Compaction** removes files: a later file begins at or below what a durable snapshot covers, and a start can read from
+there (recovery.py). Which of the earlier ones are left, or come back, makes no difference; so no removal is synced. If
+the snapshot covers the whole log and the last segment is full, the next segment is created and marked first, as by an
+idle start. The full one can then go too, however large its last group was.
 """
 
 from __future__ import annotations
@@ -169,6 +170,7 @@ class FileStorage:
         """Remove the files that hold only entries up to and including `to`, and older snapshots than that one.
 
         `to` is the index of a durable snapshot. A file that cannot be removed stays until the next compaction.
+        Raises `StorageFailed`.
         """
         self._require_usable()
         self._state.compact(to)
@@ -178,6 +180,9 @@ class FileStorage:
         except OSError:
             return
         assert to in snapshots, f"compaction to {to}, and the snapshots are {list(snapshots)}"
+        if to == self._state.last.index and self._is_segment_full:
+            self._next_segment(self._state.hard_state, self._state.last)
+            self.mark_synced()
         first = first_needed(self._log_files, to)
         stays = [each for each in self._log_files[:first] if not self._remove(segment_name(each.number))]
         self._log_files[:first] = stays
@@ -267,6 +272,15 @@ class FileStorage:
         self._end = Position(number, size, chain)
         self._log_files.append(LogFile(number=number, size=0, before=before))
 
+    @property
+    def _is_segment_full(self) -> bool:
+        return self._has_groups and self._end.offset >= self._segment_bytes_max
+
+    def _next_segment(self, hard_state: HardState, before: EntryId) -> None:
+        self._log_files[-1].size = self._end.offset
+        self._create_segment(self._end.segment + 1, hard_state, before, self._end, 0)
+        self._marked, self._has_groups = False, False
+
     def _close_segment(self) -> None:
         descriptor, self._descriptor = self._descriptor, None
         if descriptor is not None:
@@ -282,9 +296,8 @@ class FileStorage:
         except ImpossibleRecord as refusal:
             self._failure = f"it was asked to write what cannot follow: {refusal}"
             raise AssertionError(self._failure) from refusal
-        if self._has_groups and self._end.offset >= self._segment_bytes_max:
-            self._log_files[-1].size = self._end.offset
-            self._create_segment(self._end.segment + 1, hard_state, before, self._end, 0)
+        if self._is_segment_full:
+            self._next_segment(hard_state, before)
         directory_id = self._directory.identity.directory_id
         self._append(*encode_group(directory_id, self._end, before, self._state.last, records))
         self._marked, self._has_groups = False, True

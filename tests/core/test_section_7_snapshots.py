@@ -16,6 +16,7 @@ from raft_actors.core.effects import (
     SendReply,
     StateReplaced,
 )
+from raft_actors.core.events import CompactionRequested
 from raft_actors.core.messages import AppendEntriesReply, InstallSnapshotReply
 from raft_actors.core.snapshotting import snapshot_of
 from raft_actors.core.types import GENESIS_ID, EntryId, Role
@@ -58,6 +59,14 @@ class TestWhatTheLogForgets:
         assert only(peer.stored(snapshot(1, 9)), Compact).to == 5
         assert peer.state.log.base == EntryId(1, 5)
         assert peer.state.log.entry_at(6) == TEN[5]
+
+    def test_on_request_it_begins_at_the_newest_and_no_later(self):
+        peer, request = leader_of_all(log=TEN), CompactionRequested(now_ms=0)
+        assert not some(peer.do(request), Compact), "there is no snapshot"
+        peer.stored(snapshot(1, 9))
+        assert only(peer.do(request), Compact).to == 9
+        assert (peer.state.log.base, peer.state.log.entry_at(10)) == (EntryId(1, 9), TEN[9])
+        assert not some(peer.do(request), Compact)
 
     def test_an_older_or_equal_one_changes_nothing(self):
         peer = compacted_leader()

@@ -92,6 +92,12 @@ class Bench:
         self.applied = index
         return self
 
+    def compacted(self, removed_bytes: int) -> Bench:
+        """A compaction is ordered and done."""
+        self.manager.compacting()
+        self.manager.compacted(removed_bytes)
+        return self
+
     def taking(self) -> Bench:
         """One of our own application has been asked for."""
         self.log_bytes += DUE

@@ -8,7 +8,7 @@ from raft_actors.config import RaftConfig
 from raft_actors.core.effects import FetchSnapshot
 from raft_actors.core.types import EntryId
 from raft_actors.peer.snapshot_files import FileStep, NameSnapshot
-from raft_actors.peer.snapshots import PATIENCE_MS, RETRY_MS, SMALL_STATE_BYTES
+from raft_actors.peer.snapshots import IDLE_MS, PATIENCE_MS, RETRY_MS, SMALL_STATE_BYTES
 from tests.core.builders import append, entry, follower, last_of, log_of, offer, only, restored, snapshot
 from tests.peer.snapshot_bench import DEADLINE_MS, DUE, TEN, Bench
 
@@ -203,20 +203,20 @@ class TestHowLargeTheLogMayGrow:
     def test_a_compaction_makes_the_log_smaller_and_not_the_next_one_later(self) -> None:
         bench = Bench().taking()
         bench.complete()
-        bench.manager.compacted(DUE - 100)
+        bench.compacted(DUE - 100)
         assert self.due_at(bench) == 100 + DUE
 
     def test_nor_does_one_that_comes_while_the_next_one_is_taken(self) -> None:
         """The disk may be slow, and the next snapshot begin before the log was cut behind the last one."""
         bench = Bench().taking()
-        bench.manager.compacted(400)
+        bench.compacted(400)
         bench.log_bytes -= 400
         bench.complete()
         assert self.due_at(bench) == DUE - 400 + DUE
 
     def test_a_compaction_of_more_than_is_covered_leaves_nothing(self) -> None:
         bench = Bench()
-        bench.manager.compacted(10 * DUE)
+        bench.compacted(10 * DUE)
         assert self.due_at(bench) == DUE
 
     def test_a_state_larger_than_that_is_written_down_as_much_more_rarely(self) -> None:
@@ -251,3 +251,56 @@ class TestHowLargeTheLogMayGrow:
 
     def test_and_without_a_snapshot_all_of_it_does(self) -> None:
         assert Bench(log_bytes=DUE).look().asks, "all of this log lies behind the genesis"
+
+
+class TestAnIdleLog:
+    """A burst of writes beside a slow snapshot leaves a large log, and nothing more is written (ADR 10)."""
+
+    def after_a_burst(self, *, snapshot_at: int) -> Bench:
+        """Ten entries in a log of five times the target, which the newest snapshot seems to cover."""
+        bench = Bench().commits(snapshot_at)
+        bench.log_bytes = 10 * DUE
+        stored = bench.look().complete(last=EntryId(1, snapshot_at))
+        assert stored is not None
+        bench.peer.stored(stored)
+        bench.ports.asked.clear()
+        return bench.commits(10)
+
+    def needs_compaction(self, bench: Bench) -> bool:
+        return bench.manager.needs_compaction(bench.log_bytes, bench.now_ms)
+
+    def test_gets_another_snapshot_if_anything_was_applied_since(self) -> None:
+        bench = self.after_a_burst(snapshot_at=9)
+        assert not bench.look(IDLE_MS - 1).asks
+        assert bench.look(1).asks
+        assert not self.needs_compaction(bench), "the older snapshot stays while the next one can shrink the log"
+
+    def test_is_compacted_to_the_newest_if_that_covers_all(self) -> None:
+        bench = self.after_a_burst(snapshot_at=10)
+        assert not self.needs_compaction(bench.look(IDLE_MS - 1))
+        assert self.needs_compaction(bench.look(1))
+        assert not bench.asks
+
+    @pytest.mark.parametrize("snapshot_at", [9, 10])
+    def test_is_left_alone_at_its_target_size(self, snapshot_at: int) -> None:
+        bench = self.after_a_burst(snapshot_at=snapshot_at).compacted(8 * DUE)
+        bench.log_bytes = 2 * DUE
+        assert not bench.look(IDLE_MS).asks
+        assert not self.needs_compaction(bench)
+
+    @pytest.mark.parametrize("snapshot_at", [9, 10])
+    def test_is_not_judged_before_the_disk_has_compacted_it(self, snapshot_at: int) -> None:
+        bench = self.after_a_burst(snapshot_at=snapshot_at)
+        bench.manager.compacting()
+        assert not bench.look(10 * IDLE_MS).asks
+        assert not self.needs_compaction(bench)
+
+    def test_a_write_ends_its_idleness(self) -> None:
+        bench = self.after_a_burst(snapshot_at=9).look(IDLE_MS - 1)
+        bench.peer.ask(append(1, last_of(TEN), [entry(1, 11)]))
+        assert not bench.look(1).look(IDLE_MS - 1).asks
+        assert bench.look(1).asks
+
+    def test_a_start_keeps_the_older_snapshot_because_the_state_may_be_as_large_as_the_log(self) -> None:
+        bench = Bench(restored(log=TEN[4:], base=EntryId(1, 4), taken=snapshot(1, 10)), log_bytes=10 * DUE, applied=10)
+        assert not self.needs_compaction(bench.look().look(IDLE_MS))

@@ -94,7 +94,11 @@ class DiskDaemon:
     def _compacted(self) -> None:
         to, process = self._compacting, self._process
         assert to is not None, "a compaction ended that had not begun"
-        process.storage.compact(to)
+        try:
+            process.storage.compact(to)
+        except StorageFailed:
+            self._member.disk_failed()
+            return
         self._compacting = None
         self._world.checks.compacted(process.engine.state.directory_id, to)
         self._world.watch.count("log compacted")

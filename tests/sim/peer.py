@@ -19,6 +19,7 @@ from raft_actors.application.slices import SliceRequest
 from raft_actors.core.effects import Persist, Record
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.events import (
+    CompactionRequested,
     Event,
     HelloReceived,
     IncarnationEnded,
@@ -79,6 +80,8 @@ class WatchedEngine(PeerEngine):
     def handle(self, event: Event) -> None:
         if type(event) is SnapshotStored:
             self._world.watch.snapshot_stored(self.state, event.snapshot)
+        if type(event) is CompactionRequested:
+            self._world.watch.count("idle log compacted to the newest snapshot")
         if type(event) is ReplyReceived:
             observed = self._world.watch.before_reply(self.state, event)
             PeerEngine.handle(self, event)

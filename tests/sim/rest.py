@@ -32,6 +32,8 @@ STILL_HAPPENINGS: Final = 200_000
 """So many happenings without an event of any peer are no world any more."""
 WRITE_TIMEOUT_MS: Final = 20_000
 """Of the writes and reads that are demanded in the end."""
+EMPTY_LOG_BYTES: Final = 300
+"""A log without entries still has a file with a header and a mark."""
 
 Lack: TypeAlias = Callable[[], str | None]
 """What is not as it should be in the end, or None."""
@@ -64,6 +66,7 @@ class Rest:
             self._until(self._lacking_members)
         self.come()
         self._until(self._lacking_calm)
+        self._until(self._lacking_small_logs)
         led, reasons = self._world.checks.newest_led, self._reasons_to_go()
         self._demand_snapshots()
         self._demand("get", [*self._world.keys.in_use, *self._world.keys.given_up])
@@ -123,6 +126,15 @@ class Rest:
                     f"applied {host.applied_index} of {committed}"
                 )
         return None if len(ends) == 1 else f"logs differ: {sorted(ends)}"
+
+    def _lacking_small_logs(self) -> str | None:
+        """An idle log shrinks to `snapshot_log_bytes`, however the writes and snapshots before were timed (ADR 10)."""
+        for member in self._world.whole_members():
+            target = self._world.config_of(member.member_id).snapshot_log_bytes
+            limit = max(target, self._world.options.segment_bytes_max, EMPTY_LOG_BYTES)  # only whole files go
+            if member.peer is not None and member.peer.storage.log_bytes > limit:
+                return f"member {member.member_id} has a log of {member.peer.storage.log_bytes} bytes, not {limit}"
+        return None
 
     def _lacking_end(self) -> str | None:
         """Every transfer of leadership ends, one way or the other (dissertation §3.10)."""

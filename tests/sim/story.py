@@ -11,6 +11,7 @@ from typing import Final
 
 from raft_actors.core.events import (
     ChangeRequested,
+    CompactionRequested,
     Durable,
     ElectionTimedOut,
     Event,
@@ -75,6 +76,8 @@ def _event(event: Event) -> str:
             return f"{member_id} is said to have ended, start {incarnation.start_count}"
         case SnapshotStored(snapshot=snapshot):
             return f"snapshot {place(snapshot.last)} is durable"
+        case CompactionRequested():
+            return "is asked to compact its log"
         case StepDownRequested(why=why):
             return f"is asked to step down: {why}"
         case ChangeRequested(question_id=question_id, change=change, made_for=made_for):

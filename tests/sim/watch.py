@@ -73,6 +73,7 @@ MUST_BE_SEEN: Final = (
     "transfer's source died",
     "log reset to a snapshot",
     "log compacted",
+    "idle log compacted to the newest snapshot",
     "application restored from a snapshot",
     "application cut off behind a compaction",
     "state chain agreed",

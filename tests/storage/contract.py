@@ -209,6 +209,20 @@ class StorageContract:
         storage.write([append(command(4, 41))])
         assert self.again(storage).recovered.entries[-1] == command(4, 41)
 
+    def test_compaction_of_everything_leaves_nothing_of_a_large_last_group(self):
+        storage = self.with_entries(0)
+        storage.write([append(*(command(1, index, 100) for index in range(1, 41))), vote(4, OTHER)])
+        take_snapshot(storage, 1, 40)
+        storage.compact(LogIndex(40))
+        assert storage.log_bytes < 300
+        for _ in range(2):
+            storage = self.again(storage)
+            found = storage.recovered
+            assert (found.base.index, found.entries, found.hard_state) == (40, (), vote(4, OTHER))
+            assert found.genesis == GENESIS
+        storage.write([append(command(4, 41))])
+        assert self.again(storage).recovered.entries == (command(4, 41),)
+
     def test_compaction_again_and_again_leaves_a_log_of_bounded_size(self):
         storage = self.with_entries(0)
         sizes = []
