@@ -109,8 +109,8 @@ def check_run(
     if longest.judgement is Judgement.ILLEGAL:
         return longest
     doubt = (
-        f"clients ran on several machines, whose clocks agree to {bound_ns / 1e6:.2f} ms, and calls that are closer "
-        "decide: run all clients on one machine"
+        f"clients ran on several machines, whose clocks agree to {bound_ns / 1e6:.2f} ms, and the verdict depends on "
+        "calls closer together than that: run all clients on one machine"
     )
     return replace(longest, judgement=Judgement.UNKNOWN, reasons=(*longest.reasons, doubt))
 
@@ -150,7 +150,7 @@ def _judged(run: Run, *, time_budget_s: float, states_max: int, progress: Progre
         gaps.append(f"{count} client processes were killed, or still at work at the end: what they did last has no row")
     if gaps and faults:
         faults = [f"that may be why {len(faults)} things look wrong, the first of them: {faults[0]}"]
-    doubts = [f"key {v.key!r:.80}: no judge decided it, {_advice(v, states_max)}" for v in undecided]
+    doubts = [f"key {v.key!r:.80}: no checker reached a verdict, {_advice(v, states_max)}" for v in undecided]
     if blind_reads:
         doubts.append(f"{blind_reads} reads name no keys: what they saw is not judged")
     if not any(call.outcome is Outcome.OK for call in calls):
@@ -190,7 +190,7 @@ def _in_order(run: Run, counts: pd.Series[int], gaps: list[str]) -> RunVerdict:
     )
 
 
-_NOTHING_TOLD: Final = "nobody was told anything that could be judged: record a run in which operations are answered"
+_NOTHING_TOLD: Final = "no operation has a result that can be checked: record a run in which operations are answered"
 
 
 def run_calls(run: Run) -> list[Call]:

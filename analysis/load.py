@@ -264,11 +264,11 @@ def _read_meta(directory: Path) -> dict[str, Any]:
     try:
         meta = json.loads(path.read_bytes())
     except FileNotFoundError:
-        raise NotARun(f"{directory} is no run, it has no {META_FILE}; give the directory of a run") from None
+        raise NotARun(f"{directory} is not a run, it has no {META_FILE}; give the directory of a run") from None
     except ValueError as error:
         raise RunDamaged(f"{path} is not JSON ({error})") from error
     if not isinstance(meta, dict) or type(meta.get("format")) is not int:
-        raise NotARun(f"{directory} is no run, its {META_FILE} has no format; give the directory of a run")
+        raise NotARun(f"{directory} is not a run, its {META_FILE} has no format; give the directory of a run")
     if meta["format"] > RUN_FORMAT:
         raise NewerRunFormat(
             f"{directory} has format {meta['format']}, this version reads up to {RUN_FORMAT}; update raft-actors"
@@ -354,7 +354,7 @@ def _series(column: Column, values: pd.Series[Any], where: str) -> pd.Series[Any
     try:
         return _typed(column, values)
     except (ValueError, TypeError, OverflowError) as error:
-        raise RunDamaged(f"{where}: values that are no {column.kind.value} ({error})") from error
+        raise RunDamaged(f"{where}: values that are not of type {column.kind.value} ({error})") from error
 
 
 def _typed(column: Column, values: pd.Series[Any]) -> pd.Series[Any]:

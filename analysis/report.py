@@ -42,7 +42,7 @@ NS_COLUMNS: Final = ("t_start", "t_leader", "last_ok_before", "first_ok_after")
 """Columns in nanoseconds that are shown in seconds."""
 AT_ONCE_S: Final = 0.1
 OPERATIONS_NOTE: Final = (
-    "Latencies are of acknowledged operations. A quantile that too few are behind is left out: a p99 needs a hundred."
+    "Latencies are of acknowledged operations. A quantile with too few samples is left out: a p99 needs a hundred."
 )
 FAULTS_NOTE: Final = (
     "gap: the longest time until the next fault in which writes or reads waited and none was answered. detect, elect, "
@@ -52,9 +52,9 @@ INTERNAL: Final = ("boot_id", "format", "monotonic_start_ns", "t_end", "utc_star
 """Fields of meta.json that the page shows in another form, or that mean nothing to a reader."""
 TONES: Final = {"faster": "good", "slower": "bad"}
 SENTENCES: Final = {
-    Judgement.OK: ("good", "All that clients were told has an order."),
-    Judgement.ILLEGAL: ("bad", "What clients were told has no order: the store lost or mixed something up."),
-    Judgement.UNKNOWN: ("open", "Whether all that clients were told has an order could not be decided."),
+    Judgement.OK: ("good", "The history is linearizable: one order of the operations explains all results."),
+    Judgement.ILLEGAL: ("bad", "The history is not linearizable: the store lost or mixed something up."),
+    Judgement.UNKNOWN: ("open", "Whether the history is linearizable could not be decided."),
 }
 
 PAGE: Final = Template(r"""<!doctype html>
@@ -118,7 +118,7 @@ def write_report(run: Run, verdict: RunVerdict, path: Path) -> None:
         *_shown_fault(verdict),
         _picture("What happened", overview(run)),
         _table("Operations", summary(run.ops), OPERATIONS_NOTE) if len(run.ops) else "",
-        _table("The open loop's, timed from when the client began them", summary(begun)) if len(begun) else "",
+        _table("Open-loop operations, timed from when the client began them", summary(begun)) if len(begun) else "",
         _table("Faults, and what each cost", faults, FAULTS_NOTE) if len(faults) else "",
         _table("Changes of leader", changes) if len(changes) else "",
         _table("Elections", elected) if len(elected) else "",
@@ -150,7 +150,9 @@ def write_comparison(one: Run, other: Run, path: Path) -> None:
     facts = [conditions(run, named=False).split(", ") for run in runs.values()]
     if facts[0] != facts[1]:
         differing = [", ".join(fact for fact in each if fact not in facts[1 - at]) for at, each in enumerate(facts)]
-        findings.append(("open", f"They were not made alike: {' against '.join(each or '-' for each in differing)}."))
+        findings.append(
+            ("open", f"The runs had different conditions: {' against '.join(each or '-' for each in differing)}.")
+        )
     findings += [("open", f"Run {name}: {sentence}.") for name, run in runs.items() for sentence in run.gaps]
     parts = [
         _table("Latency of acknowledged operations", table) if len(table) else "",
@@ -182,7 +184,7 @@ def _findings(run: Run, verdict: RunVerdict, faults: pd.DataFrame) -> Iterator[t
     """Yields the headline findings, each as (tone, sentence)."""
     yield SENTENCES[verdict.judgement]
     if not (run.ops["op"].isin(KEYED - WRITE_OPS) & (run.ops["status"] == "ok")).any():
-        yield "open", "Nobody read a key, so whether what was written is still there is not known."
+        yield "open", "No client read a key, so whether what was written is still there is not known."
     elif verdict.judgement is Judgement.OK:
         yield "good", "Nothing was lost of what they read again."
     for reason in dict.fromkeys([*verdict.reasons, *run.gaps]):

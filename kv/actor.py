@@ -188,7 +188,7 @@ class KVServer(ApplicationActor):
                 whom = f"ask server {leader}" if leader is not None else "ask another one"
                 return OperationError(f"{me} does not lead, nothing happened: {whom}, or use a kv.Client")
             case Unknown(why=why):
-                return OperationError(f"{me} does not know what became of it ({why})", outcome="unknown")
+                return OperationError(f"{me} does not know the outcome of the operation ({why})", outcome="unknown")
             case _:
                 return OperationError(f"{me} refused, nothing happened ({type(answer).__name__}): try again later")
 

@@ -288,4 +288,4 @@ class SavedStore:
         try:
             yield
         except Malformed as broken:
-            raise self._reader.damaged(0, f"its state makes no sense ({broken})") from broken
+            raise self._reader.damaged(0, f"its state is malformed ({broken})") from broken

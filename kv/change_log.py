@@ -147,7 +147,7 @@ def decode_call(data: bytes) -> WatchCall:
         case [bytes(process), None | int() as since, bool(is_fresh), *prefixes] if len(process) == 16:
             if prefixes and all(type(prefix) is bytes for prefix in prefixes):
                 return WatchCall(process, since, is_fresh, tuple(prefixes))
-    raise ValueError("no question of a watcher")
+    raise ValueError("not a valid watch request")
 
 
 def encode_news(until: int, changes: list[Changed], *, has_more: bool = False) -> bytes:

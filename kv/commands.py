@@ -227,7 +227,7 @@ def encode_take(name: str, count: int, interval_ns: int, burst: int, wait_ms_max
     """Command that takes tokens from a rate limiter; see `RateTable.take`. Raises `ArgumentInvalid`."""
     if type(burst) is not int or not 1 <= burst <= BURST_MAX or not 1 <= burst * interval_ns <= FULL_NS_MAX:
         raise ArgumentInvalid(
-            f"burst={burst!r} must be a whole number from 1 to {BURST_MAX}, of tokens that come within a year"
+            f"burst={burst!r} must be a whole number from 1 to {BURST_MAX}, and must refill within a year"
         )
     if type(count) is not int or not 1 <= count <= burst:
         raise ArgumentInvalid(f"{count!r} tokens cannot be taken at once: take 1 to burst={burst}")
@@ -292,7 +292,7 @@ def _text(name: str, text: str, limits: Limits) -> bytes:
 def _version(version: int) -> int:
     if type(version) is not int or not 0 <= version < 2**63:
         raise ArgumentInvalid(
-            f"{version!r} is no version: take the one that a put or get_versioned told, or 0 (no such key)"
+            f"{version!r} is not a version: use one that put or get_versioned returned, or 0 (no such key)"
         )
     return version
 

@@ -41,7 +41,8 @@ class Condition:
     def __bool__(self) -> NoReturn:
         """Raises TypeError: otherwise `a and b` would mean `b`, and `0 < version_of(key) < 5` its second half."""
         raise TypeError(
-            "the store decides a condition, not Python: instead of and, or, not give a list, of which all hold"
+            "the store evaluates a condition, not Python: instead of `and`, `or` or `not`, pass a list of conditions "
+            "that must all hold"
         )
 
 

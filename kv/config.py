@@ -57,7 +57,8 @@ class Limits:
         if self.key_bytes_max + self.value_bytes_max + FRAMING_BYTES > self.batch_bytes_max:
             raise ConfigError(
                 f"batch_bytes_max={self.batch_bytes_max} must be at least key_bytes_max={self.key_bytes_max} plus "
-                f"value_bytes_max={self.value_bytes_max} plus {FRAMING_BYTES}, or the largest put is no batch"
+                f"value_bytes_max={self.value_bytes_max} plus {FRAMING_BYTES}, or the largest put does not fit in a "
+                "batch"
             )
         if self.batch_bytes_max > BATCH_BYTES_LARGEST:
             raise ConfigError(
@@ -107,9 +108,9 @@ def decode_settings(settings: bytes) -> Limits:
         require_whole(settings)
         knobs = msgpack.unpackb(settings)
     except (ValueError, msgpack.UnpackException) as broken:
-        raise ConfigError("the settings of the group are no settings of a key-value store") from broken
+        raise ConfigError("the settings of the group are not those of a key-value store") from broken
     if type(knobs) is not dict:
-        raise ConfigError("the settings of the group are no settings of a key-value store")
+        raise ConfigError("the settings of the group are not those of a key-value store")
     version = knobs.get("machine_version")
     if type(version) is not int:  # left out of the message: it may be nested too deeply to print
         raise ConfigError("the settings of the group name no machine version")

@@ -72,7 +72,7 @@ class BatchTooLarge(StoreRefusal, ValueError):
 class VersionMismatch(StoreRefusal):
     """`if_version` is not the key's version. `current` is the key's version, 0 when the key is missing."""
 
-    sentence = "the key has version {current}, not {expected} (0: no such key): read it again and decide anew"
+    sentence = "the key has version {current}, not {expected} (0: no such key): read it again before you retry"
     current: int
     expected: int
 
@@ -92,7 +92,7 @@ class TypeMismatch(StoreRefusal, TypeError):
 class LeaseEnded(StoreRefusal):
     """The lease has ended: its keys are deleted, or soon will be, and writes with it are refused."""
 
-    sentence = "the lease, lock or permit has ended, and nothing was written: take it anew"
+    sentence = "the lease, lock or permit has ended, and nothing was written: acquire it again"
     in_block = (
         "the lease, lock or permit ended before its block did: what the block wrote without `fence=` may lie between "
         "the writes of another holder"
@@ -122,7 +122,10 @@ class NotHeld(StoreRefusal):
 class PermitsDiffer(StoreRefusal):
     """A semaphore is in use with another number of permits, or a barrier with another number of parties."""
 
-    sentence = "it is in use with the number {permits}, not {given}: use that one, or say resize=True for a semaphore"
+    sentence = (
+        "it is in use with {permits} permits or parties, not {given}: use that number, or pass resize=True for a "
+        "semaphore"
+    )
     permits: int
     given: int
 
@@ -150,7 +153,7 @@ class Full(StoreRefusal, queue.Full):
 class RateExceeded(StoreRefusal, TimeoutError):
     """The rate limiter cannot supply the tokens within `timeout_s`. None were taken."""
 
-    sentence = "the limiter has so many tokens after {wait_s} s: try again then, or wait longer with timeout_s"
+    sentence = "the limiter will have enough tokens after {wait_s} s: try again then, or wait longer with timeout_s"
     wait_ms: int
 
 

@@ -294,7 +294,7 @@ class KVMachine(LeaseMachine):
             values = dict(state.items)
         except Malformed as broken:
             raise SnapshotMalformed(
-                f"these bytes are no snapshot of the store ({broken}): restore another one"
+                f"these bytes are not a snapshot of the store ({broken}): restore another one"
             ) from broken
         # Snapshots in progress keep reading the old keyspace, which no longer changes.
         self._hold(state.limits, LeaseTable(state.leases), RateTable(state.rates), state.write_count, values)

@@ -200,8 +200,8 @@ class _Queue(Handle):
             claim = yield from self._trying(kind, done, ttl_s, until_s)
         except Late:
             raise Timeout(
-                "the store has not answered in time, and an item that it may give is given back as soon as it does: "
-                "see `raft-kv status`",
+                "the store has not answered in time, and any item that it delivers later is given back at once: see "
+                "`raft-kv status`",
                 outcome="unknown",
             ) from None
         if claim is not None or not waits:

@@ -45,7 +45,7 @@ class LeaseToken:
     def __init__(self, group: str, lease_id: int) -> None:
         """Raises `ArgumentInvalid` for an id that no lease can have."""
         if type(lease_id) is not int or not 0 <= lease_id < 2**63:
-            raise ArgumentInvalid(f"{lease_id!r:.80} is not the id of a lease: store.places() tells them")
+            raise ArgumentInvalid(f"{lease_id!r:.80} is not the id of a lease: store.places() lists them")
         self.group = group
         self.id = lease_id
         """Unique among all leases of the store."""
@@ -257,7 +257,7 @@ class Requests:
     def enqueue(self, queue: str, values: Iterable[Any], count_max: int) -> Ask[int]:
         """Request to append all values, or none if the queue would exceed `count_max` items; 0: no bound."""
         if not isinstance(values, Iterable):
-            raise ArgumentInvalid(f"a {type(values).__name__} is no batch of items, such as a list")
+            raise ArgumentInvalid(f"a {type(values).__name__} is not a batch of items, such as a list")
         data = lease_commands.encode_enqueue(queue, map(self.encode, values), count_max, limits=self.limits)
         return Ask("enqueue", data, results.decode_version)
 
@@ -287,7 +287,9 @@ class Requests:
     def lease_id(self, lease: LeaseToken) -> int:
         """Returns the id for a write. Raises `LeaseEnded`, and `ArgumentInvalid` unless it is this store's lease."""
         if not isinstance(lease, LeaseToken):
-            raise ArgumentInvalid("lease must be what store.lease() gave, fence what is held: nothing was sent")
+            raise ArgumentInvalid(
+                "lease must be a result of store.lease(), and fence a held lock or permit: nothing was sent"
+            )
         return lease.require(self.group)
 
     def look(
@@ -351,7 +353,7 @@ class Requests:
     def encode(self, value: Any) -> Encoded:
         """The value as the store holds it. Raises `ValueTooLarge`, `ValueInvalid`, `ValueNotNative`."""
         if value is MISSING:  # otherwise the marker would be pickled and stored
-            raise ArgumentInvalid("kv.MISSING is no value, only a mark for `commit`: use delete(key)")
+            raise ArgumentInvalid("kv.MISSING is not a value, only a marker for `commit`: use delete(key)")
         return encode(value, allow_pickle=self.allow_pickle, value_bytes_max=self.limits.value_bytes_max)
 
 
@@ -367,7 +369,7 @@ def each_once(keys: Iterable[Any]) -> tuple[Any, ...]:
 
 def _items(values: Mapping[str, T]) -> Iterable[tuple[str, T]]:
     if not hasattr(values, "items"):  # a pandas Series has `items`, but is not a Mapping
-        raise ArgumentInvalid(f"a {type(values).__name__} is no mapping of keys to values, such as a dict")
+        raise ArgumentInvalid(f"a {type(values).__name__} is not a mapping of keys to values, such as a dict")
     return values.items()
 
 

@@ -346,4 +346,4 @@ def _key(key: object) -> str:
 
 
 def malformed() -> AnswerMalformed:
-    return AnswerMalformed("the store's answer makes no sense: use the version of raft-actors that the store runs")
+    return AnswerMalformed("the store's answer cannot be decoded: use the version of raft-actors that the store runs")

@@ -48,7 +48,7 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
     try:
         limits = decode_settings(reader.read(bytes))
     except ConfigError as broken:
-        raise Malformed("the limits make no sense") from broken
+        raise Malformed("the limits are invalid") from broken
     write_count = reader.read(int)
     lease_count, rate_count = reader.read_count(LEASES_MAX), reader.read_count(LIMITERS_MAX)
     key_count = reader.read_count(write_count)  # every key took at least one write
@@ -71,7 +71,7 @@ def _read_lease(reader: FieldReader, write_count: int) -> LeaseRow:
     )
     has_permits = bool(lease.line) != bool(lease.cohort)
     if not lease.lease_id or lease.ttl_ms < 1 or lease.deadline_ms < 0 or has_permits != bool(lease.permits):
-        raise Malformed("a lease that makes no sense")
+        raise Malformed("a lease is invalid")
     return lease
 
 

@@ -89,7 +89,7 @@ class _Transaction:
         running = _RUNNING.get()
         if running is not None and running._calls.shared is calls.shared and running.is_open:
             raise ArgumentInvalid(
-                "a transaction within the function of another one, nothing was done: let both use the outer one's t"
+                "transactions cannot be nested, nothing was done: pass the outer transaction to the inner function"
             )
         self._calls: Calls = calls
         self._until_s = until_s

@@ -332,12 +332,14 @@ class _Watch:
     def _patience_s(self, until_s: float, *, has_items: bool) -> float:
         """How long to wait for the next item. Raises `NoQuorum` if the store is silent, `Timeout` after `until_s`."""
         if not self._leave.alive:
-            raise _Closed("this watch was closed while somebody waited for its next change")
+            raise _Closed("this watch was closed while a caller waited for its next change")
         if self._place is not None:
             self._place.require(self._place.group)
         now_s = time.monotonic()
         if now_s >= until_s:
-            raise Timeout("what was waited for did not come about in time: wait again, or longer", outcome="not_done")
+            raise Timeout(
+                "the awaited change did not happen in time: wait again, or raise timeout_s", outcome="not_done"
+            )
         silent_s = self._inbox.hub.silent_s
         if silent_s > self._silence_s and not has_items:
             raise NoQuorum(

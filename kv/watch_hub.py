@@ -169,7 +169,7 @@ class Hub:
             try:
                 self._step()
             except Exception:
-                log.exception("group %s: watching goes on after this", self._group)
+                log.exception("group %s: a watch step failed; watching continues", self._group)
                 self._failed()
 
     def _step(self) -> None:

@@ -76,7 +76,7 @@ class RaftConfig:
         if self.heartbeat_interval_ms * 4 > self.election_timeout_ms_min:
             raise ConfigError(
                 f"election_timeout_ms_min={self.election_timeout_ms_min} must be at least four times "
-                f"heartbeat_interval_ms={self.heartbeat_interval_ms}, or a few lost heartbeats elect"
+                f"heartbeat_interval_ms={self.heartbeat_interval_ms}, or a few lost heartbeats start an election"
             )
         if self.election_timeout_ms_max < self.election_timeout_ms_min * 3 // 2:
             raise ConfigError(
@@ -85,8 +85,9 @@ class RaftConfig:
             )
         if self.check_quorum_ms < self.election_timeout_ms_min:
             raise ConfigError(
-                f"check_quorum_ms={self.check_quorum_ms} must be at least election_timeout_ms_min="
-                f"{self.election_timeout_ms_min}, or a leader gives up before anyone could replace it"
+                f"check_quorum_ms={self.check_quorum_ms} must be at least "
+                f"election_timeout_ms_min={self.election_timeout_ms_min}, or a leader gives up before another member "
+                "could replace it"
             )
         if self.appends_in_flight_max > self.calls_in_flight_max:
             raise ConfigError(

@@ -282,7 +282,7 @@ def _decode_append_entries_reply(data: bytes, at: int) -> AppendEntriesReply:
     fields = _unpack_last(_APPEND_REPLY_FORM, data, at)
     term, success, request_term, prev_index, match_index, conflicts, conflict_term, conflict_index, beat = fields
     if not conflicts and (conflict_term or conflict_index):
-        raise CodecError("a conflict that is said not to be there")
+        raise CodecError("conflict fields are set in a reply without a conflict")
     return AppendEntriesReply(
         term=Term(term),
         success=boolean_of(success),

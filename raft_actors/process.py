@@ -63,7 +63,7 @@ def call_until(is_done: Callable[[], bool], call: Callable[[], object], *, every
             try:
                 call()
             except Exception:
-                logging.getLogger("raft_actors").exception("a call that is made again failed")
+                logging.getLogger("raft_actors").exception("a retried call failed")
 
     call()
     threading.Thread(target=again, name="call until done", daemon=True).start()

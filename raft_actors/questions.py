@@ -46,7 +46,7 @@ def telling(code: int) -> Iterator[None]:
             raise
         _write_no_more()
         with contextlib.suppress(OSError):
-            click.echo(f"Error: the answer is no, and not all of it could be told: {_sentence(failure)}", err=True)
+            click.echo(f"Error: the answer is no, and its output is incomplete: {_sentence(failure)}", err=True)
 
 
 class Questions(click.Group):

@@ -39,7 +39,7 @@ BACKUP_COLUMNS: Final = ("file", "member", "index", "term", "state_bytes")
 MEMBER_COLUMNS: Final = ("id", "node", "state", "role", "term", "leader", "commit_index", "snapshot_index", "error")
 WITHOUT_FORCE: Final = (
     "recover founds a new cluster from what one member holds; acknowledged writes that only the others hold are lost, "
-    "and they are refused for ever. If they are gone for good, say --force-new-cluster; if only some are, see "
+    "and those members can never rejoin. If they are gone for good, pass --force-new-cluster; if only some are, see "
     "`raft-kv member replace`"
 )
 
@@ -154,13 +154,13 @@ def _disk(file: str) -> Iterator[None]:
         raise
     except OSError as refusal:
         where = "stdout" if file == "-" else file
-        why = f"{where} cannot be written: {refusal.strerror or refusal}; see to the disk (space, rights)"
+        why = f"{where} cannot be written: {refusal.strerror or refusal}; check the disk (space, permissions)"
         raise click.ClickException(why) from refusal
 
 
 @click.command()
 @command_options
-@click.option("--from", "member", type=click.IntRange(0), required=True, help="The member whose data goes on.")
+@click.option("--from", "member", type=click.IntRange(0), required=True, help="The member whose data is kept.")
 @click.option("--force-new-cluster", is_flag=True, help="The others are gone for good.")
 @click.option("--data-dir", help="Root of the data on each node, if nothing of the store runs any more.")
 @click.option("--allow-unsafe-data-dir", is_flag=True, help="Accept tmpfs and network file systems.")
@@ -206,7 +206,10 @@ def _wait_for_members(common: Common) -> None:
     try:
         kv.membership(common.name).wait_for_all(timeout_s=common.timeout or START_TIMEOUT_S, on_progress=say)
     except MembershipError as late:
-        say(f"the store works, and its other members come by themselves; until they vote it bears no loss: {late}")
+        say(
+            "the store works, and its other members join automatically; until they vote it cannot survive the loss of "
+            f"a member: {late}"
+        )
 
 
 # -- progress ----------------------------------------------------------------------------------------------------------

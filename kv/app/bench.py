@@ -83,9 +83,9 @@ def recorded(path: Path, prefix: str) -> list[Call]:
     recorded_ops = analysis.load_run(path).ops
     ops = recorded_ops[recorded_ops["op"].isin(("put", "get", "append", "delete")) & recorded_ops["key"].notna()]
     if ops.empty:
-        raise RunError(f"{path} has no operation on a single key, so there is nothing to play again")
+        raise RunError(f"{path} has no operation on a single key, so there is nothing to replay")
     if left_out := len(recorded_ops) - len(ops):
-        say(f"{left_out:,} of {len(recorded_ops):,} operations are not played: they are on several keys, or on none")
+        say(f"{left_out:,} of {len(recorded_ops):,} operations are not replayed: they are on several keys, or on none")
     due = ops["t_intended"].fillna(ops["t_invoke"]).astype("int64")
     first_ns = due.min()
     sizes = ops["value_size"].fillna(0)
@@ -165,7 +165,7 @@ def play(store: kv.Client, calls: Iterable[Call], outstanding_max: int, seconds:
     help="Operations a second, however slow the store is; instead of --outstanding.",
 )
 @click.option(
-    "--replay", type=click.Path(path_type=Path), help="A recorded run to play again, with its keys, times and sizes."
+    "--replay", type=click.Path(path_type=Path), help="A recorded run to replay, with its keys, times and sizes."
 )
 @click.option(
     "--seconds",

@@ -116,7 +116,7 @@ for command in (bench, demo, dump, load, recover, snapshot, top, *keys.COMMANDS)
     "replace_after_s",
     type=float,
     metavar="SECONDS",
-    help="Replace a member by itself that was silent for so long. [default: never]",
+    help="Automatically replace a member that is silent for this long. [default: never]",
 )
 @click.option("--must-exist", is_flag=True, help="Refuse to begin an empty store where there is no data.")
 def start(common: Common, replace_after_s: float | None, must_exist: bool, **options: Any) -> None:
@@ -177,7 +177,7 @@ def restart_member(common: Common, member_ids: Sequence[int]) -> None:
         after = [_restarted(common, each) for each in before]
     common.show([each.row() for each in after], STATUS_COLUMNS)
     if down := [each for each in after if each.state != "running"]:
-        reasons = (f"member {each.id} is {each.state}: {each.error or 'it says no reason'}" for each in down)
+        reasons = (f"member {each.id} is {each.state}: {each.error or 'no reason given'}" for each in down)
         raise click.ClickException("; ".join(reasons))
 
 
@@ -298,7 +298,7 @@ def move_leader(common: Common, member_id: int | None) -> None:
 
 def losses(voters: int) -> str:
     """Returns a sentence on how many voters the store can lose, with a hint if their number is even."""
-    as_with = f", as with {voters - 1}: an odd number is worth more" if voters % 2 == 0 else ""
+    as_with = f", as with {voters - 1}: prefer an odd number of voters" if voters % 2 == 0 else ""
     return f"{voters} members vote; the store can lose {voters - majority(voters) or 'none'} of them{as_with}"
 
 

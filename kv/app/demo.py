@@ -122,9 +122,9 @@ ASK_S: Final = 10.0
 CHECK_S: Final = 10.0
 """Time budget of the linearizability search. The write numbers decide most runs without a search."""
 VERDICTS: Final = {
-    Judgement.OK: "linearizable: all that clients were told has one order",
-    Judgement.ILLEGAL: "NOT LINEARIZABLE: what clients were told has no order",
-    Judgement.UNKNOWN: "not decided whether all that clients were told has an order; the page says why",
+    Judgement.OK: "linearizable: one order of the operations explains all results",
+    Judgement.ILLEGAL: "NOT LINEARIZABLE: no order of the operations explains all results",
+    Judgement.UNKNOWN: "not decided whether the history is linearizable; the page says why",
 }
 
 
@@ -268,7 +268,7 @@ def show_run(path: str) -> bool:
         click.echo(
             f"term {change['term']}: from member {change['leader_before']} to member {change['leader_after']}, {waited}"
         )
-    say("checking whether all that clients were told has an order, and drawing the run")
+    say("checking whether the history is linearizable, and drawing the run")
     verdict, page = analysis.check_run(run, time_budget_s=CHECK_S), Path(path) / "report.html"
     analysis.write_report(run, verdict, page)
     click.echo(f"\n{VERDICTS[verdict.judgement]}\nthe run as a page: {page}")

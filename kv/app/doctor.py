@@ -244,9 +244,9 @@ def security_risks(environment: Mapping[str, str], home: Path) -> list[str]:
     do."""
     if not sends_token(environment):
         return [
-            "Ray took this process without a token: whoever reaches its ports can run code, and read and write every "
-            "store. Run `ray get-auth-token --generate` and start Ray with RAY_AUTH_MODE=token, or see to it that only "
-            "you reach them"
+            "Ray took this process without a token: any process that reaches its ports can run code, and read and "
+            "write every store. Run `ray get-auth-token --generate` and start Ray with RAY_AUTH_MODE=token, or "
+            "restrict access to those ports"
         ]
     source = token_source(environment, home)
     if isinstance(source, Path) and stat.S_IMODE(source.stat().st_mode) & (stat.S_IRWXG | stat.S_IRWXO):

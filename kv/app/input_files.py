@@ -99,7 +99,7 @@ class InputFile:
         self._file_name = file_name
         input_format = "dump" if next(iter(self._lines.ahead()), "").startswith(f'{{"{MARK}"') else layout.input_format
         if input_format is None:
-            raise FormatUnknown(f"{file_name} does not say what is in it: give --input-format")
+            raise FormatUnknown(f"{file_name} has no suffix that identifies its format: give --input-format")
         self._is_csv = input_format == "csv"
         self._values_are_json = layout.values_are_json and input_format in ("csv", "text")
         with self._blaming(1):
@@ -147,9 +147,9 @@ class InputFile:
 def _why(failure: Exception) -> str:
     match failure:
         case UnicodeDecodeError():
-            return "the line is no UTF-8: save the file as UTF-8, or convert it with iconv"
+            return "the line is not UTF-8: save the file as UTF-8, or convert it with iconv"
         case json.JSONDecodeError():
-            return f"no JSON: {failure.msg} at column {failure.colno}"
+            return f"not JSON: {failure.msg} at column {failure.colno}"
         case RecursionError():
             return "JSON nested too deeply"
         case csv.Error() if "new-line character" in str(failure):
@@ -181,7 +181,7 @@ class _Lines:
             raise ValueError(f"the line has more than {LINE_BYTES_MAX} bytes")
         text = data.decode("utf-8-sig" if self.number == 1 else "utf-8")
         if "\0" in text:
-            raise ValueError("the line holds a character of the number 0, as UTF-16 does: save the file as UTF-8")
+            raise ValueError("the line holds a NUL character, as UTF-16 does: save the file as UTF-8")
         return text
 
     def ahead(self) -> list[str]:
@@ -231,7 +231,8 @@ def _header(line: str, layout: Layout) -> tuple[str | None, list[str] | None]:
             return delimiter, names
         if layout.columns is None and len(names) == 2 and USUAL_NAMES.issuperset(names):
             raise ValueError(
-                f"the first line names the columns or is data: say --columns {' '.join(names)}, or --no-header"
+                f"cannot tell whether the first line is a header or data: pass --columns {' '.join(names)}, or "
+                "--no-header"
             )
     if layout.columns:
         raise ValueError("the first line does not name the --columns, once each")
@@ -294,7 +295,7 @@ def _dump_pairs(lines: _Lines) -> Pairs:
         found = read_json(line, pickles=True)
         if found == END:
             if any(behind.strip(BLANK) for behind in lines):
-                raise ValueError("there is something behind the end of the dump: load one file at a time")
+                raise ValueError("there is more data after the end of the dump: load one file at a time")
             return
         yield _json_pair(found)
     raise ValueError("the dump is cut off: its last line is missing")

@@ -51,9 +51,9 @@ def _value(word: str, is_json: bool, is_bytes: bool) -> Any:
         text = data.decode("utf-8")
         return read_json(text) if is_json else text
     except UnicodeDecodeError as failure:
-        raise click.BadParameter("no UTF-8: --bytes stores it as it is", param_hint="VALUE") from failure
+        raise click.BadParameter("not UTF-8: --bytes stores it as it is", param_hint="VALUE") from failure
     except (ValueError, RecursionError) as failure:
-        raise click.BadParameter(f"no JSON: {first_line(failure)}", param_hint="VALUE") from failure
+        raise click.BadParameter(f"not JSON: {first_line(failure)}", param_hint="VALUE") from failure
 
 
 json_option = click.option("--json", "is_json", is_flag=True, help="VALUE is JSON, not a string.")
@@ -71,7 +71,7 @@ class WordsQuestion(WordsCommand, Question):
 @command_options
 @click.argument("key")
 @click.option("--versioned", is_flag=True, help="Print key, version and value.")
-@click.option("--raw", is_flag=True, help="Print the value as it is, without a line end behind it.")
+@click.option("--raw", is_flag=True, help="Print the value as it is, without a trailing newline.")
 @stale_option
 @pickle_option
 def get(common: Common, key: str, versioned: bool, raw: bool, stale: bool, allow_pickle: bool) -> None:
@@ -182,7 +182,7 @@ def _pages(read: Callable[..., dict[str, Any]], start_after: str | None, limit: 
         left -= len(page)
         if not left:
             if read(start_after=start_after, limit=1):
-                say(f"stopped at {limit} keys; --start-after {start_after!r} goes on")
+                say(f"stopped at {limit} keys; continue with --start-after {start_after!r}")
             return
 
 
@@ -249,7 +249,7 @@ def unlock(common: Common, lock: str, lease_id: int | None) -> None:
             and store.end_lease(place.lease_id)
         ]
     if not ended:
-        raise No(f"nobody holds {lock!r} in store {common.name!r}")
+        raise No(f"{lock!r} is not held in store {common.name!r}")
     for place in ended:
         row = _row(place)
         say(f"took {lock!r} from {row['label']}, process {row['process']} on {row['host']}")
@@ -258,8 +258,8 @@ def unlock(common: Common, lock: str, lease_id: int | None) -> None:
 @click.command(cls=WordsCommand)
 @command_options
 @click.argument("queue")
-@click.option("--retry-dead", is_flag=True, help="First let its dead letters wait again.")
-@click.option("--drop-dead", is_flag=True, help="First forget its dead letters.")
+@click.option("--retry-dead", is_flag=True, help="First requeue its dead letters.")
+@click.option("--drop-dead", is_flag=True, help="First delete its dead letters.")
 def queue(common: Common, queue: str, retry_dead: bool, drop_dead: bool) -> None:
     """What is in QUEUE: dead letters, which were claimed too often, then what waits or is claimed, and by whom.
 

@@ -190,7 +190,7 @@ def put_all(
 
 def _stopped(why: str, pipeline: _Pipeline) -> LoadStopped:
     counts = ", ".join(f"{what.replace('_', ' ')}: {count:,}" for what, count in pipeline.counts.items())
-    return LoadStopped(f"{why} ({counts}); mend the cause and load the file again", **pipeline.counts)
+    return LoadStopped(f"{why} ({counts}); fix the cause and load the file again", **pipeline.counts)
 
 
 # -- the command ------------------------------------------------------------------------------------------------------
@@ -219,7 +219,10 @@ def _delimiter(_: click.Context, parameter: click.Parameter, value: str | None) 
     help="The character between CSV fields, or `tab`. [default: a comma]",
 )
 @click.option(
-    "--columns", nargs=2, metavar="KEY VALUE", help="What the first line of CSV calls them. [default: key value]"
+    "--columns",
+    nargs=2,
+    metavar="KEY VALUE",
+    help="Names of the key and value columns in the CSV header. [default: key value]",
 )
 @click.option("--no-header", is_flag=True, help="The first line of CSV is data, whatever it says.")
 @click.option("--json", "is_json", is_flag=True, help="Values in CSV and text are JSON, not strings.")

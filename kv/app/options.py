@@ -135,7 +135,7 @@ class WordsCommand(click.Command):
         for word in takewhile("--".__ne__, args):
             name = word.partition("=")[0]
             if word.startswith("--") and name not in options:
-                message = f"No such option {name!r}. A key or value of that name stands behind a '--' of its own."
+                message = f"No such option {name!r}. To pass it as a key or value, put '--' before it."
                 raise click.NoSuchOption(name, message, get_close_matches(name, options), ctx)
         return super().parse_args(ctx, ["--help"] if args == ["-h"] else args)
 
@@ -152,7 +152,7 @@ def _remember(context: click.Context, parameter: click.Parameter, value: Any) ->
 
 def _timeout(context: click.Context, parameter: click.Parameter, value: float | None) -> float | None:
     if value is not None and not 0 < value <= TIMEOUT_S_MAX:  # not click's range, which takes nan
-        raise click.BadParameter(f"seconds above 0, at most {TIMEOUT_S_MAX:g}", context, parameter)
+        raise click.BadParameter(f"must be seconds above 0, at most {TIMEOUT_S_MAX:g}", context, parameter)
     _remember(context, parameter, value)
     return value
 

@@ -112,10 +112,10 @@ def _greet(address: str, said: str) -> None:
         instead = ", or `unset RAY_ADDRESS`" if "$RAY_ADDRESS" in said else ""
         raise NoRay(f"no Ray answers at {said} ({_cause(failure)}): {START_ONE}{instead}") from failure
     if plain and tls:
-        raise NoRay(f"the Ray at {said} speaks without TLS, and this process with it: `unset RAY_USE_TLS`")
+        raise NoRay(f"the Ray at {said} does not use TLS, but this process does: `unset RAY_USE_TLS`")
     if not plain and not tls:
         raise NoRay(
-            f"what listens at {said} does not speak as a Ray does: give the address that `ray start --head` printed, "
+            f"what listens at {said} does not speak Ray's protocol: give the address that `ray start --head` printed, "
             "and set RAY_USE_TLS=1 and its certificates if the cluster uses TLS"
         )
 
@@ -161,12 +161,12 @@ def _ask(address: str, said: str, *, ray_sends: bool) -> None:
         raise NoRay(f"the Ray at {said} {what}") from refusal
     except RayError as failure:
         raise NoRay(
-            f"what listens at {said} is no head of a Ray cluster: give the address that `ray start --head` printed"
+            f"what listens at {said} is not the head of a Ray cluster: give the address that `ray start --head` printed"
         ) from failure
     if not any(_is_here(node.node_manager_address) for node in nodes):
         click.echo(
-            f"no node of the Ray at {said} is seen on this machine, and a command needs one: `ray start --address="
-            f"{address}` makes it one. Ray looks for a minute",
+            f"no node of the Ray at {said} is seen on this machine, and a command needs one: `ray start "
+            f"--address={address}` starts one. Ray keeps looking for a minute",
             err=True,
         )
 

@@ -102,7 +102,7 @@ def _escaped(character: re.Match[str]) -> str:
 def _dict(pairs: Sequence[Any]) -> dict[str, Any]:
     found: dict[str, Any] = dict(pairs)
     if len(found) < len(pairs):
-        raise ValueError("a name stands twice in one object, and nothing says which one counts")
+        raise ValueError("a name appears twice in one JSON object: remove one of them")
     return found
 
 
@@ -130,8 +130,8 @@ _READERS: Final[Mapping[str, tuple[type, Callable[[Any], Any]]]] = {
 }
 """Maps each tag to the type that its body must have and the function that parses the body."""
 _NOT_HERE: Final = {
-    PICKLE: "a pickle is taken from a whole `raft-kv dump` only, for it runs its writer's code when it is opened",
-    REPR: "this describes what a pickle held, and is no value: `raft-kv dump` keeps the pickle",
+    PICKLE: "a pickle is taken from a whole `raft-kv dump` only, as it runs its writer's code when it is opened",
+    REPR: "this describes what a pickle held, and is not a value: `raft-kv dump` keeps the pickle",
 }
 
 
@@ -147,7 +147,7 @@ def _object(pairs: list[tuple[str, Any]], *, refused: frozenset[str]) -> Any:
             return read(body)
     except (ValueError, struct.error):
         pass
-    raise ValueError(f"what stands behind {mark!r} is no value that this version of raft-actors knows")
+    raise ValueError(f"the content of {mark!r} is not a value that this version of raft-actors knows")
 
 
 def _finite(text: str) -> float:

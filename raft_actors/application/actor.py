@@ -250,7 +250,7 @@ class ApplicationActor:
             return False
         self._restore_wait_s = RESTORE_RETRY_S[0]
         self._host, self._cluster_id, self._error, self._is_disowned = host, restore.cluster_id, None, False
-        LOG.info("group=%s member=%s goes on from index %s", self._group, self._member_id, restore.index)
+        LOG.info("group=%s member=%s resumes from index %s", self._group, self._member_id, restore.index)
         return True
 
     def _new_host(self, settings: bytes) -> ApplicationHost:

@@ -80,7 +80,7 @@ def _read_numbers(data: bytes) -> tuple[ClientId, int, int, int]:
         raise Malformed(f"expected a batch of version {BATCH_VERSION}, got {data[:1]!r} in front of {len(data)} bytes")
     _, client_id, sequence, acked_below, opens = _HEAD.unpack_from(data)
     if sequence < 0 or acked_below < 0 or opens < -1:
-        raise Malformed("a batch with a number that no client draws")
+        raise Malformed("a batch has a negative number in its header")
     return client_id, sequence, acked_below, opens
 
 

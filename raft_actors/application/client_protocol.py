@@ -142,7 +142,7 @@ def decode_submit(data: bytes) -> tuple[Attempt, int]:
     _, timeout_ms, attempt, is_urgent = _SUBMIT.unpack_from(data)
     batch = data[_SUBMIT.size :]
     if is_urgent > 1:
-        raise Malformed("an attempt is urgent or not")
+        raise Malformed("the urgent flag of an attempt must be 0 or 1")
     client_id, sequence, command_count = read_batch_head(batch)
     key = client_id, sequence, attempt
     return Attempt(key=key, batch=batch, command_count=command_count, is_urgent=bool(is_urgent)), timeout_ms

@@ -338,7 +338,7 @@ class ApplicationHost:
             if len(results) != len(commands):
                 raise ValueError(f"{len(results)} results for {len(commands)} commands")
             if not _ONLY_BYTES.issuperset(map(type, results)):
-                raise TypeError("a state machine answers in bytes")
+                raise TypeError("a state machine must return bytes")
             return join_pieces(results)
         except BaseException as failure:
             raise self._stop(index, failure) from failure
@@ -382,7 +382,7 @@ def _read_provenance(reader: FieldReader, applied_index: int) -> Provenance:
 def _bytes(result: object) -> bytes:
     """Check that the machine returned `bytes`; a mutable buffer could change after hashing."""
     if type(result) is not bytes:
-        raise TypeError(f"a state machine answers in bytes, not {type(result).__name__}")
+        raise TypeError(f"a state machine must return bytes, not {type(result).__name__}")
     return result
 
 

@@ -94,5 +94,5 @@ def create_machine(source: MachineSource, settings: bytes) -> StateMachine:
         machine: StateMachine = source() if isinstance(source, type) else source(settings)
     missing = [name for name in ("apply", "query", "snapshot", "restore") if not callable(getattr(machine, name, None))]
     if missing:
-        raise ConfigError(f"{type(machine).__name__} is no state machine: give it the methods {', '.join(missing)}")
+        raise ConfigError(f"{type(machine).__name__} is not a state machine: give it the methods {', '.join(missing)}")
     return machine

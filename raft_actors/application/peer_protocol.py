@@ -271,7 +271,7 @@ def encode_apply(
 def decode_apply(data: bytes) -> Apply:
     """Decode the joined pieces from `encode_apply`. Raises `Malformed`."""
     if len(data) < _APPLY_HEAD.size or data[0] != EXCHANGE_VERSION:
-        raise Malformed(f"{len(data)} bytes are no apply call of version {EXCHANGE_VERSION}")
+        raise Malformed(f"{len(data)} bytes are not an apply call of version {EXCHANGE_VERSION}")
     _, epoch, first_index, entry_count, proposal_count = _APPLY_HEAD.unpack_from(data)
     entries_at = _APPLY_HEAD.size + proposal_count * _PROPOSAL.size
     if entries_at > len(data):

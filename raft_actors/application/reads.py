@@ -16,7 +16,7 @@ from raft_actors.application.peer_protocol import Overloaded, ReadAnswer
 from raft_actors.application.settings import HostLimits, Ticket
 from raft_actors.core.types import LogIndex
 
-READ_DEADLINE: Final = Unknown(why="this member did not apply in time what the query has to see")
+READ_DEADLINE: Final = Unknown(why="this member did not apply the entries that the query must see in time")
 
 Run: TypeAlias = Callable[[Sequence[bytes]], QueryAnswer]
 """Answers the requests of one call from the state as it is now."""

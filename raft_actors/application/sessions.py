@@ -188,7 +188,7 @@ class Sessions:
     def _read_applied(self, reader: FieldReader, session: Session) -> None:
         behind = session.acked_below - 1
         if behind < -1:
-            raise Malformed("a session that acknowledges less than nothing")
+            raise Malformed("a session has a negative acked_below")
         bounded_count = 0
         for _ in range(reader.read_count(self.limits.commands_max + 1)):
             sequence, checksum, results = reader.read(int), reader.read(int), reader.read(bytes)

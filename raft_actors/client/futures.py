@@ -60,7 +60,7 @@ class Callbacks:
         if self._waiting.qsize() >= self._waiting_max:
             raise TooManyCallbacks(
                 f"{self._waiting_max} callbacks wait for {_name_of(self._present)} to return, and this one was not "
-                "attached; its operation goes on: give long work to a thread of your own"
+                "attached; its operation continues: move slow work from callbacks to a thread of your own"
             )
         with self._lock:
             if self._thread is None and not self._closed:
@@ -95,7 +95,7 @@ class Callbacks:
                 try:
                     self._present(future)
                 except BaseException:  # sys.exit() would end this thread in silence
-                    log.exception("the callback %s raised; only its own operation is touched", _name_of(self._present))
+                    log.exception("the callback %s raised; other operations are not affected", _name_of(self._present))
                 took_s = time.monotonic() - began_s
                 if took_s > SLOW_S and not self._waiting.empty():
                     log.warning("the callback %s took %.1f s, and others waited", _name_of(self._present), took_s)

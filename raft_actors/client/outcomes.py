@@ -105,8 +105,8 @@ def deadline_passed(operation: Operation, *, now_ms: int, leader_known: bool) ->
         return _failed(
             Overloaded,
             operation,
-            f"too much was waiting for it to be taken {within}, nothing happened: send less at a time, give it more "
-            "time, or check with `raft-kv status` that the leader answers",
+            f"too many operations were queued for this one to be accepted {within}, nothing happened: send less at a "
+            "time, give it more time, or check with `raft-kv status` that the leader answers",
         )
     return _failed(
         NoQuorum,
@@ -142,7 +142,7 @@ def unreadable(operation: Operation) -> OperationError:
 
 def query_failed(operation: Operation, why: str) -> OperationError:
     """The state machine raised."""
-    sentence = f"the state machine could not answer the query ({why}): ask something else, or mend it"
+    sentence = f"the state machine could not answer the query ({why}): change the query, or fix the state machine"
     return _failed(OperationError, operation, sentence)
 
 

@@ -78,7 +78,7 @@ class _Server:
             with contextlib.suppress(LinkEnded):  # nothing was sent
                 return self.link.call(IpcKind[method.upper()], data)
         if is_over:
-            raise _ConnectionOver("the connection to Ray that this call was for is over")
+            raise _ConnectionOver("the Ray connection that this call belongs to has ended")
         return call_with_bytes(self.handle, method, data)
 
     def note_asked(self, now_s: float) -> None:

@@ -113,7 +113,9 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
             writer.abandon()
         at = header.meta.last
         return Backup(path=path, member=member, index=at.index, term=at.term, state_bytes=writer.size)
-    raise BackupFailed(f"nothing was saved within {timeout_s:.0f} s: {last or 'no member came to its end'}; try again")
+    raise BackupFailed(
+        f"nothing was saved within {timeout_s:.0f} s: {last or 'no member finished sending its snapshot'}; try again"
+    )
 
 
 def _snapshot_behind(group: str, index: LogIndex, deadline_s: float) -> tuple[MemberId, SnapshotHeader]:
@@ -228,7 +230,10 @@ def _where(options: GroupOptions) -> dict[str, Any]:
     if options.placement is not None:
         where = pin_to_labels(options.placement[0])
         if not any(takes(node, where) for node in nodes):
-            raise CannotRecover(f"no live node has the first member's labels {dict(options.placement[0])}: see to that")
+            raise CannotRecover(
+                f"no live node has the first member's labels {dict(options.placement[0])}: start a node with them, or "
+                "change placement"
+            )
         return where
     if not nodes:
         raise CannotRecover("no node of this Ray cluster is alive: see `ray status`")
@@ -253,7 +258,7 @@ def _refuse_data(options: GroupOptions, refusal: str) -> None:
         raise AlreadyThere(refusal)
     for report in survey(live_nodes(), options.data_dir, options.group):
         if report.trouble is not None:
-            raise CannotRecover(f"nobody knows whether there is data of group {options.group!r}: {report.trouble}")
+            raise CannotRecover(f"cannot check whether group {options.group!r} already has data: {report.trouble}")
         for found in report.found:
             raise AlreadyThere(
                 f"group {options.group!r} has data on node {report.node.address} ({found.path}): restore under another "

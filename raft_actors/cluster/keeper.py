@@ -285,7 +285,11 @@ class Keeper:
         nodes = {report.node.node_id: report.node for report in reports}
         for line in strays:
             if isinstance(self._home_of(line, reports), RayNode):
-                LOG.warning("group=%s member=%s gives way to its own directory", self._options.group, line.member_id)
+                LOG.warning(
+                    "group=%s member=%s is stopped, to restart where its own data directory was found",
+                    self._options.group,
+                    line.member_id,
+                )
                 self._actors.end(line.member_id)
         for line in configuration.served():
             if self._actors.are_complete(line.member_id):
@@ -321,7 +325,7 @@ class Keeper:
         if silent is None:
             return None
         if time.monotonic() < self._doubted.setdefault(member_id, self._surveyed[1]) + SILENT_NODES_S_MAX:
-            return f"its data directory was found, and a newer one may lie where nobody answers: {silent}"
+            return f"its data directory was found, and a newer one may be on a node that does not answer: {silent}"
         LOG.warning(
             "group=%s member=%s opens the directory that was found, though %s", self._options.group, member_id, silent
         )
@@ -356,7 +360,7 @@ class Keeper:
         starter of the group, kills this keeper."""
         self._looked_in = sorted({f"{report.node.address}:{report.place}" for report in self._reports})
         self._begin_to_stop()
-        raise RuntimeError("no data of the group lies on any live node")
+        raise RuntimeError("no live node has data of the group")
 
     def _create(self, member_id: MemberId, pin: Mapping[str, Any]) -> None:
         if self._stop.is_set():

@@ -80,7 +80,7 @@ def start_group(
     """
     require_ray()
     deadline_s = time.monotonic() + timeout_s
-    on_progress("its keeper is looked for, or made")
+    on_progress("finding or creating its keeper")
     while True:
         try:
             return _start_or_attach(options, given, deadline_s, timeout_s, on_progress)
@@ -131,7 +131,7 @@ def _start_or_attach(
             on_progress(now)
         if time.monotonic() > deadline_s:
             raise StartTimeout(
-                f"group {options.group!r} did not start within {timeout_s:.0f} s ({now}); it goes on trying: mend the "
+                f"group {options.group!r} did not start within {timeout_s:.0f} s ({now}); it keeps trying: fix the "
                 "cause, or shut it down",
                 waiting_for=dict(progress["waiting_for"]),
             )
@@ -173,8 +173,8 @@ def _as_members_run(options: GroupOptions, deadline_s: float) -> GroupOptions:
             return options
         if time.monotonic() > deadline_s:
             raise StartTimeout(
-                f"group {options.group!r} has members without a keeper, and none says where its data lies: shut the "
-                "group down first"
+                f"group {options.group!r} has members without a keeper, and none of them reports its data_dir: shut "
+                "the group down first"
             )
         time.sleep(POLL_S)
     return replace(
@@ -210,7 +210,7 @@ def how_far(progress: StartProgress) -> str:
     waits = [f"{'each of ' * (len(members) > 1)}{members_named(members)}: {why}" for why, members in by_reason.items()]
     if progress["trouble"]:
         waits.append(progress["trouble"])
-    return "; ".join(waits) or "its members are looked for"
+    return "; ".join(waits) or "looking for its members"
 
 
 def _nothing_to_resume(group: str, looked_in: Sequence[str]) -> NothingToResume:
@@ -226,7 +226,7 @@ def _start_failed(group: str, progress: StartProgress) -> StartFailed:
     failed, waiting_for = progress["failed"], dict(progress["waiting_for"])
     reasons = "; ".join(f"member {member_id}: {waiting_for.get(member_id, 'it failed')}" for member_id in failed)
     return StartFailed(
-        f"group {group!r} cannot start without members that failed ({reasons}): mend the cause, then run "
+        f"group {group!r} cannot start without members that failed ({reasons}): fix the cause, then run "
         + shell_command(group, f"restart-member {' '.join(map(str, failed))}")
         + f"; to start it with other options, run {shell_command(group, 'shutdown')} first",
         waiting_for=waiting_for,
@@ -390,7 +390,9 @@ def _in_a_process_of_its_own(arguments: tuple[Any, ...], timeout_s: float) -> bo
     except subprocess.TimeoutExpired:
         raise StartTimeout(f"group {group!r}: its keeper was not made within {timeout_s:.0f} s; try again") from None
     if done.returncode != 0:
-        why = done.stderr.decode(errors="replace").strip() or f"its maker ended with {done.returncode}"
+        why = done.stderr.decode(errors="replace").strip() or (
+            f"the process that creates it exited with code {done.returncode}"
+        )
         raise could_not_be_made(group, last_line(why))
     said = json.loads(done.stdout.splitlines()[-1])
     if said["why"] is not None:

@@ -291,8 +291,8 @@ class Members:
             again = ended.why in (TransferEnd.NOT_LEADER, TransferEnd.STEPPED_DOWN)
             if not again or time.monotonic() > deadline_s:
                 raise TransferFailed(
-                    f"leadership of group {self._group!r} did not move ({ended.why.value}): member {view.leader} leads "
-                    "on; see `raft-kv member list` for who lags, and try again",
+                    f"leadership of group {self._group!r} did not move ({ended.why.value}): member {view.leader} "
+                    "still leads; see `raft-kv member list` for members that lag, and try again",
                     outcome="not_done",
                 )
 
@@ -368,7 +368,7 @@ class Members:
                 else:
                     why, may_be_done, was_unanswered = "the leader did not answer", True, True
             if time.monotonic() > deadline_s:
-                outcome = "nobody knows yet whether they were" if may_be_logged else "they were not"
+                outcome = "the change may still take effect" if may_be_logged else "they were not"
                 raise ChangeUnderWay(
                     f"the members of group {self._group!r} could not be changed in time ({why}), {outcome}: see "
                     "`raft-kv member list`, and try again",
@@ -386,7 +386,7 @@ class Members:
                 return None
             raise MembershipError(
                 f"member {wanted.member_id} of group {self._group!r} was replaced meanwhile, and was not removed: see "
-                "`raft-kv member list`, and decide anew"
+                "`raft-kv member list`, and decide again"
             )
         if now.directory_id is None:
             return RemovePlace(member_id=now.member_id)
@@ -464,8 +464,8 @@ def _require_others(view: Membership, replaced: MemberLine) -> None:
     left = sum(line.voter for line in view.lines if line.member_id != replaced.member_id)
     if on_their_way and left < majority(len(view.lines)):
         raise TooFewLeft(
-            f"member {on_their_way[0]} does not vote yet, and without member {replaced.member_id} too few would: "
-            "wait for it (`raft-kv member list` shows how far it is), or remove it"
+            f"member {on_their_way[0]} does not vote yet, and without member {replaced.member_id} too few voters would "
+            "remain: wait for it (`raft-kv member list` shows how far it is), or remove it"
         )
 
 

@@ -108,7 +108,8 @@ class GroupOptions:
             raise ConfigError(f"members={self.members!r} must be a whole number from 1 to {MEMBERS_MAX}")
         if self.data_dir is not None and not self.data_dir.startswith(("/", "~", "$")):
             raise ConfigError(
-                f"data_dir={self.data_dir!r} means another place on each node: begin it with /, ~ or a $VARIABLE"
+                f"data_dir={self.data_dir!r} is a relative path, which may differ from node to node: begin it with /, "
+                "~ or a $VARIABLE"
             )
         if self.replace_after_s is not None and not self.replace_after_s >= REPLACE_AFTER_S_MIN:
             raise ConfigError(
@@ -123,8 +124,9 @@ class GroupOptions:
         for label, value in (pair for labels in self.placement or () for pair in labels.items()):
             if type(value) is not str or LABEL_VALUE.fullmatch(value) is None:
                 raise ConfigError(
-                    f"placement: {label}={value!r} is no value of a label: name the one that a node has; operators as "
-                    "in 'in(a, b)' and '!a' are not taken, for a member has one place to come back to"
+                    f"placement: {label}={value!r} is not a plain label value: give the exact value that a node has; "
+                    "operators such as 'in(a, b)' and '!a' are not supported, because a member must restart where its "
+                    "data is"
                 )
         if self.runtime_env is not None:
             try:
@@ -177,7 +179,7 @@ def differences(given: Mapping[str, Any], options: RunningOptions) -> list[str]:
                 if value[knob] != running["config"].get(knob)
             )
         elif name == "settings" and value != running[name]:
-            lines.append("settings: the limits of sizes and sessions are others, which the group was created with")
+            lines.append("settings: the size and session limits differ from those which the group was created with")
         elif value != running[name]:
             lines.append(f"{name}: given {value!r}, running {running[name]!r}")
     return lines

@@ -201,8 +201,8 @@ def _without_a_volume(placed: Placed) -> Iterator[str]:
             sorted({f"{placed[member_id].node.address}:{placed[member_id].place}" for member_id in members})
         )
         yield (
-            f"the data of {members_named(members)} goes when its {end} does ({places}): mount a volume that outlives "
-            f"the {end}, and name it in data_dir"
+            f"the data of {members_named(members)} is lost when its {end} ends ({places}): mount a volume that "
+            f"outlives the {end}, and name it in data_dir"
         )
 
 

@@ -36,7 +36,7 @@ ALIVE: Final = "ALIVE"
 """State of an actor that runs, as Ray names it."""
 SILENT: Final = "it does not answer"
 STANDS_STILL: Final = (
-    "it does not answer, though Ray holds it for alive: its process stands still, or its node is starved or cut off"
+    "it does not answer, though Ray reports it alive: its process is stalled, or its node is starved or cut off"
 )
 NOT_MADE: Final = "it is not there yet"
 LOST: Final = (
@@ -315,7 +315,7 @@ def _for_vacant(member_id: MemberId, seen: Seen | None) -> AddMember | Fill | En
     if seen is None:
         return Fill(member_id)
     if seen.in_the_way:
-        return End(member_id, "its place shall be served on another node")
+        return End(member_id, "it is being moved to another node")
     match seen.state:
         case None:
             patience_s = SILENT_S_MAX if seen.answered else NEWCOMER_S_MAX
@@ -327,7 +327,7 @@ def _for_vacant(member_id: MemberId, seen: Seen | None) -> AddMember | Fill | En
         case PeerState.FAILED if seen.directory_id is None:  # it cannot use that place: another node may do
             return End(member_id, "it found no directory that it may use") if seen.for_s >= NEWCOMER_S_MAX else None
         case _:
-            return End(member_id, "what it holds counts nowhere any more")
+            return End(member_id, "its data directory is no longer in the configuration")
 
 
 def lost(view: Membership, replace_after_s: float | None) -> list[DirectoryId]:

@@ -234,7 +234,7 @@ class Reconciler:
         if description["error"] is not None:
             return str(description["error"])
         held = PeerState(description["state"]) in (PeerState.RUNNING, PeerState.RECOVERING)
-        return "who was there before is being ended" if held else f"its new peer is {description['state']}"
+        return "its previous peer is being stopped" if held else f"its new peer is {description['state']}"
 
     # -- steps ----------------------------------------------------------------------------------------------------
 
@@ -307,6 +307,6 @@ class Reconciler:
             return False
         aside = set_aside_on(node, self._options.group, found)
         LOG.warning(
-            "group=%s member=%s what lay in its place is set aside: %s", self._options.group, found.member_id, aside
+            "group=%s member=%s its old data directory is set aside: %s", self._options.group, found.member_id, aside
         )
         return aside is not None

@@ -389,7 +389,7 @@ def start_recorder(group: str, began: str, members: int, record_dir: str, config
     except RayError as failure:
         raise RecorderSilent(
             f"group {group!r} runs, and is not recorded: its recorder did not begin in {record_dir!r} "
-            f"({type(failure).__name__}); can that be written to?"
+            f"({type(failure).__name__}); check that the directory is writable"
         ) from failure
 
 

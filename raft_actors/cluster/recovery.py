@@ -82,7 +82,7 @@ class RecoveryPlan:
         chosen = self.chosen
         risks = [*self.troubles]
         if chosen is None:
-            return [*risks, f"an earlier recovery from member {self.member} was cut off; this brings it to its end"]
+            return [*risks, f"an earlier recovery from member {self.member} was cut off; this run completes it"]
         if chosen.trouble is not None:
             risks.append(f"member {self.member}: {chosen.trouble}")
         if chosen.last is not None:
@@ -136,7 +136,7 @@ def carry_out(plan: RecoveryPlan, options: GroupOptions) -> Genesis:
     _refuse_quorum(plan.group, PATIENCE_S)  # lost members may have returned since the plan, and be electing a leader
     with suppress(UnknownGroup, PeerFailed):  # failures recorded by the old cluster no longer matter
         stop_group(plan.group, delete_data=False)
-    refusal = f"group {plan.group!r} is being started by somebody: shut it down, then recover it again"
+    refusal = f"group {plan.group!r} is being started by another process: shut it down, then recover it again"
     with seeder_of(options, plan.member, there(plan.node.node_id), refusal=refusal) as seeder:
         what = f"founding the new cluster on {plan.node.address}"
         genesis: Genesis = told(seeder.recover.remote, FOUND_TIMEOUT_S, what)

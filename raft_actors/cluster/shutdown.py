@@ -35,7 +35,7 @@ NAME_WAIT_S: Final = 10.0
 """How long Ray may take to forget the keeper that was ended."""
 
 DELETE_ATTEMPTS: Final = 40
-NOT_DELETED: Final = "no data was deleted: nobody is left who knows where it lies; delete it by hand"
+NOT_DELETED: Final = "no data was deleted: no running actor knows its data_dir; delete it by hand"
 
 
 def stop_group(group: str, *, delete_data: bool, timeout_s: float = 30.0) -> None:
@@ -192,7 +192,9 @@ def _delete_here(data_dir: str | None, group: str) -> list[str]:
                     if attempts_left:  # another node of Ray on this machine may be deleting it
                         time.sleep(POLL_S)
                         continue
-                    troubles.append(f"{path} does not say whose it is, and was left there: delete it by hand")
+                    troubles.append(
+                        f"{path} cannot be identified as this member's, and was not deleted: delete it by hand"
+                    )
                 delete_beside(path)
                 break
             except DirectoryLocked as refusal:

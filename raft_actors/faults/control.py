@@ -61,7 +61,7 @@ class Faults(Words[str | None]):
     def add(self, word: str, *rules: Rule) -> str | None:
         """Adds rules as `Words.add` does. Returns the fault's id, None for a profile that was switched off."""
         if not rules and word == "drop":
-            raise FaultFailed("drop adds no rule like this: say what is to be lost, and how much of it")
+            raise FaultFailed("drop adds no rule with these arguments: pass the fraction to drop as request= or reply=")
         fault: str | None = self._ask("add", word, rules)
         return fault
 
@@ -101,8 +101,8 @@ class Faults(Words[str | None]):
         while len(found := self.held(**where)) < count:
             if time.monotonic() > deadline_s:
                 raise FaultFailed(
-                    f"{len(found)} of {count} messages wait after {timeout_s:g} s; is the link cut with held=True, and "
-                    "does anybody call over it?"
+                    f"{len(found)} of {count} messages wait after {timeout_s:g} s; check that the link is cut with "
+                    "held=True and that calls are sent over it"
                 )
             time.sleep(POLL_S)
         return found
@@ -192,7 +192,9 @@ class Faults(Words[str | None]):
         ineffective = self._ask("ineffective")
         if ineffective:
             said = "; ".join(f"{row['fault_id']} {row['kind']} {row['target']}" for row in ineffective)
-            raise FaultsIneffective(f"{said}: nothing was touched, the run is void", faults=ineffective)
+            raise FaultsIneffective(
+                f"{said}: these faults had no effect, so the run proves nothing", faults=ineffective
+            )
 
     def followers(self) -> list[Node]:
         """Returns the nodes that follow the injector now: members and connected clients."""
@@ -250,7 +252,7 @@ def connect(name: str = "default", *, seed: int = 0, timeout_s: float = 10.0) ->
         raise FaultFailed(f"the keeper of group {name!r} does not answer within {timeout_s:g} s: try again")
     if not options["faults"]:
         raise FaultsNotEnabled(
-            f"group {name!r} was started without faults=True, and has no door for them: start another group with it"
+            f"group {name!r} was started without faults=True, so faults cannot be injected: start another group with it"
         )
     here = ray.get_runtime_context().get_node_id()
     actor_class = RayFaultInjector.options(**injector_actor_options(name), **pin_here())

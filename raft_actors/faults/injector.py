@@ -244,11 +244,11 @@ class FaultInjector:
         """Raises `FaultFailed` for rules that no message can meet."""
         for rule in rules:
             if rule.method is not None and rule.method not in METHODS:
-                raise FaultFailed(f"nobody calls {rule.method!r}: methods are {', '.join(sorted(METHODS))}")
+                raise FaultFailed(f"unknown method {rule.method!r}: methods are {', '.join(sorted(METHODS))}")
             if rule.src is not None and rule.dst is not None and place_of(rule.src) == place_of(rule.dst):
                 raise FaultFailed(
-                    f"{rule.src} and {rule.dst} are one place, and what they say to each other passes no network: "
-                    f"name another one"
+                    f"{rule.src} and {rule.dst} belong to the same member, so their messages cross no network: name "
+                    "another one"
                 )
             for node in _nodes(rule):
                 if not await self._may_be(node):

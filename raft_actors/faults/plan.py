@@ -277,7 +277,7 @@ class Plan(Words[tuple[Rule, ...]]):
                 case Unavailable():
                     link.unavailable = rule
                 case _:
-                    raise AssertionError(f"{rule}: no kind of rule")
+                    raise AssertionError(f"{rule}: unknown kind of rule")
             link.healthy = link.healthy and isinstance(rule, Unavailable)
 
 

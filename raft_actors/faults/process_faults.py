@@ -94,7 +94,7 @@ class ProcessFaults:
     async def do(self, action: str, node: Node, *arguments: Any) -> Any:
         """Runs one of `ACTIONS` on this node."""
         if action not in ACTIONS:
-            raise FaultFailed(f"{action!r} is nothing that can be done to {node}")
+            raise FaultFailed(f"{action!r} is not an action that can be applied to {node}")
         async with self._turns[_member(node)]:
             return await getattr(self, action)(node, *arguments)
 
@@ -146,7 +146,7 @@ class ProcessFaults:
         )
         silent = [node_id for node_id, said in zip(asked, found, strict=True) if isinstance(said, BaseException)]
         if member in self._down and True not in found and any(node_id in self._agents for node_id in silent):
-            raise FaultUnanswered(f"nobody says that member {member} may run again: restart it once more")
+            raise FaultUnanswered(f"no node agent confirmed that member {member} may run again: restart it once more")
         self._is_up(member)
         return True in found
 
@@ -316,7 +316,7 @@ class ProcessFaults:
         if ends or not done:
             fault.ended_ns = now_ns()
         if not done:
-            raise FaultFailed(f"{fault.kind} {fault.target}: nothing came of it")
+            raise FaultFailed(f"{fault.kind} {fault.target}: the fault had no effect")
         return done
 
     async def _ask(self, node_id: str, action: str, *arguments: Any, within_s: float = AGENT_S) -> Any:
@@ -397,5 +397,7 @@ def _member(node: Node) -> int:
     """The member's number. Raises `FaultFailed` for a client."""
     number = place_of(node)
     if not isinstance(number, int):
-        raise FaultFailed(f"{node!r} is no member and no server: clients are processes of their users")
+        raise FaultFailed(
+            f"{node!r} is not a member or a server: process faults cannot target clients, which run in user processes"
+        )
     return number

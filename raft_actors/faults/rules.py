@@ -199,12 +199,12 @@ def check_rule(rule: Rule) -> None:
     for name in ("ms", "late_ms", "told_ms"):
         match getattr(rule, name, None):
             case (low, high) if not 0 <= low <= high:
-                raise ValueError(f"{name}=({low}, {high}): two numbers of milliseconds, the smaller one first")
+                raise ValueError(f"{name}=({low}, {high}): give two numbers of milliseconds, the smaller one first")
             case _:
                 pass
     probability = getattr(rule, "probability", 0.0)
     if not 0.0 <= probability <= 1.0:
-        raise ValueError(f"a probability of {probability}: it lies between 0 and 1")
+        raise ValueError(f"a probability of {probability}: it must be between 0 and 1")
 
 
 def place_of(node: Node) -> Node:

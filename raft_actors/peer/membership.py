@@ -122,7 +122,7 @@ def well_formed(question: Question) -> Question:
 
 
 def _no_question(question: object) -> ConfigError:
-    return ConfigError(f"{question!r} is no question to a leader: use kv.membership")
+    return ConfigError(f"{question!r} is not a membership request: use kv.membership")
 
 
 SILENT_MS: Final = 300

@@ -248,7 +248,7 @@ class Peer:
             try:
                 self._run(storage, genesis)
             except Exception as bug:  # only some daemons may be running, which is worse than none
-                why = f"the beginning: {type(bug).__name__}: {bug}"
+                why = f"startup failed: {type(bug).__name__}: {bug}"
                 self._fail(why, bug)
                 return why
         return None
@@ -404,7 +404,9 @@ class Peer:
             case NotSaved(why=why):
                 raise OperationError(f"no snapshot was taken: {why}")
             case None:
-                raise OperationError(f"no snapshot within {timeout_s:.0f} s; it goes on", outcome="unknown")
+                raise OperationError(
+                    f"no snapshot within {timeout_s:.0f} s; it is still being taken", outcome="unknown"
+                )
 
     def read_snapshot(self, data: bytes) -> tuple[Slice, bytes] | None:
         runtime = self.runtime

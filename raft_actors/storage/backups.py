@@ -46,7 +46,7 @@ def header_of(record: bytes) -> SnapshotHeader:
             raise ImpossibleRecord("no record")
         return decode_header(frame)
     except ImpossibleRecord as refusal:
-        raise BackupForeign(f"this is no header of a snapshot: {refusal}; use the same version everywhere") from refusal
+        raise BackupForeign(f"this is not a snapshot header: {refusal}; use the same version everywhere") from refusal
 
 
 class BackupWriter(RecordsWriter):
@@ -99,8 +99,8 @@ class BackupWriter(RecordsWriter):
                 f"{self._path} exists: give another name, or --force (force=True) to replace it", path=self._path
             ) from refusal
         raise BackupFailed(
-            f"no backup was written to {self._path}: {refusal.strerror or refusal}; see to the disk (space, rights), "
-            "then save again",
+            f"no backup was written to {self._path}: {refusal.strerror or refusal}; check the disk (space, "
+            "permissions), then save again",
             path=self._path,
         ) from refusal
 
@@ -147,13 +147,13 @@ class BackupReader(SnapshotRecords):
         begin = os.pread(self._descriptor, len(MAGIC), 0)
         if not MAGIC.startswith(begin):
             raise BackupForeign(
-                f"{self.path} is no backup of raft-actors; give a file that `raft-kv snapshot save` wrote",
+                f"{self.path} is not a raft-actors backup; give a file that `raft-kv snapshot save` wrote",
                 path=self.path,
             )
         frame = self.header()
         if frame.kind != SNAPSHOT_HEADER:
             raise BackupForeign(
-                f"{self.path} is another file of raft-actors; give a file that `raft-kv snapshot save` wrote",
+                f"{self.path} is a raft-actors file but not a backup; give a file that `raft-kv snapshot save` wrote",
                 path=self.path,
             )
         refuse_other_format(frame.version, self.path, self.path, newer=BackupNewer, older=BackupOlder)

@@ -154,7 +154,7 @@ def named_os_errors(path: str) -> Iterator[None]:
                 path=path,
             ) from refusal
         raise StorageFailed(
-            f"data directory {path}: {reason}; see to the disk (space, health), the member tries again", path=path
+            f"data directory {path}: {reason}; check the disk (space, health), the member tries again", path=path
         ) from refusal
 
 

@@ -40,7 +40,7 @@ _REFUSED_FILESYSTEMS: Final = {
     0x01021997: "9p, a network file system",
     0x0BD00BD0: "Lustre, a network file system",
     0x47504653: "GPFS, a network file system",
-    0x65735546: "FUSE, whose syncs nobody vouches for",
+    0x65735546: "FUSE, whose syncs may not be durable",
 }
 """f_type of statfs(2) (linux/magic.h), and what is wrong with it."""
 _ROOT: Final = 0
@@ -80,8 +80,8 @@ def _check_ancestors(files: Files, path: str) -> None:
         anybody_writes = found is not None and found.mode & stat.S_IWOTH and not found.mode & stat.S_ISVTX
         if anybody_writes and inside is not None and inside.uid not in (files.user(), _ROOT):
             raise UnsafeDirectory(
-                f"{below}, above data directory {path}, belongs to user {inside.uid} and lies where anybody may write: "
-                "move it away, or give allow_unsafe_data_dir=True",
+                f"{below}, above data directory {path}, belongs to user {inside.uid} and is in a world-writable "
+                "directory: move it away, or give allow_unsafe_data_dir=True",
                 path=path,
             )
         below = ancestor
@@ -135,7 +135,9 @@ def check_ours(files: Files, descriptor: int, path: str, right_type: Callable[[i
         raise UnsafeDirectory(f"{path} is not a plain {what}; move it away", path=path)
     if found.uid != files.user():
         raise UnsafeDirectory(
-            f"{path} belongs to user {found.uid} and we are user {files.user()}; give a data_dir of our own", path=path
+            f"{path} belongs to user {found.uid} and this process runs as user {files.user()}; give a data_dir that "
+            "this user owns",
+            path=path,
         )
     return found
 
@@ -174,7 +176,7 @@ def close_to_others(files: Files, directory: int, path: str) -> None:
             if status.links > names_here[status.identity]:
                 file = os.path.join(path, name)
                 raise UnsafeDirectory(
-                    f"{file} has another name outside its directory, which was open to others: put a copy in its place",
+                    f"{file} has a hard link outside its directory, which was open to others: put a copy in its place",
                     path=file,
                 )
         wide = [descriptor for descriptor, status in found.values() if status.mode & _OTHERS]

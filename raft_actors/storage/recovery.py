@@ -217,7 +217,7 @@ def _continue_snapshot(directory: DataDirectory, log: RecoveredLog, chain: list[
     state, found = log.state, log.snapshots
     if found.names and not chain:
         newest = segment_name(max(log.number, 1))
-        raise damaged(directory.path, newest, 0, 0, f"no file of the log counts beside {found.names[-1].file}")
+        raise damaged(directory.path, newest, 0, 0, f"there is no valid log segment beside {found.names[-1].file}")
     try:
         reset = state.reset_to(found.meta)
         if reset is not None:

@@ -211,7 +211,7 @@ def settle(place: SeedTarget) -> None:
     files = Files()
     with closed_after(files, files.open_directory(os.path.dirname(place.path))) as parent:
         if os.path.lexists(place.path):
-            raise FileExistsError(f"something lies in {place.path}")
+            raise FileExistsError(f"{place.path} already exists")
         files.rename(parent, os.path.basename(place.beside), os.path.basename(place.path))
         files.sync(parent)
 

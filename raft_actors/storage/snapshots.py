@@ -287,8 +287,8 @@ class SnapshotWriter(RecordsWriter):
         self.abandon()
         file = os.path.join(self._directory.path, self._name)
         raise SnapshotFailed(
-            f"writing {file} failed at byte {self._at}: {refusal.strerror or refusal}; the state before is as it was, "
-            "see to the disk (space, health), it is tried again",
+            f"writing {file} failed at byte {self._at}: {refusal.strerror or refusal}; the previous state is "
+            "unchanged and the write will be retried: check the disk (space, health)",
             file=file,
         ) from refusal
 
@@ -433,7 +433,7 @@ def find_snapshot(directory: DataDirectory) -> FoundSnapshots:
         except OSError as refusal:
             file = os.path.join(directory.path, name.file)
             raise StorageFailed(
-                f"{file}: {refusal.strerror or refusal}; see to the disk, the member tries again. If it stays so, move "
+                f"{file}: {refusal.strerror or refusal}; check the disk, the member tries again. If it stays so, move "
                 "this file away: the snapshot before it will do, or the member says what is missing",
                 path=directory.path,
             ) from refusal

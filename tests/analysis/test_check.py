@@ -162,13 +162,13 @@ class TestVerdicts:
             rows.append(op("get", 20 * number + 10, found=False, consistency="linearizable"))
         verdict = checked(recorded(tmp_path / "run", rows, began="created"), time_budget_s=0.0)
         assert verdict.judgement is Judgement.UNKNOWN
-        assert verdict.reasons == ("key 'k': no judge decided it, give it more time",)
+        assert verdict.reasons == ("key 'k': no checker reached a verdict, give it more time",)
 
     @pytest.mark.parametrize("rows", [[], [op("put", 0, status="not_done"), op("get", 10, status="unknown")]])
     def test_where_nobody_was_told_anything_nothing_was_judged(self, tmp_path: Path, rows: list[Row]) -> None:
         verdict = checked(recorded(tmp_path / "run", rows))
         assert (verdict.judgement, len(verdict.reasons)) == (Judgement.UNKNOWN, 1)
-        assert "nobody was told anything" in verdict.reasons[0]
+        assert "no operation has a result" in verdict.reasons[0]
 
     def test_a_batch_of_nothing_harms_no_verdict(self, tmp_path: Path) -> None:
         assert checked(recorded(tmp_path / "run", [*GOOD, op("put_many", 30, None, parts={})])).reasons == ()
@@ -382,7 +382,7 @@ class TestTheCommand:
         (tmp_path / "a file").touch()
         result = invoke(path, option, tmp_path / "a file" / "below")
         assert (result.exit_code, result.stdout.splitlines()[0]) == (1, "ILLEGAL: 4 calls on 1 keys have no order")
-        assert "not all of it could be told" in result.stderr
+        assert "its output is incomplete" in result.stderr
         assert "Traceback" not in result.output
         result = invoke(recorded(tmp_path / "twin", GOOD), "--export", tmp_path / "a file" / "below")
         assert result.exit_code == 2
@@ -404,7 +404,7 @@ class TestTheCommand:
     def test_what_is_no_run_is_said(self, tmp_path: Path) -> None:
         result = invoke(tmp_path)
         assert result.exit_code == 2
-        assert "is no run" in result.stderr
+        assert "is not a run" in result.stderr
 
     def test_a_search_without_end_is_undecided_and_says_what_it_kept(self, tmp_path: Path) -> None:
         path = recorded(tmp_path / "run", ENDLESS, began="created")

@@ -386,7 +386,7 @@ class TestTheCommandLine:
         analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
         tables = [text.split("</table>")[0] for text in (tmp_path / "page.html").read_text().split("<h2>")]
         waited, took = (
-            next(table for table in tables if table.startswith(name)) for name in ("Operations", "The open")
+            next(table for table in tables if table.startswith(name)) for name in ("Operations", "Open-loop")
         )
         assert (">1,005</td>" in waited, ">5</td>" in took, ">7</td>" in took) == (True, True, False)
 
@@ -404,7 +404,7 @@ class TestTheCommandLine:
             run = run_of([op(1, 5, name=name) | {"key": "a"} | ({"found": False} if name == "get" else {"version": 1})])
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
             page = (tmp_path / "page.html").read_text()
-            assert ("Nobody read a key" in page) == is_told
+            assert ("No client read a key" in page) == is_told
             assert ("Nothing was lost of what they read again" in page) != is_told
 
     def test_a_silence_long_after_a_fault_is_not_said_to_follow_it_at_once(self, tmp_path: Path) -> None:
@@ -447,7 +447,7 @@ class TestTheCommandLine:
 def test_what_makes_a_comparison_doubtful_is_said_with_it(tmp_path: Path) -> None:
     one, other = (run_of([op(at / 100, 9, number=at % clients) for at in range(1000)]) for clients in (1, 4))
     for runs, said in (
-        ((one, other), ["They were not made alike: 1 client against 4 clients."]),
+        ((one, other), ["The runs had different conditions: 1 client against 4 clients."]),
         ((one, replace(one, meta=one.meta | {"closed": False})), ["Run other: the run was cut off"]),
         ((one, one), []),
     ):

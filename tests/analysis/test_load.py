@@ -251,7 +251,7 @@ class TestWhatIsNoRunIsRefused:
     def test_a_foreign_directory(self, tmp_path: Path, content: str | None) -> None:
         if content is not None:
             (tmp_path / "meta.json").write_text(content)
-        with pytest.raises(NotARun, match="is no run"):
+        with pytest.raises(NotARun, match="is not a run"):
             load_run(tmp_path)
 
     @pytest.mark.parametrize(
@@ -291,10 +291,10 @@ class TestFramesAreCheckedWhenLoaded:
         ("change", "text"),
         [
             (lambda ops: ops.drop(columns=["t_return", "term"]), r"lacks the columns \['t_return', 'term'\]"),
-            (lambda ops: ops.assign(t_invoke="soon"), "t_invoke: values that are no int64"),
+            (lambda ops: ops.assign(t_invoke="soon"), "t_invoke: values that are not of type int64"),
             (
                 lambda ops: ops.assign(status="fail"),
-                r"status: values that are no category \(only ok, not_done, unknown\)",
+                r"status: values that are not of type category \(only ok, not_done, unknown\)",
             ),
             (lambda ops: ops.assign(client=None), "client: rows without a value"),
             (lambda ops: ops.assign(t_return=1), "returned before it was invoked"),

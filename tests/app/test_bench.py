@@ -161,10 +161,10 @@ def test_a_run_without_such_operations_is_refused_and_others_are_counted(
         with RunWriter(tmp_path / name, RunFacts(cluster_size=3)) as writer:
             for row in rows:
                 writer.record("ops", dict(row))
-    with pytest.raises(RunError, match="nothing to play again"):
+    with pytest.raises(RunError, match="nothing to replay"):
         recorded(tmp_path / "one", "again/")
     assert len(recorded(tmp_path / "two", "again/")) == 1
-    assert "1 of 2 operations are not played" in capsys.readouterr().err
+    assert "1 of 2 operations are not replayed" in capsys.readouterr().err
 
 
 def test_a_run_is_played_when_its_operations_were_due(tmp_path: Path) -> None:

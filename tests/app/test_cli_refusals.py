@@ -142,8 +142,8 @@ class TestHelp:
 class TestEvenNumbers:
     def test_four_members_bear_no_more_losses_than_three(self) -> None:
         assert losses(3) == "3 members vote; the store can lose 1 of them"
-        assert losses(4) == "4 members vote; the store can lose 1 of them, as with 3: an odd number is worth more"
-        assert losses(2) == "2 members vote; the store can lose none of them, as with 1: an odd number is worth more"
+        assert losses(4) == "4 members vote; the store can lose 1 of them, as with 3: prefer an odd number of voters"
+        assert losses(2) == "2 members vote; the store can lose none of them, as with 1: prefer an odd number of voters"
 
 
 class TestOptions:
@@ -201,7 +201,7 @@ class TestOptions:
         result = invoke("recover", "--from", "1")
         assert (result.exit_code, result.stdout) == (1, "")
         assert "acknowledged writes that only the others hold are lost" in result.stderr
-        assert "say --force-new-cluster" in result.stderr
+        assert "pass --force-new-cluster" in result.stderr
         assert "`raft-kv member replace`" in result.stderr
 
     def test_a_file_that_does_not_say_what_it_is(self, tmp_path: Path) -> None:

@@ -106,7 +106,7 @@ class TestADashIsStdin:
         ("words", "stdin", "why"),
         [
             ([], b"\xff", "--bytes stores it as it is"),
-            (["--json"], b"{", "no JSON"),
+            (["--json"], b"{", "not JSON"),
             (["--json"], b'{"kv:pickle": "gASVBwAAAAAAAACPlChLAZAu"}', "runs its writer's code"),
             (["--json", "--bytes"], b"1", "leave out --json or --bytes"),
         ],
@@ -160,7 +160,7 @@ class TestScan:
 
     def test_says_that_there_is_more_only_if_there_is(self, store: Client) -> None:
         store.put_many({"a": 1, "b": 2, "c": 3})
-        assert "stopped at 2 keys; --start-after 'b' goes on" in done("scan", "--limit", "2").stderr
+        assert "stopped at 2 keys; continue with --start-after 'b'" in done("scan", "--limit", "2").stderr
         for words in (["--limit", "3"], ["--limit", "1", "--start-after", "b"], ["x", "--limit", "1"]):
             assert done("scan", *words).stderr == ""
 

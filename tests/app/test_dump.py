@@ -94,8 +94,8 @@ class TestLines:
         ("change", "why"),
         [
             (lambda lines: lines[:-1], "cut off"),
-            (lambda lines: [*lines[:-1], lines[-1][:5]], "no JSON"),
-            (lambda lines: [*lines, *lines], "behind the end"),
+            (lambda lines: [*lines[:-1], lines[-1][:5]], "not JSON"),
+            (lambda lines: [*lines, *lines], "after the end"),
             (lambda lines: [lines[0].replace("1", "2", 1), *lines[1:]], "upgrade raft-actors"),
         ],
         ids=["last line", "last bytes", "twice", "newer"],
@@ -142,4 +142,4 @@ class TestFiles:
     def test_a_disk_that_refuses_is_one_sentence(self, backup: str, tmp_path: Path) -> None:
         refused = run(str(tmp_path / "none" / "old.jsonl"), "--backup", backup)
         assert refused.exit_code == 1
-        assert "cannot be written: No such file or directory; see to the disk" in refused.stderr
+        assert "cannot be written: No such file or directory; check the disk" in refused.stderr

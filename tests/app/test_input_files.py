@@ -59,14 +59,14 @@ class TestFormats:
             ("csv", "  \nkey,value\na,1\n", 1, "found 1"),
             ("jsonl", '{"key": "a", "value": 1}\n{"key": 1, "value": 1}', 2, "and nothing else"),
             ("jsonl", '{"key": "a", "value": 1, "ttl": 5}', 1, "and nothing else"),
-            ("jsonl", '{"key": "a", "value": 1, "value": 2}', 1, "stands twice"),
-            ("jsonl", "\n\n{", 3, "no JSON"),
+            ("jsonl", '{"key": "a", "value": 1, "value": 2}', 1, "appears twice"),
+            ("jsonl", "\n\n{", 3, "not JSON"),
             ("jsonl", "[" * 100_000, 1, "nested too deeply"),
             ("text", "a 1\nalone\n", 2, "a key, white space and a value"),
             ("text", "a 1\nalone \t\n", 2, "a key, white space and a value"),
-            ("text", b"a 1\nb \xff\n", 2, "no UTF-8"),
-            ("csv", "ä,1\n".encode("latin-1"), 1, "no UTF-8"),
-            ("csv", "a,1\n".encode("utf-16"), 1, "no UTF-8"),
+            ("text", b"a 1\nb \xff\n", 2, "not UTF-8"),
+            ("csv", "ä,1\n".encode("latin-1"), 1, "not UTF-8"),
+            ("csv", "a,1\n".encode("utf-16"), 1, "not UTF-8"),
             ("csv", "a,1\n".encode("utf-16-le"), 1, "as UTF-16 does"),
         ],
     )
@@ -123,7 +123,7 @@ class TestWhatTheFirstLinesOfCsvSay:
 
     @pytest.mark.parametrize("text", ["id,name\n17,Ann\n", "Name;Value\na;1\n"])
     def test_what_looks_like_names_and_may_be_data_is_asked_for(self, text: str) -> None:
-        with pytest.raises(BadLine, match=r"^in:1: .*say --columns \w+ \w+, or --no-header"):
+        with pytest.raises(BadLine, match=r"^in:1: .*pass --columns \w+ \w+, or --no-header"):
             read(text, "csv")
 
     def test_the_first_line_is_data_if_the_caller_says_so(self) -> None:

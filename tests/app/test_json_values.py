@@ -86,7 +86,7 @@ class TestPickles:
     def test_what_an_opened_one_held_is_described_and_the_description_is_no_value(self, value: object) -> None:
         assert noted([value]) == [{"kv:repr": repr(value)}]
         for pickles in (False, True):
-            with pytest.raises(ValueError, match="is no value"):
+            with pytest.raises(ValueError, match="is not a value"):
                 read_json(json_text(noted(value)), pickles=pickles)
 
     def test_a_closed_one_can_be_put_again(self) -> None:
@@ -100,12 +100,12 @@ class TestWhatIsRefused:
     @pytest.mark.parametrize(
         ("text", "why"),
         [
-            ('{"a": 1, "a": 2}', "stands twice"),
-            ('{"kv:dict": [["a", 1], ["a", 2]]}', "no value that this version"),
+            ('{"a": 1, "a": 2}', "appears twice"),
+            ('{"kv:dict": [["a", 1], ["a", 2]]}', "not a value that this version"),
             ("[1e999]", "beyond what a float holds"),
-            *((f'{{"kv:{body}}}', "no value that this version") for body in ('new": 1', 'bytes": "?"', 'bytes": 1')),
-            *((f'{{"kv:{body}}}', "no value that this version") for body in ('float": "1.5"', 'float": "00"')),
-            *((f'{{"kv:{body}}}', "no value that this version") for body in ('dict": ["ab"]', 'dict": [[1, 2]]')),
+            *((f'{{"kv:{body}}}', "not a value that this version") for body in ('new": 1', 'bytes": "?"', 'bytes": 1')),
+            *((f'{{"kv:{body}}}', "not a value that this version") for body in ('float": "1.5"', 'float": "00"')),
+            *((f'{{"kv:{body}}}', "not a value that this version") for body in ('dict": ["ab"]', 'dict": [[1, 2]]')),
         ],
     )
     def test_with_a_reason(self, text: str, why: str) -> None:

@@ -80,7 +80,7 @@ def head(monkeypatch: pytest.MonkeyPatch, answer: Any) -> None:
 class TestWhatListens:
     @pytest.mark.parametrize("greeting", [b"", NO_HTTP2], ids=["silent", "another service"])
     def test_what_is_no_ray_is_seen_at_once(self, listener: Any, greeting: bytes) -> None:
-        assert "does not speak as a Ray does" in refusal(listener(greeting))
+        assert "does not speak Ray's protocol" in refusal(listener(greeting))
 
     def test_tls_on_one_side_alone_is_named(self, listener: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         assert len(GREETING) == FRAME_HEADER_BYTES
@@ -89,7 +89,7 @@ class TestWhatListens:
 
     def test_another_of_rays_processes_is_no_head(self, listener: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         head(monkeypatch, RaySystemError("unimplemented"))
-        assert "is no head of a Ray cluster" in refusal(listener(GREETING))
+        assert "is not the head of a Ray cluster" in refusal(listener(GREETING))
 
     def test_a_cluster_that_is_gone_from_the_environment_is_named_with_its_variable(
         self, monkeypatch: pytest.MonkeyPatch
@@ -185,7 +185,7 @@ class TestJoining:
         for host, told in (("127.0.0.1", False), ("192.0.2.77", True)):
             head(monkeypatch, {"id": SimpleNamespace(node_manager_address=host)})
             connect_to_ray(listener(GREETING))
-            assert ("makes it one" in capfd.readouterr().err) is told
+            assert ("starts one. Ray keeps looking" in capfd.readouterr().err) is told
 
     def test_other_versions_are_said_on_one_line(self, listener: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         def differs(**_: Any) -> None:

@@ -29,7 +29,7 @@ def test_a_killed_leader_and_a_restart_of_all_lose_nothing(
     assert "NaN" not in output
 
     (path,) = (tmp_path / "runs").iterdir()
-    assert "linearizable: all that clients were told has one order" in output
+    assert "linearizable: one order of the operations explains all results" in output
     assert f"the run as a page: {path / 'report.html'}" in output
     assert (path / "report.html").stat().st_size > 50_000
     run = analysis.load_run(path)

@@ -177,13 +177,13 @@ class TestLinks:
             injector.duplicate(1.5)
         with pytest.raises(ValueError, match="two sides"):
             injector.partition([0, 1], [1, 2])
-        with pytest.raises(FaultFailed, match="processes of their users"):
+        with pytest.raises(FaultFailed, match="clients, which run in user processes"):
             injector.kill("c1")
         with pytest.raises(FaultFailed, match="no 7 in group"):
             injector.isolate(7)
         with pytest.raises(FaultFailed, match="no 's7' in group"):
             injector.cut("c1", "s7")
-        with pytest.raises(FaultFailed, match="nobody calls 'append'"):
+        with pytest.raises(FaultFailed, match="unknown method 'append'"):
             injector.cut(0, 1, method="append")
         with pytest.raises(FaultFailed, match="adds no rule"):
             injector.drop(src=1)

@@ -211,7 +211,7 @@ class TestARun:
         assert list(analysis.load_run(directory).faults["fault_id"]) == ["f1", "f2.1"]
 
     def test_where_nothing_can_be_written_that_is_told(self, group_name: str, data_dir: str) -> None:
-        with pytest.raises(RecorderSilent, match="can that be written to"):
+        with pytest.raises(RecorderSilent, match="check that the directory is writable"):
             kv.start(group_name, members=1, data_dir=data_dir, config=kv.Config(raft=FAST), record_dir="/proc/nowhere")
         kv.shutdown(group_name)
 

@@ -55,7 +55,7 @@ def test_a_word_that_is_refused_leaves_alone_what_others_said_meanwhile(
 
 @pytest.mark.parametrize(("src", "dst"), [(0, "s0"), ("s0", 0), (1, 1), ("c1", "c1")])
 def test_what_passes_no_network_cannot_be_cut(injector: FaultInjector, src: Node, dst: Node) -> None:
-    with pytest.raises(FaultFailed, match="one place"):
+    with pytest.raises(FaultFailed, match="the same member"):
         asyncio.run(injector.add("cut", (Cut(src=src, dst=dst),)))
 
 

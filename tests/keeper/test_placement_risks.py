@@ -51,8 +51,8 @@ def test_data_without_a_volume() -> None:
         [node("a", goes_with="container"), node("b", goes_with="pod"), node("c", goes_with="container")], "abc"
     )
     assert [line.partition(": ")[0] for line in lines] == [
-        "the data of members 0 and 2 goes when its container does (address-a:/data/g, address-c:/data/g)",
-        "the data of member 1 goes when its pod does (address-b:/data/g)",
+        "the data of members 0 and 2 is lost when its container ends (address-a:/data/g, address-c:/data/g)",
+        "the data of member 1 is lost when its pod ends (address-b:/data/g)",
     ]
 
 

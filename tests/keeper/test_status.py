@@ -48,4 +48,4 @@ def test_a_start_says_what_it_waits_for_members_with_the_same_reason_together() 
     assert how_far({"waiting_for": waiting_for, "trouble": "node ten is not well"}) == (
         "each of members 0 and 2: it does not answer; member 1: it is uninitialised; node ten is not well"
     )
-    assert how_far({"waiting_for": {}, "trouble": None}) == "its members are looked for"
+    assert how_far({"waiting_for": {}, "trouble": None}) == "looking for its members"

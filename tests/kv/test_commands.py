@@ -230,9 +230,9 @@ class TestClientsRefuseEarly:
 
     @pytest.mark.parametrize("if_version", [-1, True, "1", 1.0, 2**63])
     def test_what_is_no_version(self, if_version: Any) -> None:
-        with pytest.raises(ArgumentInvalid, match="no version"):
+        with pytest.raises(ArgumentInvalid, match="not a version"):
             encode_put("a", X, if_version=if_version, limits=LIMITS)
-        with pytest.raises(ArgumentInvalid, match="no version"):
+        with pytest.raises(ArgumentInvalid, match="not a version"):
             encode_delete("a", if_version=if_version, limits=LIMITS)
 
     @pytest.mark.parametrize(

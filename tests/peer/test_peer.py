@@ -285,7 +285,7 @@ class TestBootstrap:
         node, record = Node(), encode_genesis(genesis(1))
         peer = begin(node)
         wait_for_state(peer, "uninitialised")
-        assert peer.bootstrap(record) == "the beginning: RuntimeError: can't start new thread"
+        assert peer.bootstrap(record) == "startup failed: RuntimeError: can't start new thread"
         wait_for_state(peer, "failed")
 
     def test_it_is_refused_in_every_other_state(self, begin: Begin) -> None:

@@ -117,7 +117,7 @@ class TestQuestions:
     def test_what_is_no_question_to_a_leader_never_reaches_it(self, begin: Begin, question: Any) -> None:
         peer = begin(Node())
         assert peer.ask(partial(TransferRequested, to=None), 0) == NotLeader(leader=None)
-        with pytest.raises(ConfigError, match="is no question to a leader"):
+        with pytest.raises(ConfigError, match="is not a membership request"):
             peer.ask(question, 0)
 
     def test_a_question_that_cannot_be_put_twice_costs_no_member(self, begin: Begin) -> None:

@@ -263,7 +263,7 @@ class TestModesWidenedFromOutside:
         (place / name).unlink(missing_ok=True)
         os.link(mine, place / name)
         widen(place)
-        assert "another name outside" in str(refused(place, UnsafeDirectory, root=place.parent))
+        assert "a hard link outside" in str(refused(place, UnsafeDirectory, root=place.parent))
 
     def test_two_names_in_the_directory_are_ours(self, place):
         """A start that was cut off leaves the newest snapshot under its old and its new name."""
