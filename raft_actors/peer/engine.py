@@ -227,7 +227,7 @@ class PeerEngine:
             self._ports.tick_soon()
         if self.snapshots.behind(self.log_bytes) > self._log_bytes_failing:
             why = self.snapshots.error or "its application is away"
-            self._ports.failed(f"its log has {self.log_bytes} bytes, and no snapshot could be taken: {why}; mend that")
+            self._ports.failed(f"its log has {self.log_bytes} bytes, and no snapshot could be taken: {why}; fix that")
         may_take = self.feed.epoch is not None and not self.chains.in_doubt
         self.snapshots.look(
             now_ms, applied_index=self.feed.applied_index if may_take else None, log_bytes=self.log_bytes

@@ -301,7 +301,7 @@ class SnapshotManager:
             self._give_up(job, f"the state after {slice_.last} is of no use here", now_ms)
             return
         if len(data) != slice_.size or (slice_.size == 0 and not slice_.ends):
-            self._give_up(job, "a slice that is not what it says", now_ms)
+            self._give_up(job, "a slice does not match its header", now_ms)
             return
         job.received, job.complete = slice_.behind, slice_.ends
         job.asked_ms, job.progress_ms = None, now_ms

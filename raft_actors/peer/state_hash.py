@@ -254,5 +254,5 @@ class ChainWatch:
     def _differs(self, checkpoint: Checkpoint) -> None:
         self._ports.failed(
             f"this member's state differs from the majority's at index {checkpoint.index}: its state machine is not "
-            "deterministic, or its memory or code is not the others'; replace the member"
+            "deterministic, or its memory or code differs from the others'; replace the member"
         )

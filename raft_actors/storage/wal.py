@@ -156,7 +156,7 @@ class FileStorage:
             name = self._name_of(meta.last.index).next()
         except OSError as refusal:
             raise SnapshotFailed(
-                f"looking into {self._directory.path} failed: {refusal.strerror or refusal}; see to the disk, it is "
+                f"looking into {self._directory.path} failed: {refusal.strerror or refusal}; check the disk, it is "
                 "tried again",
                 file=self._directory.path,
             ) from refusal
@@ -316,7 +316,7 @@ class FileStorage:
         file = f"{self._directory.path}/{segment_name(self._end.segment)}"
         self._failure = f"writing {file} from byte {self._end.offset} on failed: {refusal.strerror or refusal}"
         raise StorageFailed(
-            f"{self._failure}; see to the disk (space, health), then start the member again", file=file
+            f"{self._failure}; check the disk (space, health), then start the member again", file=file
         ) from refusal
 
     def _require_in_place(self) -> None:

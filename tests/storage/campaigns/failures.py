@@ -214,5 +214,5 @@ class Failures:
 
 def _expect_advice(refusal: StorageFailed | SnapshotFailed) -> None:
     text = str(refusal)
-    expect("check the disk" in text or "see to the disk" in text, "no word what to do", text)
+    expect("check the disk" in text, "no word what to do", text)
     expect("/data/member" in text, "imprecise refusal", text)
