@@ -26,8 +26,8 @@ starts leave one file behind, not many.
 
 **Compaction** removes files: a later file begins at or below what a durable snapshot covers, and a start can read from
 there (recovery.py). Which of the earlier ones are left, or come back, makes no difference; so no removal is synced. If
-the snapshot covers the whole log and the last segment is full, the next segment is created and marked first, as by an
-idle start. The full one can then go too, however large its last group was.
+the snapshot covers the whole log, the last segment may still hold a large group, or follow files of entries that were
+truncated since. The next segment is then created and marked, as by an idle start, and all earlier ones go.
 """
 
 from __future__ import annotations
@@ -180,15 +180,20 @@ class FileStorage:
         except OSError:
             return
         assert to in snapshots, f"compaction to {to}, and the snapshots are {list(snapshots)}"
-        if to == self._state.last.index and self._is_segment_full:
-            self._next_segment(self._state.hard_state, self._state.last)
-            self.mark_synced()
-        first = first_needed(self._log_files, to)
-        stays = [each for each in self._log_files[:first] if not self._remove(segment_name(each.number))]
-        self._log_files[:first] = stays
+        self._remove_segments(to)
         for name in snapshots.values():
             if name.index < to:
                 self._remove(name.file)
+        # The removals come first: they make room for the new segment on a full disk.
+        if to == self._state.last.index and (self._is_segment_full or self._log_files[-1].before.index > to):
+            self._next_segment(self._state.hard_state, self._state.last)
+            self.mark_synced()
+            self._remove_segments(to)
+
+    def _remove_segments(self, to: LogIndex) -> None:
+        first = first_needed(self._log_files, to)
+        stays = [each for each in self._log_files[:first] if not self._remove(segment_name(each.number))]
+        self._log_files[:first] = stays
 
     def _remove(self, name: str) -> bool:
         """Removes an obsolete file and returns whether it is gone. A failure only wastes disk space."""

@@ -223,6 +223,19 @@ class StorageContract:
         storage.write([append(command(4, 41))])
         assert self.again(storage).recovered.entries == (command(4, 41),)
 
+    @pytest.mark.parametrize(
+        "discard", [[reset(2, 5)], [truncate(5), append(command(2, 5))]], ids=["reset", "truncate"]
+    )
+    def test_compaction_of_everything_leaves_nothing_of_a_discarded_tail(self, discard):
+        storage = self.again(self.with_entries(40))  # the last file begins behind entry 40, and has room
+        storage.write([vote(2)])
+        take_snapshot(storage, 2, 5)
+        storage.write(discard)
+        storage.compact(LogIndex(5))
+        assert storage.log_bytes < 300
+        found = self.again(storage).recovered
+        assert (found.base, found.entries) == (EntryId(Term(2), LogIndex(5)), ())
+
     def test_compaction_again_and_again_leaves_a_log_of_bounded_size(self):
         storage = self.with_entries(0)
         sizes = []

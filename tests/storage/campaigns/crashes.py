@@ -98,6 +98,7 @@ class Crashes:
         except (RaftActorsError, AssertionError, OSError) as failure:
             raise Found("the workload itself failed", trace(failure)) from failure
         self._stop_here("the end")
+        self._tally["segments begun by a compaction"] += self._player.segments_begun
 
     def story(self) -> str:
         """What led to the present image."""

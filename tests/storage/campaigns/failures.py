@@ -117,6 +117,7 @@ class Failures:
             player.play()
         except (RaftActorsError, AssertionError, OSError) as failure:
             raise Found("failed without a failure", trace(failure)) from failure
+        self._tally["segments begun by a compaction"] += player.segments_begun
         self._afterwards(files, player.oracle, rng)
         return files
 

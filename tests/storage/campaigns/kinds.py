@@ -48,6 +48,7 @@ KINDS: Final[Mapping[str, Kind]] = {
             "kills before a power cut",
             "snapshots found",
             "logs that begin at a snapshot",
+            "segments begun by a compaction",
             *(f"images at depth {depth}" for depth in range(1, crashes.DEPTH_MAX + 1)),
         ),
     ),
@@ -82,6 +83,7 @@ KINDS: Final[Mapping[str, Kind]] = {
             "starts on a broken disk",
             "starts afterwards",
             "a snapshot is written again",
+            "segments begun by a compaction",
         ),
     ),
     "k16": Kind(

@@ -110,7 +110,11 @@ def draw(rng: random.Random, step_count: int, *, snapshots: bool = True) -> Work
             model = model.after(step)
         elif isinstance(step, Move) and step is not Move.MARK:
             model = model.joined()
-    return Workload(rng.choice(SEGMENT_SIZES), tuple(steps))
+    segment_bytes_max = rng.choice(SEGMENT_SIZES)
+    if snapshots and model.genesis is not None and model.last.index > model.committed and rng.random() < 0.5:
+        # The log falls idle and is compacted to its end, which may begin a segment (ADR 10).
+        steps += [_take_at(rng, model.last), Compact(model.last.index), rng.choice((Move.RESTART, Move.POWER_CUT))]
+    return Workload(segment_bytes_max, tuple(steps))
 
 
 def draw_group(rng: random.Random, model: Model) -> tuple[Record, ...]:
@@ -145,6 +149,10 @@ def _draw_snapshot(rng: random.Random, model: Model) -> Take:
         held = model.id_at(index)
         assert held is not None, "between what is committed and the end lies the log"
         at = EntryId(Term(held.term + 1), held.index) if kind < 0.25 and held.term < term else held
+    return _take_at(rng, at)
+
+
+def _take_at(rng: random.Random, at: EntryId) -> Take:
     meta = SnapshotMeta(
         last=at,
         stamp_ms=rng.randrange(1 << 40),
@@ -199,6 +207,8 @@ class Player:
         """Of all snapshots that were begun."""
         self.snapshots_failed = 0
         """And were written once more."""
+        self.segments_begun = 0
+        """By compactions."""
         self._workload = workload
         self._rng = rng
 
@@ -235,7 +245,9 @@ class Player:
                     take(self.storage, self.oracle, step)
             case Compact(to=to):
                 self.oracle.begin_compaction(to)
+                segment = self.storage._end.segment
                 self.storage.compact(to)
+                self.segments_begun += self.storage._end.segment - segment
             case _:
                 write(self.storage, self.oracle, step)
 
