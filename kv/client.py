@@ -265,8 +265,9 @@ class Client(Coordination):
         return handles
 
     def close(self) -> None:
-        """Closes this client and ends its leases. Operations in flight fail with `ClientClosed` if no other client of
-        the store remains in this process."""
+        """Closes this client and ends its leases, and the places and claims that it has requested; waits at most a
+        second for that. Operations in flight fail with `ClientClosed` if no other client of the store remains in this
+        process."""
         self._leases.end_all()
         self._calls.close()
 

@@ -53,6 +53,8 @@ UNREACHABLE: Final = (KVError, ForkedProcess, RayNotInitialised)
 """Errors that prevent a release for now. They must not mask a block's exception; a forked child exits blocks, too."""
 LOOK_S: Final = 0.5
 """Seconds between two checks by the renewal thread. A late check also reveals that this process stalled."""
+POLL_S: Final = 0.001
+"""Seconds between two checks by a closing client that waits for its releases."""
 STALL_S: Final = 1.0
 """A check that is this many seconds late counts as a stall, which the error for a lost lease mentions."""
 EXIT_S: Final = 1.0
@@ -78,6 +80,8 @@ class Held(LeaseToken):
         self.leases: Final = leases
         self.ends_when_told = False
         """Whether to ignore the local clock and let the store decide. Suits a place that excludes no other holder."""
+        self.granting: Future[Any] | None = None
+        """The request for a place or a claim, once it is sent."""
         self.renew_at_s = 0.0
         self._until_s = 0.0
         self._is_over = False
@@ -167,6 +171,12 @@ class Held(LeaseToken):
         except BaseException:  # Ctrl-C or a cancellation: the request may not have been sent
             self._end_later()
             raise
+        else:
+            self.settled()
+
+    def settled(self) -> None:
+        """Records that nothing is left to release, so that a closing client skips this lease."""
+        _renewer.settle(self)
 
     def _end_later(self) -> None:
         """Ends the lease in the background. The store has not confirmed its end, so others might wait for expiry."""
@@ -309,7 +319,17 @@ class Leases:
         """Describes this holder for display: host, process, label, and the time (microseconds since 1970)."""
         return pack(socket.gethostname(), os.getpid(), self._label or client_name(), time.time_ns() // 1000)
 
-    def begin(self, request: Request[T], until_s: float, ttl_s: float) -> Future[T]:
+    def begin(self, request: Request[T], until_s: float, lease: Held) -> Future[T]:
+        """Requests this place or claim. From now on a closing client releases it, even if its caller cannot."""
+        try:
+            _renewer.expect(lease)  # first: `end_all` either finds the lease, or has set `is_ending` in time
+            lease.granting = self._request(request, until_s, lease.ttl_s)
+        except BaseException:
+            lease.settled()
+            raise
+        return lease.granting
+
+    def _request(self, request: Request[T], until_s: float, ttl_s: float) -> Future[T]:
         """Requests a lease for a caller that waits until `until_s`. The request may take `ttl_s` longer, so that a
         lease granted after the caller gave up can still be released."""
         if self.is_ending:
@@ -319,22 +339,28 @@ class Leases:
     def forsake(self, lease: Held, granting: Future[Any]) -> None:
         """Abandons a requested lease: releases it as soon as the grant arrives. Does not wait."""
         lease.end_here()
-
-        def told(granted: Future[Any]) -> None:
-            if granted.exception() is None and granted.result() is not None:
-                self.end_soon(lease, lease.unused(granted.result().lease_id))
-
         with contextlib.suppress(TooManyCallbacks):  # the lease then expires
-            granting.add_done_callback(told)
+            granting.add_done_callback(partial(self.end_unused, lease))
+
+    def end_unused(self, lease: Held, granted: Future[Any]) -> None:
+        """Releases the lease that this finished request has granted, if any. Does not wait."""
+        if granted.exception() is None and granted.result() is not None:
+            self.end_soon(lease, lease.unused(granted.result().lease_id))
+        else:
+            lease.settled()
 
     def end_soon(self, lease: Held, command: bytes) -> None:
         """Sends the command that ends the lease, without waiting."""
-        with contextlib.suppress(RaftActorsError):  # the lease then expires
-            self.calls.shared.get().begin(OperationKind.URGENT, command, lease.ttl_s, bytes)
+        try:
+            client = self.calls.shared.get()
+            client.begin(OperationKind.URGENT, command, lease.ttl_s, bytes, observe=lambda *_: lease.settled())
+        except RaftActorsError:  # the lease then expires
+            lease.settled()
 
     def end_all(self) -> None:
         """Releases all leases of this client. Waits at most `EXIT_S`."""
-        _renewer.end([lease for lease in _renewer.held() if lease.leases is self])
+        self.is_ending = True
+        _renewer.end([lease for lease in _renewer.unsettled() if lease.leases is self])
 
 
 # -- renewing ---------------------------------------------------------------------------------------------------------
@@ -348,6 +374,8 @@ class _Renewer:
         """Guards the start and exit of the thread. Reentrant, like the lock of a `GroupClient`."""
         self._held: dict[ReferenceType[Held], Held | None] = {}
         """The leases to renew. The value is a strong reference if the lease `is_kept`."""
+        self._unsettled: set[ReferenceType[Held]] = set()
+        """The leases that the store may have: those to renew, and those whose grant or release is in flight."""
         self._thread: threading.Thread | None = None
         self._looked_s = 0.0
         self._stall_s, self._stalled_until_s = 0.0, 0.0
@@ -362,7 +390,18 @@ class _Renewer:
                 held.append(lease)
         return held
 
+    def unsettled(self) -> list[Held]:
+        return [lease for reference in list(self._unsettled) if (lease := reference()) is not None]
+
+    def expect(self, lease: Held) -> None:
+        self._unsettled.add(ref(lease, self._unsettled.discard))
+
+    def settle(self, lease: Held) -> None:
+        """Lock-free, like `drop`."""
+        self._unsettled.discard(ref(lease))
+
     def add(self, lease: Held) -> None:
+        self.expect(lease)
         with self._lock:
             if self._thread is None:
                 self._looked_s = clock_s()
@@ -432,18 +471,25 @@ class _Renewer:
                 lease.renewed(sent_s)
 
     def end(self, leases: list[Held]) -> None:
-        """Releases these leases, and waits at most `EXIT_S` for the store."""
-        until_s = clock_s() + EXIT_S
-        ending = []
-        for client, of_client in _by_client(leases).items():
-            for lease in of_client:
-                lease.leases.is_ending = True  # set first, or a waiter for a lock would rejoin its line
-                lease.end_here()
-                request = lease.leases.requests.end_lease(lease.id)
-                ending.append(client.begin(OperationKind.URGENT, request.data, EXIT_S, bytes))
-        for future in ending:
-            with contextlib.suppress(KVError, TimeoutError):
-                future.result(max(0.001, until_s - clock_s()))
+        """Releases these leases, each as soon as it is granted, and waits at most `EXIT_S` for the store.
+
+        It polls, because this call may block the thread or the loop of a caller, or the thread of the callbacks.
+        """
+        until_s = time.monotonic() + EXIT_S
+        requested = []
+        for lease in leases:
+            lease.leases.is_ending = True  # set first, or a waiter for a lock would rejoin its line
+            lease.end_here()
+            if lease.id:
+                lease.leases.end_soon(lease, lease.leases.requests.end_lease(lease.id).data)
+            else:
+                requested.append(lease)
+        while any(ref(lease) in self._unsettled for lease in leases) and time.monotonic() < until_s:
+            time.sleep(POLL_S)
+            for lease in list(requested):
+                if lease.granting is not None and lease.granting.done():
+                    requested.remove(lease)
+                    lease.leases.end_unused(lease, lease.granting)
 
 
 def _by_client(leases: Iterable[Held]) -> dict[GroupClient, list[Held]]:
@@ -471,7 +517,7 @@ def _begin_anew() -> None:
 
 def _end_all() -> None:
     leave_ray()
-    _renewer.end(_renewer.held())
+    _renewer.end(_renewer.unsettled())
 
 
 atexit.register(_end_all)  # registered after shared_client.py's hook, so it runs before the clients close

@@ -167,7 +167,7 @@ class _Line(Handle):
             attempt.permit = permit
             how = {"resize": self._resize, "is_barrier": self._is_barrier}
             request = self._calls.requests.enter(self._name, self._ttl_s, self._permits, self._leases.holder(), **how)
-            entering = self._leases.begin(request, answered_s, permit.ttl_s)
+            entering = self._leases.begin(request, answered_s, permit)
             try:
                 standing: Standing = yield Answer(entering, answered_s, partial(self._require_waiting, attempt))
                 permit.granted(standing.lease_id, sent_s)

@@ -122,6 +122,7 @@ class _Item(Held):
             self.end_here()
             raise
         self.end_here()
+        self.settled()
 
 
 class Claim(_Item, Lease):
@@ -221,7 +222,7 @@ class _Queue(Handle):
         claim, sent_s = kind(self._leases, ttl_s, self._name), clock_s()
         finished = LeaseToken(done.group, done.id) if isinstance(done, _Item) and done.may_last() else done  # like ack
         request = self._calls.requests.claim(self._name, ttl_s, self._tries, finished, self._leases.holder())
-        claiming = self._leases.begin(request, until_s, claim.ttl_s)
+        claiming = self._leases.begin(request, until_s, claim)
         try:
             with done.ending() if isinstance(done, _Item) else contextlib.nullcontext():
                 claimed: Claimed | None = yield Answer(claiming, until_s)
