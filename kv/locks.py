@@ -278,7 +278,8 @@ class Semaphore(_Line):
 
 class AsyncSemaphore(_Line):
     """`async with store.aio.lock("weights") as held:`, as `Semaphore`. If the lock is lost, the body is cancelled, and
-    the block raises `LeaseEnded`."""
+    the block raises `LeaseEnded`. That includes an outage of the store that outlasts `ttl_s` from the last renewal:
+    the holder cannot tell it from being cut off while another process takes the lock."""
 
     _watch = AsyncWatch
 

@@ -566,6 +566,28 @@ class TestInCoroutines:
         asyncio.run(main())
         assert standing(store) == 0
 
+    def test_an_outage_longer_than_the_ttl_cancels_the_body(
+        self, store: kv.Client, servers: WatchedServers, clocks: Clocks
+    ) -> None:
+        """The store still has the lock, but its holder cannot tell an outage from being cut off and replaced."""
+
+        async def hold() -> None:
+            async with store.aio.lock("x") as held:
+                servers.answering = False
+                clocks.now_s += held.ttl_s - 1  # log time stands still
+                leases._renewer._look()
+                assert held.alive
+                clocks.now_s += 1
+                leases._renewer._look()
+                await asyncio.Event().wait()
+
+        with pytest.raises(kv.LeaseEnded) as lost:
+            asyncio.run(asyncio.wait_for(hold(), LONG_S))
+        assert isinstance(lost.value.__cause__, asyncio.CancelledError)
+        assert servers.group.machines[0].next_due_ms is not None
+        servers.answering = True
+        until(lambda: standing(store) == 0)  # the next waiter does not wait for the expiry
+
     def test_a_loss_cancels_the_body(self, store: kv.Client, clocks: Clocks) -> None:
         async def hold() -> None:
             async with store.aio.lock("x"):
