@@ -186,6 +186,10 @@ class Proposals:
         before = [] if preface is None else [raw_batch([preface])]
         entry: list[_Waiting] = []
         command_count, size_bytes = 0, sum(FRAME_BYTES + len(batch) for batch in before)
+        if before:
+            self._refuse_above(self._limits.proposal_bytes_max - size_bytes)
+            if not self._queue:
+                return None
         for waiting in self._queue.values():
             command_count += waiting.attempt.command_count
             size_bytes += waiting.attempt.size_bytes
@@ -205,6 +209,12 @@ class Proposals:
             is_urgent=entry[0].attempt.is_urgent,
             data=join_batches([*before, *(waiting.attempt.batch for waiting in entry)]),
         )
+
+    def _refuse_above(self, room_bytes: int) -> None:
+        """Refuse the queued attempts that need more room. The peer would say `Overloaded`, which clients retry."""
+        for waiting in [waiting for waiting in self._queue.values() if waiting.attempt.size_bytes > room_bytes]:
+            del self._queue[waiting.attempt.key]
+            self._end(waiting, TooLarge(bytes_max=room_bytes - FRAME_BYTES))
 
     def refused(self, number: int, refusal: ProposeRefusal) -> None:
         """The peer did not append this proposal."""

@@ -265,6 +265,18 @@ class TestBatchesAndBounds:
         assert all(size <= 1_000 for size in sizes)
         assert (sizes[0] > sizes[1]) == (preface is None)
 
+    def test_a_batch_that_does_not_fit_behind_the_preface_is_refused_alone(self) -> None:
+        """The peer would refuse the entry as overloaded, and the client would send the same batch again and again."""
+        host = attached_host(limits=HostLimits(proposal_bytes_max=1_000))
+        submit(host, 1, attempt(1, bytes(889)))
+        submit(host, 2, attempt(2, bytes(888)))
+        proposal = host.next_proposal(b"preface")
+        assert proposal is not None
+        assert (len(proposal.data), sequences_in(proposal)) == (1_000, [0, 2])
+        submit(host, 3, attempt(3, bytes(889)))
+        assert host.next_proposal(b"preface") is None
+        assert answers(host) == {1: TooLarge(bytes_max=933), 3: TooLarge(bytes_max=933)}
+
     def test_a_batch_that_fits_into_no_entry_is_refused(self) -> None:
         host = attached_host(limits=HostLimits(proposal_bytes_max=1_000))
         submit(host, 1, attempt(1, bytes(947)))

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from dataclasses import asdict
 
 import msgpack
 import pytest
 
+from raft_actors.application.settings import HostLimits
+from raft_actors.client.limits import ClientLimits
+from raft_actors.config import MIB, RaftConfig
 from raft_actors.errors import ConfigError, VersionDiffers
-from raft_actors.kv.config import BATCH_BYTES_LARGEST, MACHINE_VERSION, Limits, decode_settings, encode_settings
+from raft_actors.kv.commands import encode_skip
+from raft_actors.kv.config import BATCH_BYTES_LARGEST, MACHINE_VERSION, Config, Limits, decode_settings, encode_settings
 from raft_actors.kv.errors import BatchTooLarge, KeyInvalid, KeyTooLarge, ValueTooLarge
 from raft_actors.kv.machine import KVMachine
+from tests.application.builders import answers, attached_host, attempt_at, submit
+from tests.client import world
 
 
 class TestLimitsAreCheckedAtBirth:
@@ -42,6 +49,34 @@ class TestLimitsAreCheckedAtBirth:
         Limits(key_bytes_max=10, value_bytes_max=20, batch_bytes_max=94)
         with pytest.raises(ConfigError):
             Limits(key_bytes_max=10, value_bytes_max=20, batch_bytes_max=93)
+
+    @pytest.mark.parametrize("batch_bytes_max", [2_000, MIB, 2 * MIB])
+    def test_what_a_client_sends_fits_the_smallest_entry_behind_a_preface(self, batch_bytes_max: int) -> None:
+        """A client joins legal commands into one batch, and does not know how large an entry may be."""
+        limits, joined = Limits(key_bytes_max=8, value_bytes_max=1_500, batch_bytes_max=batch_bytes_max), ClientLimits()
+
+        def is_accepted(size_bytes: int) -> bool:
+            try:
+                Config(raft=RaftConfig(proposal_bytes_max=size_bytes), limits=limits)
+            except ConfigError:
+                return False
+            return True
+
+        smallest = bisect_left(range(4 * MIB), True, key=is_accepted)
+        many = [joined.batch_bytes_max // joined.batch_count_max] * joined.batch_count_max
+        for sizes in (many, [batch_bytes_max]):
+            rig = world.Rig().connected()
+            for size_bytes in sizes:
+                rig.submit(bytes(size_bytes))
+            rig.pump()
+            _, batch = world.attempt_at(world.submits(rig)[0])
+            assert len(batch.commands) == len(sizes)
+            host = attached_host(limits=HostLimits(proposal_bytes_max=smallest))
+            submit(host, 1, attempt_at(batch))
+            proposal = host.next_proposal(encode_skip(0, from_a_state=False))
+            assert answers(host) == {}
+            assert proposal is not None
+            assert len(proposal.data) <= smallest
 
 
 class TestChecks:
