@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import csv
 import io
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -25,6 +26,8 @@ from tests.mutants.scratch import ROOT, PatchRefused, apply, scratch_copy
 CODE: Final = ("raft_actors", "kv", "analysis", "tests")
 COLUMNS: Final = ("mutant", "class", "catcher", "caught_by", "after", "seconds", "broken")
 
+_STALE: Final = re.compile(r"NameError: .*|AttributeError: (?!.*'NoneType').*|TypeError: .*\(\) (got|missing|takes) .*")
+"""Errors of a patch that still applies, but names what has been renamed or removed since."""
 _AGAIN_S: Final = 120.0
 _MARGIN_S: Final = 120.0
 
@@ -41,6 +44,9 @@ def examine(mutant: Mutant, *, seeds: int, seconds: float, root: Path = ROOT) ->
             if not verdict.caught:
                 text = f"{mutant.name} ({mutant.broken}) survived {verdict.after:,} of {mutant.catcher}"
                 finding = Finding(rule="not caught", text=f"{text} in {verdict.seconds:.0f} s", replay=replay)
+            elif stale := _STALE.search(f"{verdict.by}: {verdict.text}"):
+                text = f"{mutant.name} uses code that has changed: {stale.group()}"
+                finding = Finding(rule="caught for nothing", text=text, replay=replay)
             else:
                 apply(mutant, tree, undo=True)
                 passed = passes(verdict, tree, seconds=_AGAIN_S)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import builtins
 import re
 import shutil
+import symtable
 from pathlib import Path
 
 import pytest
@@ -19,6 +21,22 @@ SCHEDULES = {int(number) for number in re.findall(r"^### (\d+)\. ", KNOWN_BUGS, 
 needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="patches are applied by git, and there is none")
 
 
+def undefined_names(code: str, file: str) -> set[str]:
+    """Global names that the code reads, and that neither the module nor Python defines. Raises `SyntaxError`."""
+    module = symtable.symtable(code, file, "exec")
+    defined = {each.get_name() for each in module.get_symbols() if each.is_local()}
+    scopes, read = [module], set()
+    while scopes:
+        scope = scopes.pop()
+        scopes += scope.get_children()
+        read |= {each.get_name() for each in scope.get_symbols() if each.is_global() and each.is_referenced()}
+    return read - defined - {*dir(builtins), "__file__"}
+
+
+def test_a_name_that_is_gone_is_found() -> None:
+    assert undefined_names("import os\nclass A:\n    def b(self, c):\n        return os, len(c), A, d", "x") == {"d"}
+
+
 @needs_git
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_patch_fits_where_it_says_and_its_code_compiles(mutant: Mutant, tmp_path: Path) -> None:
@@ -28,7 +46,7 @@ def test_a_patch_fits_where_it_says_and_its_code_compiles(mutant: Mutant, tmp_pa
     for name in mutant.files:
         before, code = (ROOT / name).read_text(), (tmp_path / name).read_text()
         assert code != before, f"{mutant.name} leaves {name} as it is"
-        compile(code, name, "exec")
+        assert not undefined_names(code, name), f"{mutant.name} would be caught for a NameError, not for its bug"
         places.update(changed_places(before, code))
     assert tuple(sorted(places)) == mutant.places, f"{mutant.name} breaks another place than it says"
 

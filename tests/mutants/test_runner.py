@@ -125,6 +125,12 @@ def test_a_patch_that_does_not_fit_is_a_finding(tree: Path) -> None:
     assert [finding.rule for finding in outcome.findings] == ["not run"]
 
 
+@pytest.mark.parametrize("answer", ["three", "(2).renamed", "two(3)"])
+def test_a_mutant_that_uses_code_that_is_gone_proves_nothing(tree: Path, answer: str) -> None:
+    outcome = examined(tree, answer, catcher="pytest tests/test_two.py")
+    assert [finding.rule for finding in outcome.findings] == ["caught for nothing"]
+
+
 def test_a_mutant_is_caught_by_a_test(tree: Path) -> None:
     outcome = examined(tree, "3", catcher="pytest tests/test_two.py")
     assert verdict(outcome) == ("tests/test_two.py::test_two", 1)
