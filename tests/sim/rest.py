@@ -34,6 +34,8 @@ WRITE_TIMEOUT_MS: Final = 20_000
 """Of the writes and reads that are demanded in the end."""
 EMPTY_LOG_BYTES: Final = 300
 """A log without entries still has a file with a header and a mark."""
+IDLE_MARK_BYTES: Final = 32
+"""The mark of an idle log follows the last write, so the size that the peer knows does not include it."""
 
 Lack: TypeAlias = Callable[[], str | None]
 """What is not as it should be in the end, or None."""
@@ -132,7 +134,7 @@ class Rest:
         for member in self._world.whole_members():
             target = self._world.config_of(member.member_id).snapshot_log_bytes
             limit = max(target, self._world.options.segment_bytes_max, EMPTY_LOG_BYTES)  # only whole files go
-            if member.peer is not None and member.peer.storage.log_bytes > limit:
+            if member.peer is not None and member.peer.storage.log_bytes > limit + IDLE_MARK_BYTES:
                 return f"member {member.member_id} has a log of {member.peer.storage.log_bytes} bytes, not {limit}"
         return None
 
