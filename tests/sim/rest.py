@@ -132,7 +132,7 @@ class Rest:
     def _lacking_small_logs(self) -> str | None:
         """An idle log shrinks to `snapshot_log_bytes`, however the writes and snapshots before were timed (ADR 10)."""
         for member in self._world.whole_members():
-            target = self._world.config_of(member.member_id).snapshot_log_bytes
+            target = self._world.config_of(member.number).snapshot_log_bytes
             limit = max(target, self._world.options.segment_bytes_max, EMPTY_LOG_BYTES)  # only whole files go
             if member.peer is not None and member.peer.storage.log_bytes > limit + IDLE_MARK_BYTES:
                 return f"member {member.member_id} has a log of {member.peer.storage.log_bytes} bytes, not {limit}"
