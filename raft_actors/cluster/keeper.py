@@ -360,7 +360,7 @@ class Keeper:
         starter of the group, kills this keeper."""
         self._looked_in = sorted({f"{report.node.address}:{report.place}" for report in self._reports})
         self._begin_to_stop()
-        raise RuntimeError("no live node has data of the group")
+        raise RuntimeError("no data of the group is on any live node")
 
     def _create(self, member_id: MemberId, pin: Mapping[str, Any]) -> None:
         if self._stop.is_set():
