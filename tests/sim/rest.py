@@ -36,6 +36,8 @@ EMPTY_LOG_BYTES: Final = 300
 """A log without entries still has a file with a header and a mark."""
 IDLE_MARK_BYTES: Final = 32
 """The mark of an idle log follows the last write, so the size that the peer knows does not include it."""
+TERM_BYTES: Final = 450
+"""A term and a vote, in two groups and perhaps two files. Only a later entry lets a snapshot cover them."""
 
 Lack: TypeAlias = Callable[[], str | None]
 """What is not as it should be in the end, or None."""
@@ -134,7 +136,11 @@ class Rest:
         for member in self._world.whole_members():
             target = self._world.config_of(member.number).snapshot_log_bytes
             limit = max(target, self._world.options.segment_bytes_max, EMPTY_LOG_BYTES)  # only whole files go
-            if member.peer is not None and member.peer.storage.log_bytes > limit + IDLE_MARK_BYTES:
+            if member.peer is None:
+                return f"member {member.member_id} is down"
+            state = member.peer.engine.state
+            votes_bytes = TERM_BYTES * (state.current_term - state.log.last.term)
+            if member.peer.storage.log_bytes > limit + IDLE_MARK_BYTES + votes_bytes:
                 return f"member {member.member_id} has a log of {member.peer.storage.log_bytes} bytes, not {limit}"
         return None
 
