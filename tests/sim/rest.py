@@ -155,7 +155,9 @@ class Rest:
         """Nobody renews any more, and nobody writes: all leases end by time alone (schedule 23)."""
         for member in self._world.whole_members():
             watched = None if member.server is None else member.server.machine
-            due_ms = None if watched is None else getattr(watched.machine, "next_due_ms", None)
+            if watched is None:
+                return f"member {member.name} has no state"
+            due_ms = getattr(watched.machine, "next_due_ms", None)
             if due_ms is not None:
                 return f"member {member.name} holds a lease until {due_ms}"
         return None
