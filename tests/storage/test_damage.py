@@ -240,6 +240,7 @@ class TestWholePieces:
             cache.extend(cache[before:])
 
         outcome = opened(files, repeat)
+        assert not isinstance(outcome, LogDamaged), "a copy behind the last mark is a torn tail"
         assert outcome.hard_state == vote(2)
         assert outcome.torn_bytes > 0
 
