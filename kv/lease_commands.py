@@ -1,6 +1,6 @@
 """Commands and queries of leases, lines and queues, and of writes with a fence, as bytes; and the results of queues.
 
-Never:  what they do (lease_machine.py), renewing a lease (leases.py), waiting for an item (queues.py).
+Never:  what they do (lease_machine.py), renewing a lease (renewal.py), waiting for an item (queues.py).
 
 Encoders refuse early what the store would refuse; decoders trust nothing, as those of commands.py and results.py.
 """

@@ -1,10 +1,6 @@
 """Leases as their holders see them. Keys written with a lease are deleted when it ends.
 
-Never:  when a lease ends in the store, and which keys go with it (lease_table.py).
-
-A holder counts from before it sent the request that granted or renewed its lease, and the store counts longer
-(lease_table.py), so the holder knows of an expiry before the store acts on it. Every check reads a clock that keeps
-running while the machine sleeps (schedule 21). No clock reveals that a virtual machine was frozen from outside.
+Never:  deadlines and renewals (renewal.py), when a lease ends in the store and which keys go with it (lease_table.py).
 """
 
 from __future__ import annotations
@@ -12,22 +8,18 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
-import logging
-import math
 import os
 import socket
-import threading
 import time
-from collections import defaultdict
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterator
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, Self, TypeVar
 from weakref import ReferenceType, ref
 
-from raft_actors.client.operation import OperationKind, OperationReport, Request, Result
+from raft_actors.client.operation import OperationKind, Request
 from raft_actors.client.records import client_name
-from raft_actors.client.sender import TIMEOUT_S_MAX, GroupClient
+from raft_actors.client.sender import TIMEOUT_S_MAX
 from raft_actors.connection import leave_ray
 from raft_actors.errors import (
     ClientClosed,
@@ -39,78 +31,36 @@ from raft_actors.errors import (
 )
 from raft_actors.kv.encoded import pack
 from raft_actors.kv.errors import KVError, LeaseEnded, UseAio
-from raft_actors.kv.lease_commands import encode_renew
-from raft_actors.kv.requests import RENEWED_PER_TTL, LeaseToken
-from raft_actors.kv.results import decode_ended
-from raft_actors.kv.values import plain
+from raft_actors.kv.renewal import RenewedLease, clock_s
 from raft_actors.kv.waiting import Calls, left_s
-
-log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
 UNREACHABLE: Final = (KVError, ForkedProcess, RayNotInitialised)
 """Errors that prevent a release for now. They must not mask a block's exception; a forked child exits blocks, too."""
-LOOK_S: Final = 0.5
-"""Seconds between two checks by the renewal thread. A late check also reveals that this process stalled."""
 POLL_S: Final = 0.001
 """Seconds between two checks by a closing client that waits for its releases."""
-STALL_S: Final = 1.0
-"""A check that is this many seconds late counts as a stall, which the error for a lost lease mentions."""
 EXIT_S: Final = 1.0
 """Seconds that an exiting process waits for its leases to be released."""
-CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # on macOS the latter goes on in sleep, too
+_unsettled: Final[set[ReferenceType[Held]]] = set()
+"""The leases that the store may have: those that are renewed, and those whose grant or release is in flight. It has no
+lock, because a signal handler may be waiting for the sender thread that changes it."""
 
 
-def clock_s() -> float:
-    """Returns the time in seconds on the clock that leases use."""
-    return time.clock_gettime(CLOCK)
-
-
-class Held(LeaseToken):
-    """A lease that this process renews until the lease ends or the process exits."""
+class Held(RenewedLease):
+    """A lease that this process has requested and must release."""
 
     loss_class: type[LeaseEnded] = LeaseEnded
-    is_kept = True
-    """Whether renewal continues when nothing refers to this object any more."""
 
     def __init__(self, leases: Leases, ttl_s: float) -> None:
-        super().__init__(leases.group, 0)
-        self.ttl_s: Final[float] = plain(ttl_s)
+        super().__init__(leases.calls, ttl_s)
         self.leases: Final = leases
-        self.ends_when_told = False
-        """Whether to ignore the local clock and let the store decide. Suits a place that excludes no other holder."""
         self.granting: Future[Any] | None = None
         """The request for a place or a claim, once it is sent."""
-        self.renew_at_s = 0.0
-        self._until_s = 0.0
-        self._is_over = False
-        """Whether this process has seen the lease end, by its clock or from the store."""
         self.is_given_back = False
         """Whether the holder released the lease."""
         self._was_taken = False
         """Whether the release found that the store had already ended the lease, unknown to this process."""
-
-    @property
-    def alive(self) -> bool:
-        """Whether the lease is still valid. Checks the clock; once False, it stays False."""
-        return self.remaining_s > 0
-
-    @property
-    def remaining_s(self) -> float:
-        """Seconds until the lease expires unless it is renewed; 0: it has ended."""
-        until_s = math.inf if self.ends_when_told else self._until_s
-        remaining_s = 0.0 if self._is_over else max(0.0, until_s - clock_s())
-        self._is_over = self._is_over or not remaining_s
-        return remaining_s
-
-    def may_last(self) -> bool:
-        """Whether the lease may still exist in the store, and so should be renewed."""
-        return not self._is_over
-
-    def awaits_renewal(self) -> bool:
-        """Whether the lease is overdue by the local clock, but not yet known to have ended."""
-        return self.may_last() and clock_s() >= self._until_s
 
     def require(self, group: str) -> int:
         """Like `LeaseToken.require`, but also raises `LeaseEnded`."""
@@ -130,27 +80,15 @@ class Held(LeaseToken):
         return self._lost(self.loss_class.sentence, "not_done")
 
     def _lost(self, sentence: str, outcome: Outcome) -> LeaseEnded:
-        stalled_s = _renewer.stalled_s(self._until_s - self.ttl_s)
+        stalled_s = self.stalled_s()
         why = f". This process ran no Python for {stalled_s:.1f} s" if stalled_s else ""
         return self.loss_class(sentence + why, outcome=outcome, stalled_s=stalled_s)
 
     def granted(self, lease_id: int, sent_s: float) -> None:
-        """Records the grant for a request sent at `sent_s`, and starts renewing the lease."""
-        self.id = lease_id
-        self._until_s = sent_s + self.ttl_s
-        self.renew_at_s = sent_s + self.ttl_s / RENEWED_PER_TTL
-        _renewer.add(self)
-
-    def renewed(self, sent_s: float) -> None:
-        """Extends the lease, even past its local deadline: if the store stalled, so did log time, and no other process
-        took over. But a lease that was already reported as ended stays ended."""
-        if not self._is_over:
-            self._until_s = max(self._until_s, sent_s + self.ttl_s)
-
-    def end_here(self) -> None:
-        """Marks the lease as ended and stops renewing it. The store has ended it, or will."""
-        self._is_over = True
-        _renewer.drop(self)
+        """Like `RenewedLease.granted`. From now on a closing client releases the lease."""
+        self.id = lease_id  # first: a closing client needs it
+        self.expect()
+        super().granted(lease_id, sent_s)
 
     def forsake(self) -> None:
         """Releases the lease without waiting for the store."""
@@ -163,8 +101,8 @@ class Held(LeaseToken):
         try:
             yield
         except UseAio:  # nothing was sent
-            self._is_over = self.is_given_back = False
-            _renewer.add(self)
+            self.is_given_back = False
+            self.resume()
             raise
         except UNREACHABLE:
             self._end_later()
@@ -174,9 +112,13 @@ class Held(LeaseToken):
         else:
             self.settled()
 
+    def expect(self) -> None:
+        """Records that the store may have this lease, so that a closing client releases it."""
+        _unsettled.add(ref(self, _unsettled.discard))
+
     def settled(self) -> None:
         """Records that nothing is left to release, so that a closing client skips this lease."""
-        _renewer.settle(self)
+        _unsettled.discard(ref(self))
 
     def _end_later(self) -> None:
         """Ends the lease in the background. The store has not confirmed its end, so others might wait for expiry."""
@@ -245,11 +187,11 @@ class AsyncLease(Held):
                 self._was_taken = not await self.leases.calls.perform(request, timeout_s)
 
     def may_last(self) -> bool:
-        """Like `Held.may_last`, but inside a block the clock counts too: the body must be cancelled on expiry."""
+        """Whether the lease should be renewed. In a block the clock counts too: the body is cancelled on expiry."""
         return super().may_last() if self._body is None else self.alive
 
     def end_here(self) -> None:
-        """Like `Held.end_here`, and notifies the body of the block at once."""
+        """Like `RenewedLease.end_here`, and notifies the body of the block at once."""
         super().end_here()
         if (body := self._body) is not None:  # read once: the body's thread may leave the block meanwhile
             with contextlib.suppress(RuntimeError):  # its loop is closed
@@ -322,7 +264,7 @@ class Leases:
     def begin(self, request: Request[T], until_s: float, lease: Held) -> Future[T]:
         """Requests this place or claim. From now on a closing client releases it, even if its caller cannot."""
         try:
-            _renewer.expect(lease)  # first: `end_all` either finds the lease, or has set `is_ending` in time
+            lease.expect()  # first: `end_all` either finds the lease, or has set `is_ending` in time
             lease.granting = self._request(request, until_s, lease.ttl_s)
         except BaseException:
             lease.settled()
@@ -360,165 +302,39 @@ class Leases:
     def end_all(self) -> None:
         """Releases all leases of this client. Waits at most `EXIT_S`."""
         self.is_ending = True
-        _renewer.end([lease for lease in _renewer.unsettled() if lease.leases is self])
+        _end([lease for lease in _unsettled_leases() if lease.leases is self])
 
 
-# -- renewing ---------------------------------------------------------------------------------------------------------
+def _unsettled_leases() -> list[Held]:
+    return [lease for reference in list(_unsettled) if (lease := reference()) is not None]
 
 
-class _Renewer:
-    """Renews all leases of a process, with one request per store. Its thread runs only while there are leases."""
+def _end(leases: list[Held]) -> None:
+    """Releases these leases, each as soon as it is granted, and waits at most `EXIT_S` for the store.
 
-    def __init__(self) -> None:
-        self._lock = threading.RLock()
-        """Guards the start and exit of the thread. Reentrant, like the lock of a `GroupClient`."""
-        self._held: dict[ReferenceType[Held], Held | None] = {}
-        """The leases to renew. The value is a strong reference if the lease `is_kept`."""
-        self._unsettled: set[ReferenceType[Held]] = set()
-        """The leases that the store may have: those to renew, and those whose grant or release is in flight."""
-        self._thread: threading.Thread | None = None
-        self._looked_s = 0.0
-        self._stall_s, self._stalled_until_s = 0.0, 0.0
-        """Duration and end time of this process's latest stall."""
-
-    def held(self) -> list[Held]:
-        held = []
-        for reference in list(self._held):
-            if (lease := reference()) is None:
-                self._held.pop(reference, None)
-            else:
-                held.append(lease)
-        return held
-
-    def unsettled(self) -> list[Held]:
-        return [lease for reference in list(self._unsettled) if (lease := reference()) is not None]
-
-    def expect(self, lease: Held) -> None:
-        self._unsettled.add(ref(lease, self._unsettled.discard))
-
-    def settle(self, lease: Held) -> None:
-        """Lock-free, like `drop`."""
-        self._unsettled.discard(ref(lease))
-
-    def add(self, lease: Held) -> None:
-        self.expect(lease)
-        with self._lock:
-            if self._thread is None:
-                self._looked_s = clock_s()
-                thread = threading.Thread(target=self._run, name="raft-leases", daemon=True)
-                thread.start()
-                self._thread = thread  # set after the start: if that fails, the next lease tries again
-            self._held[ref(lease)] = lease if lease.is_kept else None
-
-    def drop(self, lease: Held) -> None:
-        """Stops renewing the lease. Lock-free: a signal handler may be waiting for the calling sender thread."""
-        self._held.pop(ref(lease), None)
-
-    def stalled_s(self, since_s: float) -> float:
-        """Returns the length in seconds of this process's latest stall after `since_s`; 0: none worth reporting."""
-        late_s = clock_s() - self._looked_s - LOOK_S
-        if self._thread is not None and late_s > STALL_S:  # the renewal thread has not run since the stall
-            return late_s
-        return self._stall_s if self._stalled_until_s > since_s else 0.0
-
-    def _run(self) -> None:
-        while True:
-            time.sleep(LOOK_S)
-            with self._lock:
-                if not self._held:
-                    self._thread = None
-                    return
-            try:
-                self._look()
-            except Exception:  # leases must not end because one client of several cannot be used
-                log.exception("leases could not be renewed; they are tried again")
-
-    def _look(self) -> None:
-        now_s = clock_s()
-        if now_s - self._looked_s > LOOK_S + STALL_S:
-            self._stall_s, self._stalled_until_s = now_s - self._looked_s - LOOK_S, now_s
-        self._looked_s = now_s
-        for client, leases in _by_client(self.held()).items():
-            if any(lease.renew_at_s <= now_s for lease in leases):
-                self._renew(client, leases)
-
-    def _renew(self, client: GroupClient, leases: list[Held]) -> None:
-        """Renews these leases with one request, which times out when the next renewal is due."""
-        sent_s = clock_s()
-        for lease in leases:
-            lease.renew_at_s = sent_s + lease.ttl_s / RENEWED_PER_TTL
-        timeout_s = min(lease.ttl_s for lease in leases) / RENEWED_PER_TTL
-        observe = partial(self._answered, leases, sent_s)
-        client.begin(
-            OperationKind.URGENT, encode_renew([lease.id for lease in leases]), timeout_s, bytes, observe=observe
-        )
-
-    @staticmethod
-    def _answered(leases: Iterable[Held], sent_s: float, result: Result, report: OperationReport) -> None:
-        """Handles the result of a renewal. Runs in the sender thread."""
-        try:
-            if isinstance(result, KVError):
-                raise result
-            ended = set(decode_ended(result))
-        except KVError:
-            for lease in leases:
-                lease.renew_at_s = 0.0  # retry at the next check
-            return
-        for lease in leases:
-            if lease.id in ended:
-                lease.end_here()
-            else:
-                lease.renewed(sent_s)
-
-    def end(self, leases: list[Held]) -> None:
-        """Releases these leases, each as soon as it is granted, and waits at most `EXIT_S` for the store.
-
-        It polls, because this call may block the thread or the loop of a caller, or the thread of the callbacks.
-        """
-        until_s = time.monotonic() + EXIT_S
-        requested = []
-        for lease in leases:
-            lease.leases.is_ending = True  # set first, or a waiter for a lock would rejoin its line
-            lease.end_here()
-            if lease.id:
-                lease.leases.end_soon(lease, lease.leases.requests.end_lease(lease.id).data)
-            else:
-                requested.append(lease)
-        while any(ref(lease) in self._unsettled for lease in leases) and time.monotonic() < until_s:
-            time.sleep(POLL_S)
-            for lease in list(requested):
-                if lease.granting is not None and lease.granting.done():
-                    requested.remove(lease)
-                    lease.leases.end_unused(lease, lease.granting)
-
-
-def _by_client(leases: Iterable[Held]) -> dict[GroupClient, list[Held]]:
-    """Groups the renewable leases by the client that sends for them. A closed client's leases are left to expire."""
-    by_client: defaultdict[GroupClient, list[Held]] = defaultdict(list)
+    It polls, because this call may block the thread or the loop of a caller, or the thread of the callbacks.
+    """
+    until_s = time.monotonic() + EXIT_S
+    requested = []
     for lease in leases:
-        try:
-            if lease.may_last():
-                by_client[lease.leases.calls.shared.get()].append(lease)
-            else:
-                lease.end_here()
-        except RaftActorsError:
-            _renewer.drop(lease)
-    return by_client
-
-
-_renewer = _Renewer()
-
-
-def _begin_anew() -> None:
-    """Resets the renewer in a forked child, which has no renewal thread and must not end its parent's leases."""
-    global _renewer  # noqa: PLW0603 - a fork is what makes a second one
-    _renewer = _Renewer()
+        lease.leases.is_ending = True  # set first, or a waiter for a lock would rejoin its line
+        lease.end_here()
+        if lease.id:
+            lease.leases.end_soon(lease, lease.leases.requests.end_lease(lease.id).data)
+        else:
+            requested.append(lease)
+    while any(ref(lease) in _unsettled for lease in leases) and time.monotonic() < until_s:
+        time.sleep(POLL_S)
+        for lease in list(requested):
+            if lease.granting is not None and lease.granting.done():
+                requested.remove(lease)
+                lease.leases.end_unused(lease, lease.granting)
 
 
 def _end_all() -> None:
     leave_ray()
-    _renewer.end(_renewer.unsettled())
+    _end(_unsettled_leases())
 
 
 atexit.register(_end_all)  # registered after shared_client.py's hook, so it runs before the clients close
-os.register_at_fork(after_in_child=_begin_anew)
+os.register_at_fork(after_in_child=_unsettled.clear)  # a child must not end its parent's leases

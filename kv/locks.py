@@ -1,6 +1,6 @@
 """Locks, semaphores, barriers and elections that expire: each place in a line is a lease; the first hold the permits.
 
-Never:  which places hold a permit (lease_table.py), renewing (leases.py), waiting for a change (watch.py).
+Never:  which places hold a permit (lease_table.py), renewing (renewal.py), waiting for a change (watch.py).
 
 Each acquisition has its own place, so many threads and tasks may share one object. An abandoned place is released as
 soon as the store answers; a place whose outcome stays unknown is not renewed, and expires (schedule 24). Data under a
@@ -26,7 +26,8 @@ from raft_actors.errors import LogFull, NoQuorum, Overloaded, SessionLost, Timeo
 from raft_actors.kv.commands import encode_name
 from raft_actors.kv.errors import ArgumentInvalid, Cancelled, LeaseEnded, UseAio
 from raft_actors.kv.lease_commands import BARRIER
-from raft_actors.kv.leases import LOOK_S, AsyncLease, Lease, Leases, clock_s
+from raft_actors.kv.leases import AsyncLease, Lease, Leases
+from raft_actors.kv.renewal import LOOK_S, clock_s
 from raft_actors.kv.results import Holder, Place, Standing
 from raft_actors.kv.values import plain
 from raft_actors.kv.waiting import Answer, Handle, Late, Steps, awaited, blocking, gives_back, pause, run_async
@@ -233,8 +234,8 @@ class _Line(Handle):
             return self._acquired.take(who)
         except IndexError:
             raise ArgumentInvalid(
-                f"nobody holds {self._name!r} by an acquire() of this object, and nothing was released: the end of a "
-                "`with` block does that by itself"
+                f"{self._name!r} is not held by an acquire() of this object, so nothing was released: a `with` block "
+                "releases it by itself"
             ) from None
 
     def __repr__(self) -> str:

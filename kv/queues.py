@@ -1,6 +1,6 @@
 """Queues that lose no item: each item stays until a consumer acknowledges it (schedule 33).
 
-Never:  the order of items, and when one is given to another consumer (queue_table.py); renewing (leases.py).
+Never:  the order of items, and when one is given to another consumer (queue_table.py); renewing (renewal.py).
 
 A claim is a lease. If its process crashes, the next consumer gets the item, so an item may be processed twice. Where
 that matters, write the result with `fence=claim`: the store refuses it once another consumer may have the item.
@@ -29,8 +29,9 @@ from raft_actors.kv.lease_commands import (
     checked_maxsize,
     encode_for_lease,
 )
-from raft_actors.kv.leases import AsyncLease, Held, Lease, Leases, clock_s
+from raft_actors.kv.leases import AsyncLease, Held, Lease, Leases
 from raft_actors.kv.queue_table import QUEUE_NEWS, ROOM_NEWS
+from raft_actors.kv.renewal import clock_s
 from raft_actors.kv.requests import LEASE_TTL_S, LeaseToken
 from raft_actors.kv.values import plain
 from raft_actors.kv.waiting import (

@@ -17,7 +17,7 @@ from raft_actors import kv
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.sender import NOT_SENT, GroupClient
 from raft_actors.errors import ForkedProcess
-from raft_actors.kv import leases
+from raft_actors.kv import leases, renewal
 from raft_actors.kv.machine import KVMachine
 from raft_actors.kv.watch_hub import LOOK_S
 from tests.client.world import FakeGroup, FakeServers
@@ -37,29 +37,29 @@ class Clocks:
     def pass_time(self, seconds: float, *, awake: bool = True) -> None:
         """Step by step, as the thread that renews looks; or at once, when this process stands still."""
         while seconds > 0:
-            step_s = min(seconds, leases.LOOK_S) if awake else seconds
+            step_s = min(seconds, renewal.LOOK_S) if awake else seconds
             seconds -= step_s
             self.now_s += step_s
             self.servers.group.stamp_ms += round(step_s * 1000)
             if awake:
-                leases._renewer._look()
+                renewal._renewer._look()
                 if self.store is not None and self.servers.answering:
                     self.store.get("a")  # its answer comes after that of the renewal
 
     def pass_outage(self, seconds: float) -> None:
         """The store is out of order for so long, log time stands still, and then all leases are renewed."""
         self.servers.answering = False
-        for _ in range(round(seconds / leases.LOOK_S)):
-            self.now_s += leases.LOOK_S
-            leases._renewer._look()
+        for _ in range(round(seconds / renewal.LOOK_S)):
+            self.now_s += renewal.LOOK_S
+            renewal._renewer._look()
         time.sleep(1.1 * LOOK_S)  # who waits looks, too
         self.servers.answering = True
-        while any(lease._until_s < self.now_s for lease in leases._renewer.held()):
+        while any(lease._until_s < self.now_s for lease in renewal._renewer.held()):
             time.sleep(0.01)
-            leases._renewer._look()
+            renewal._renewer._look()
 
 
-class ByHand(leases._Renewer):
+class ByHand(renewal._Renewer):
     """Looks when a test says so."""
 
     def _run(self) -> None:
@@ -75,7 +75,9 @@ def servers() -> FakeServers:
 def clocks(servers: FakeServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
     clocks = Clocks(servers)
     monkeypatch.setattr(leases, "clock_s", lambda: clocks.now_s)
-    monkeypatch.setattr(leases, "_renewer", ByHand())
+    monkeypatch.setattr(renewal, "clock_s", lambda: clocks.now_s)
+    monkeypatch.setattr(renewal, "_renewer", ByHand())
+    leases._unsettled.clear()
     return clocks
 
 
@@ -140,14 +142,14 @@ class TestALease:
     @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere `time.monotonic` goes on")
     def test_a_sleeping_machine_loses_its_lease(self) -> None:
         """Schedule 21: the clock of `time.monotonic` stands still while Linux sleeps."""
-        assert leases.CLOCK == time.CLOCK_BOOTTIME
+        assert renewal.CLOCK == time.CLOCK_BOOTTIME
 
     def test_counts_from_before_it_asked(self, store: kv.Client, servers: FakeServers, clocks: Clocks) -> None:
         """The store counts from the entry; an answer may come long after it."""
         lease = store.lease(ttl_s=TTL_S)
         clocks.pass_time(TTL_S / 2, awake=False)
         servers.holding = True
-        leases._renewer._look()
+        renewal._renewer._look()
         clocks.pass_time(TTL_S / 4, awake=False)
         servers.release()
         servers.holding = False
@@ -169,7 +171,7 @@ class TestALease:
             store.put("a", 1, lease=lease)
         assert (caught.value.outcome, caught.value.stalled_s) == ("not_done", 19.5)
         assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
-        leases._renewer._look()
+        renewal._renewer._look()
         with pytest.raises(kv.LeaseEnded, match=r"ran no Python for 19\.5 s"):
             store.put("a", 1, lease=lease)
         assert store.scan() == {}
@@ -215,8 +217,8 @@ class TestALease:
         waiting = [store.submit_put(f"load/{number}", number) for number in range(64)]
         with pytest.raises(kv.Overloaded):
             store.put("b", 1)
-        clocks.now_s += TTL_S / leases.RENEWED_PER_TTL
-        leases._renewer._look()
+        clocks.now_s += TTL_S / renewal.RENEWED_PER_TTL
+        renewal._renewer._look()
         assert lease.renew_at_s > clocks.now_s, "the renewal was refused"
         servers.answering = True
         clocks.pass_time(TTL_S)
@@ -281,7 +283,7 @@ class TestItsEnd:
         monkeypatch.setattr(lease.leases.calls, "wait", interrupted)
         with pytest.raises(KeyboardInterrupt):
             lease.end()
-        assert leases._renewer.held() == []
+        assert renewal._renewer.held() == []
         until_none_is_left(servers)
 
     def test_a_blocking_end_in_a_coroutine_changes_nothing(self, store: kv.Client) -> None:
@@ -293,7 +295,7 @@ class TestItsEnd:
 
         asyncio.run(main())
         assert lease.alive
-        assert leases._renewer.held() == [lease]
+        assert renewal._renewer.held() == [lease]
         store.put("a", 1, lease=lease)
 
     def test_without_a_thread_there_is_no_lease_and_the_next_one_tries_again(
@@ -307,9 +309,9 @@ class TestItsEnd:
             patched.setattr(threading.Thread, "start", fail)
             with pytest.raises(RuntimeError):
                 store.lease()
-        assert leases._renewer.held() == []
+        assert renewal._renewer.held() == []
         store.lease()
-        assert leases._renewer._thread is not None
+        assert renewal._renewer._thread is not None
 
     def test_somebody_else_may_end_it(self, store: kv.Client, clocks: Clocks) -> None:
         lease = store.lease(ttl_s=TTL_S)
@@ -335,16 +337,16 @@ class TestItsEnd:
         store.lease()
         servers.answering = False
         leases._end_all()
-        assert leases._renewer.held() == []
+        assert renewal._renewer.held() == []
         servers.answering = True
 
     def test_a_fork_renews_nothing_and_ends_nothing(self, store: kv.Client) -> None:
         lease = store.lease()
         child = os.fork()
         if child == 0:
-            os._exit(len(leases._renewer.held()))
+            os._exit(len(renewal._renewer.held()) + len(leases._unsettled))
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
-        assert leases._renewer.held() == [lease]
+        assert renewal._renewer.held() == [lease]
 
     def test_a_fork_that_leaves_its_block_ends_as_it_would(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
@@ -413,7 +415,7 @@ class TestInACoroutine:
             async with store.aio.lease(ttl_s=TTL_S) as lease:
                 await store.aio.put("a", 1, lease=lease)
                 clocks.pass_time(TTL_S, awake=False)
-                leases._renewer._look()
+                renewal._renewer._look()
                 await asyncio.sleep(LONG_S)
 
         async def main() -> str:
@@ -468,7 +470,7 @@ class TestInACoroutine:
             assert not lease.alive  # the store may have ended it, whenever it says so
             ending.cancel()
             await asyncio.wait([ending])
-            assert leases._renewer.held() == []
+            assert renewal._renewer.held() == []
             servers.answering = True
 
         asyncio.run(main())

@@ -21,7 +21,7 @@ from raft_actors.analysis.history import calls_of
 from raft_actors.analysis.linearizability import Judgement
 from raft_actors.analysis.write_order import judge_by_version
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv import leases, locks
+from raft_actors.kv import leases, locks, renewal
 from tests.kv.test_client import Rows
 from tests.kv.test_leases import ByHand, Clocks
 from tests.kv.watched import WatchedServers
@@ -38,8 +38,10 @@ def servers() -> WatchedServers:
 def clocks(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
     clocks = Clocks(servers)
     monkeypatch.setattr(leases, "clock_s", lambda: clocks.now_s)
+    monkeypatch.setattr(renewal, "clock_s", lambda: clocks.now_s)
     monkeypatch.setattr("raft_actors.kv.locks.clock_s", lambda: clocks.now_s)
-    monkeypatch.setattr(leases, "_renewer", ByHand())
+    monkeypatch.setattr(renewal, "_renewer", ByHand())
+    leases._unsettled.clear()
     return clocks
 
 
@@ -122,7 +124,7 @@ class TestALock:
             servers.answering = False
             signal.setitimer(signal.ITIMER_REAL, 0.05)
             with pytest.raises(TooLate):
-                store.lock("x", timeout_s=2 * leases.LOOK_S).acquire()  # waits for an answer
+                store.lock("x", timeout_s=2 * renewal.LOOK_S).acquire()  # waits for an answer
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, before)
@@ -159,7 +161,7 @@ class TestALock:
 
     def test_goes_to_the_next_one_when_its_holder_stands_still(self, store: kv.Client, clocks: Clocks) -> None:
         hung = store.lock("x").acquire()
-        leases._renewer.drop(hung)
+        renewal._renewer.drop(hung)
         clocks.pass_time(15.5, awake=False)
         store.put("a", 1)  # any entry will do
         with store.lock("x") as held:
@@ -266,7 +268,7 @@ class TestALock:
             time.sleep(0.2)
             assert not first.done()
             store.end_lease(ended)
-            leases._renewer._look()
+            renewal._renewer._look()
             held = second.result(LONG_S)
             assert held.id == kept
             store.put("a", 1, fence=held)
@@ -307,7 +309,7 @@ class TestALock:
         store._calls.wait(store._requests.enter("x", 15, 1, b"", resize=False), None)
         with ThreadPoolExecutor(2) as threads:
             waiting = [threads.submit(store.lock("x").acquire) for _ in range(2)]
-            until(lambda: standing(store) == 3 and len(leases._renewer.held()) == 2)
+            until(lambda: standing(store) == 3 and len(renewal._renewer.held()) == 2)
             store._leases.end_all()
             for each in waiting:
                 with pytest.raises(kv.ClientClosed):
@@ -320,7 +322,7 @@ class TestALock:
         store.lock("x").acquire()
         with ThreadPoolExecutor(8) as threads:
             waiting = [threads.submit(store.lock("x").acquire) for _ in range(8)]
-            until(lambda: len(leases._renewer.held()) == 9)
+            until(lambda: len(renewal._renewer.held()) == 9)
             store.close()
             for each in waiting:
                 with pytest.raises(kv.ClientClosed):
@@ -329,7 +331,7 @@ class TestALock:
 
     def test_is_released_as_a_lock_of_threading_is(self, store: kv.Client) -> None:
         lock = store.lock("x")
-        with lock, pytest.raises(kv.ArgumentInvalid, match="nobody holds 'x' by an acquire"):
+        with lock, pytest.raises(kv.ArgumentInvalid, match="'x' is not held by an acquire"):
             lock.release()  # the block does that
         for _ in range(2):
             lock.acquire()
@@ -575,10 +577,10 @@ class TestInCoroutines:
             async with store.aio.lock("x") as held:
                 servers.answering = False
                 clocks.now_s += held.ttl_s - 1  # log time stands still
-                leases._renewer._look()
+                renewal._renewer._look()
                 assert held.alive
                 clocks.now_s += 1
-                leases._renewer._look()
+                renewal._renewer._look()
                 await asyncio.Event().wait()
 
         with pytest.raises(kv.LeaseEnded) as lost:
@@ -592,7 +594,7 @@ class TestInCoroutines:
         async def hold() -> None:
             async with store.aio.lock("x"):
                 clocks.pass_time(20, awake=False)
-                leases._renewer._look()
+                renewal._renewer._look()
                 await asyncio.sleep(LONG_S)
 
         with pytest.raises(kv.LeaseEnded):

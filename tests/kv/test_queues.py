@@ -19,7 +19,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv import lease_machine, lease_table, leases, queues
+from raft_actors.kv import lease_machine, lease_table, queues, renewal
 from raft_actors.kv.encoded import Encoded
 from tests.kv.test_client import Opaque
 from tests.kv.test_leases import Clocks
@@ -87,7 +87,7 @@ class TestClaims:
         jobs.put("a")
         hung = jobs.claim()
         assert hung is not None
-        leases._renewer.drop(hung)
+        renewal._renewer.drop(hung)
         clocks.pass_time(15.5, awake=False)
         store.put("x", 1)  # any entry will do
         with jobs.claim() as item:  # type: ignore[union-attr]
@@ -127,7 +127,7 @@ class TestClaims:
         with ThreadPoolExecutor(1) as threads:
             working = threads.submit(work)
             until(lambda: servers._held.qsize() == 1)
-            (item,) = leases._renewer.held()
+            (item,) = renewal._renewer.held()
             item.end_here()  # as after a renewal
             servers.holding = False
             servers.release()
@@ -179,7 +179,7 @@ class TestClaims:
         with pytest.raises(kv.Timeout):
             jobs.claim(ack=item, timeout_s=0.01)
         assert not item.alive
-        assert not leases._renewer.held()
+        assert not renewal._renewer.held()
         servers.holding = False
         while not servers._held.empty():
             servers.release()
@@ -193,7 +193,7 @@ class TestClaims:
         assert jobs.claim() is not None
         gc.collect()
         clocks.pass_time(16)
-        assert [each.id for each in leases._renewer.held()] == [lease]
+        assert [each.id for each in renewal._renewer.held()] == [lease]
         store.put("x", 1)  # any entry will do
         assert jobs.claim(timeout_s=0).tries == 2  # type: ignore[union-attr]
 
