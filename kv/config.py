@@ -12,9 +12,9 @@ from typing import Final
 import msgpack
 
 from raft_actors.application import settings as application_settings
-from raft_actors.application.packing import PIECE_OVERHEAD_BYTES, require_whole
+from raft_actors.application.packing import require_whole
 from raft_actors.application.settings import ApplicationSettings, SessionLimits
-from raft_actors.client.limits import ClientLimits
+from raft_actors.client.limits import BATCH_FRAMING_BYTES, require_room_for_batches
 from raft_actors.config import MIB, RaftConfig, require_positive
 from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv.errors import BatchTooLarge, KeyInvalid, KeyTooLarge, LeaseTtlInvalid, ValueTooLarge
@@ -138,13 +138,6 @@ def check_machine_version(version: object) -> None:
 # -- what a store is started with -------------------------------------------------------------------------------------
 
 
-BATCH_FRAMING_BYTES = 4096
-"""Overhead of a batch in the log, with the preface of a new store, in bytes, rounded up."""
-
-JOINED_BYTES_MAX: Final = ClientLimits().batch_bytes_max + ClientLimits().batch_count_max * PIECE_OVERHEAD_BYTES
-"""The most that a client joins into one batch, whatever the limits of its store."""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
     """`kv.start(config=...)`. Raises `ConfigError` for numbers that make no sense together."""
@@ -164,11 +157,7 @@ class Config:
                 f"raft.proposal_bytes_max={self.raft.proposal_bytes_max} must be at least {BATCH_FRAMING_BYTES} above "
                 f"limits.batch_bytes_max={self.limits.batch_bytes_max}, or the largest batch can never be proposed"
             )
-        if self.raft.proposal_bytes_max < JOINED_BYTES_MAX + BATCH_FRAMING_BYTES:
-            raise ConfigError(
-                f"raft.proposal_bytes_max={self.raft.proposal_bytes_max} must be at least "
-                f"{JOINED_BYTES_MAX + BATCH_FRAMING_BYTES}, or writes that a client sends together are refused together"
-            )
+        require_room_for_batches(self.raft)
 
     def settings(self) -> bytes:
         """The replicated part, as the genesis record holds it."""

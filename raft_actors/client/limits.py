@@ -6,10 +6,14 @@ Never:  limits of servers, or replicated limits (both in application/settings.py
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
-from raft_actors.application.packing import ITEMS_MAX
-from raft_actors.config import MIB, require_positive
+from raft_actors.application.packing import ITEMS_MAX, PIECE_OVERHEAD_BYTES
+from raft_actors.config import MIB, RaftConfig, require_positive
 from raft_actors.errors import ConfigError
+
+BATCH_FRAMING_BYTES: Final = 4096
+"""Overhead of a batch in the log, with the preface of a new store, in bytes, rounded up."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,3 +64,14 @@ class ClientLimits:
             raise ConfigError(
                 f"batch_count_max={self.batch_count_max} must not be above {ITEMS_MAX}, or no server could read it"
             )
+
+
+def require_room_for_batches(config: RaftConfig) -> None:
+    """Raise `ConfigError` unless a log entry can hold the most that a client joins into one batch."""
+    limits = ClientLimits()
+    needed_bytes = limits.batch_bytes_max + limits.batch_count_max * PIECE_OVERHEAD_BYTES + BATCH_FRAMING_BYTES
+    if config.proposal_bytes_max < needed_bytes:
+        raise ConfigError(
+            f"proposal_bytes_max={config.proposal_bytes_max} must be at least {needed_bytes}, or writes that a client "
+            "sends together are refused together"
+        )

@@ -18,6 +18,7 @@ import ray
 
 from raft_actors._version import __version__
 from raft_actors.application.machine import MachineSource
+from raft_actors.client.limits import require_room_for_batches
 from raft_actors.config import RaftConfig
 from raft_actors.connection import inherited_environment
 from raft_actors.errors import ConfigError
@@ -106,6 +107,7 @@ class GroupOptions:
     def __post_init__(self) -> None:
         if type(self.members) is not int or not 1 <= self.members <= MEMBERS_MAX:
             raise ConfigError(f"members={self.members!r} must be a whole number from 1 to {MEMBERS_MAX}")
+        require_room_for_batches(self.config)
         if self.data_dir is not None and not self.data_dir.startswith(("/", "~", "$")):
             raise ConfigError(
                 f"data_dir={self.data_dir!r} is a relative path, which may differ from node to node: begin it with /, "

@@ -34,6 +34,7 @@ from raft_actors.storage.wal import FileStorage
 from tests.cluster.world import (
     FAST,
     REPOSITORY,
+    Tally,
     actors_of,
     all_running,
     eventually,
@@ -128,6 +129,11 @@ class TestArgumentsThatMakeNoSense:
     def test_odd_numbers_of_members(self, ray_cluster: None, members: object) -> None:
         with pytest.raises(ConfigError, match="must be a whole number from 1 to 15"):
             kv.start("odd", members=members)  # type: ignore[arg-type]
+        assert actors_of("odd") == []
+
+    def test_entries_too_small_for_a_clients_batch(self, ray_cluster: None) -> None:
+        with pytest.raises(ConfigError, match="proposal_bytes_max=1000 must be at least"):
+            raft_actors.start("odd", Tally, config=raft_actors.RaftConfig(proposal_bytes_max=1_000))
         assert actors_of("odd") == []
 
     def test_a_placement_of_another_length(self, ray_cluster: None) -> None:
