@@ -27,7 +27,7 @@ from raft_actors.kv.app.demo_setup import fresh_directory
 from tests.bench.figures import median_ratio
 
 TURN: Final = Path(__file__).with_name("turn.py")
-COLUMNS: Final = ("puts at a time", "measure", "base", "here", "here/base", "lowest", "highest")
+COLUMNS: Final = ("at a time", "measure", "base", "here", "here/base", "lowest", "highest")
 TURN_TIMEOUT_S: Final = 300.0
 
 Turn: TypeAlias = Mapping[str, Mapping[str, float]]

@@ -22,7 +22,7 @@ def turn(value: float) -> Turn:
 
 def test_a_slow_turn_slows_both_and_changes_no_ratio() -> None:
     found = rows([turn(10), turn(100), turn(20)], [turn(5), turn(50), turn(20)])
-    assert [(row["puts at a time"], row["measure"]) for row in found] == [
+    assert [(row["at a time"], row["measure"]) for row in found] == [
         ("1", "puts_per_s"),
         ("1", "p50_ms"),
         ("256 awaited", "puts_per_s"),
@@ -33,6 +33,9 @@ def test_a_slow_turn_slows_both_and_changes_no_ratio() -> None:
 
 class Store:
     """One that answers at once."""
+
+    def get(self, key: str, *, timeout_s: float) -> None:
+        pass
 
     def submit_put(self, key: str, value: str, *, timeout_s: float) -> Future[int]:
         done: Future[int] = Future()
@@ -46,6 +49,7 @@ def test_a_turn_measures_the_same_under_every_load(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(one_turn.kv, "start", lambda name, data_dir: nullcontext(Store()))
     monkeypatch.setattr(one_turn.kv, "shutdown", lambda name: None)
     measured = one_turn.main(str(tmp_path), 0.05)
+    assert measured.pop("1 get")["p50_ms"] > 0
     assert list(measured) == ["1", "256", "1024", "256 awaited"]
     names = {"puts_per_s", "p50_ms", "cpu_us_per_put", "driver_cpu_us_per_put"}
     assert all(set(measures) == names and measures["puts_per_s"] > 0 for measures in measured.values())

@@ -2,8 +2,8 @@
 
 Here:   a program that is run by its path, and prints its measures as one line of JSON; `cpu_s`, `awaited`,
         `put_loop`.
-Never:  comparing (against.py); anything of the store but `kv.start`, `submit_put` and `kv.shutdown`, which every commit
-        has, and `Client.aio` where it is there; modules beside this one, which another commit's may not have.
+Never:  comparing (against.py); anything of the store but `kv.start`, `submit_put`, `get` and `kv.shutdown`, which every
+        commit has, and `Client.aio` where it is there; modules beside this one, which another commit may lack.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ RAY_CPUS: Final = 2
 
 
 def main(data_dir: str, seconds: float) -> dict[str, dict[str, float]]:
-    """Puts per second, their median latency in ms, and CPU time in us, by how many puts are under way at a time."""
+    """Puts per second, median latency in ms and CPU time in us, by puts under way; and the latency of a single get."""
     start_ray()
     try:
         with kv.start("bench", data_dir=data_dir) as store:
@@ -51,6 +51,8 @@ def main(data_dir: str, seconds: float) -> dict[str, dict[str, float]]:
             for name, load in loads.items():
                 load(WARM_UP_S)
                 measured[name] = _measured(partial(load, seconds))
+            _gets(store, WARM_UP_S)
+            measured["1 get"] = {"p50_ms": median(_gets(store, seconds)) * 1000}
         kv.shutdown("bench")
         return measured
     finally:
@@ -116,6 +118,16 @@ def _outstanding(store: Any, depth: int, seconds: float) -> list[float]:
             began_s, put = under_way.popleft()
             put.result()
             latencies_s.append(time.perf_counter() - began_s)
+    return latencies_s
+
+
+def _gets(store: Any, seconds: float) -> list[float]:
+    """One linearizable get after the other; how long each took, in seconds."""
+    latencies_s: list[float] = []
+    until_s = time.perf_counter() + seconds
+    while (began_s := time.perf_counter()) < until_s:
+        store.get(f"bench/{len(latencies_s) % KEYS}", timeout_s=TIMEOUT_S)
+        latencies_s.append(time.perf_counter() - began_s)
     return latencies_s
 
 
