@@ -37,6 +37,8 @@ OPTIONS: dict[str, Any] = {
 DEAD_AFTER: Final = {"RAY_health_check_period_ms": "500"}
 """Ray looks five times before it holds a node for dead: after 3 s, not after 15. One that does not answer is waited for
 10 s each time."""
+AGENTS_WATCH_A_PIPE: Final = {"RAY_enable_pipe_based_agent_to_parent_health_check": "1"}
+"""Lets a node's two agents be forks, too. Otherwise an agent ends when its parent is not the raylet."""
 DRAIN_MS: Final = 30_000
 # A Ray that is started here is nobody else's: it does not become the machine's "current" one.
 ray._private.utils.write_ray_address = lambda *_, **__: None
@@ -49,12 +51,12 @@ class Nodes:
     def __init__(
         self, root: Path, racks: tuple[str, ...], *, forks: bool = False, addresses: Mapping[str, str] | None = None
     ) -> None:
-        """`forks`: workers are forks (tests/cluster/workers), which start sooner. Then no node can be killed by the
-        injector, which finds a raylet as the parent of a member's process."""
+        """`forks`: workers and agents are forks (tests/cluster/workers), which start sooner. Then the injector cannot
+        kill a node, because it finds a raylet as the parent of a member's process."""
         os.environ.update(DEAD_AFTER)
         self._root = root
-        self._forks = forks
         self._forkservers = contextlib.ExitStack()
+        self._fork_addresses = self._forkservers.enter_context(forkservers(2)) if forks else ""
         self._cluster = Cluster()
         self._nodes: dict[str, Any] = {}
         for rack in racks:
@@ -73,7 +75,8 @@ class Nodes:
             "NODE_DATA": data,
             "RAFT_ACTORS_HOME": data,
             "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}",
-            "RAFT_ACTORS_TEST_FORKSERVERS": self._forkservers.enter_context(forkservers(1)) if self._forks else "",
+            "RAFT_ACTORS_TEST_FORKSERVERS": self._fork_addresses,
+            **(AGENTS_WATCH_A_PIPE if self._fork_addresses else {}),
         }
         node = self._cluster.add_node(
             num_cpus=1,
@@ -81,6 +84,8 @@ class Nodes:
             labels={"rack": rack},
             env_vars=environment,
             include_dashboard=False,
+            include_log_monitor=False,
+            no_monitor=True,  # the autoscaler's
             object_store_memory=80 * 1024 * 1024,
         )
         self._nodes[rack] = node

@@ -71,7 +71,7 @@ def eventually(look: Callable[[], T], within_s: float = PATIENCE_S) -> T:
 
 @contextlib.contextmanager
 def forkservers(count: int) -> Iterator[str]:
-    """Where those listen of whom one raylet's workers are forks; tests/cluster/workers/forkserver.py says why.
+    """Addresses of the servers that fork Ray's workers; tests/cluster/workers/forkserver.py says why.
 
     With more than one, members do not all share one order of sets, as they would not elsewhere.
     """

@@ -39,7 +39,7 @@ def let_a_fork_do_it(address: str) -> None:
             asked.connect(address)
         except OSError:
             return
-        request = json.dumps([sys.orig_argv[1:], os.getcwd(), dict(os.environ)])
+        request = json.dumps([sys.argv, os.getcwd(), dict(os.environ)])
         socket.send_fds(asked, [request.encode()], [0, 1, 2])
         asked.recv(1)  # nothing, once the last who has the other end is gone: the fork
     os._exit(0)
