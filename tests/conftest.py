@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Iterator
@@ -11,6 +12,11 @@ from hypothesis import settings
 
 settings.register_profile("repeatable", deadline=None, derandomize=True)  # a red run must be red again, on any machine
 settings.load_profile("repeatable")
+
+
+def pytest_collection_finish() -> None:
+    """Modules and thousands of collected tests stay to the end; the garbage collector need not walk them again."""
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True, scope="session")

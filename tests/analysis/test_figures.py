@@ -230,7 +230,7 @@ class TestCompare:
             ops += [op(second + at / 100, factor * slow * dice.lognormvariate(1, 0.5)) for at in range(60)]
         return run_of(ops, 30)
 
-    def noisy(self, dice: np.random.Generator, seconds: int = 20) -> Run:
+    def noisy(self, dice: np.random.Generator, empty: Run, seconds: int = 20) -> Run:
         """Gets and puts whose latencies go up and down together, for seconds."""
         noise = [0.0]
         for step in dice.normal(0, 0.15, seconds):
@@ -239,11 +239,11 @@ class TestCompare:
         latencies = 5 * np.exp(np.array(noise[1:])[begun // S] + dice.normal(0, 0.5, len(begun)))
         names = dice.choice(["get", "put"], len(begun))
         ops = pd.DataFrame({"op": names, "status": "ok", "latency_ms": latencies, "t_invoke": begun})
-        return replace(run_of([], seconds), ops=ops)
+        return replace(empty, ops=ops)
 
     def test_two_runs_of_the_same_differ_in_no_row_in_95_of_100_tries(self) -> None:
-        dice = np.random.default_rng(1)
-        tables = [analysis.compare(self.noisy(dice), self.noisy(dice)) for _ in range(100)]
+        dice, empty = np.random.default_rng(1), run_of([], 20)
+        tables = [analysis.compare(self.noisy(dice, empty), self.noisy(dice, empty)) for _ in range(100)]
         assert {len(table) for table in tables} == {4}
         assert sum((table["verdict"] == "no change").all() for table in tables) >= 95
 

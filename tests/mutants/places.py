@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import ast
 import difflib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
+from functools import cache
 from typing import Final
 
 MODULE: Final = "module"
@@ -17,38 +18,32 @@ MODULE: Final = "module"
 
 def changed_places(before: str, after: str) -> tuple[str, ...]:
     """Names, dotted within the file, of the innermost functions and classes whose lines differ. Sorted."""
-    places: set[str] = set()
-    old, new = before.splitlines(), after.splitlines()
-    for kind, old_begin, old_end, new_begin, new_end in difflib.SequenceMatcher(
-        None, old, new, autojunk=False
-    ).get_opcodes():
+    matcher = difflib.SequenceMatcher(None, before.splitlines(), after.splitlines(), autojunk=False)
+    places: set[str | None] = set()
+    for kind, old_begin, old_end, new_begin, new_end in matcher.get_opcodes():
         if kind != "equal":
-            places.update(_places(before, range(old_begin + 1, old_end + 1)))
-            places.update(_places(after, range(new_begin + 1, new_end + 1)))
-    return tuple(sorted(places))
+            places.update(_places(before)[old_begin:old_end], _places(after)[new_begin:new_end])
+    return tuple(sorted(filter(None, places)))
 
 
-def _places(source: str, lines: Iterable[int]) -> Iterator[str]:
-    tree = ast.parse(source)
-    spans = sorted(_spans(tree, ""), key=lambda span: span[0].stop - span[0].start)
-    imports = {
-        line
-        for node in ast.walk(tree)
-        if isinstance(node, ast.Import | ast.ImportFrom)
-        for line in range(node.lineno, (node.end_lineno or node.lineno) + 1)
-    }
-    text = source.splitlines()
-    for line in lines:
-        if line not in imports and text[line - 1].strip():
-            yield next((name for span, name in spans if line in span), MODULE)
+@cache  # many patches change the same file
+def _places(source: str) -> list[str | None]:
+    """The place of each line; None for imports and empty lines."""
+    lines = source.splitlines()
+    places: list[str | None] = [MODULE] * len(lines)
+    for first, last, name in _spans(ast.parse(source), ""):
+        places[first - 1 : last] = [name] * (last - first + 1)
+    return [place if line.strip() else None for line, place in zip(lines, places, strict=True)]
 
 
-def _spans(node: ast.AST, prefix: str) -> Iterator[tuple[range, str]]:
+def _spans(node: ast.AST, prefix: str) -> Iterator[tuple[int, int, str | None]]:
+    """First line, last line and place of each definition and import, outer ones first."""
     for child in ast.iter_child_nodes(node):
         if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             name = f"{prefix}{child.name}"
-            begin = min([child.lineno, *(each.lineno for each in child.decorator_list)])
-            yield range(begin, (child.end_lineno or child.lineno) + 1), name
+            yield min(each.lineno for each in (child, *child.decorator_list)), child.end_lineno or child.lineno, name
             yield from _spans(child, f"{name}.")
-        else:
+        elif isinstance(child, ast.Import | ast.ImportFrom):
+            yield child.lineno, child.end_lineno or child.lineno, None
+        elif not isinstance(child, ast.expr):
             yield from _spans(child, prefix)
