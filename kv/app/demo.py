@@ -264,7 +264,7 @@ def show_run(path: str) -> bool:
     changes = gaps[gaps["leader_before"].notna()]
     click.echo(f"\noperations, latencies in ms\n{summary}\n\nleader changes")
     for change in changes.to_dict("records"):
-        waited = "nobody asked" if math.isnan(gap := change["gap_ms"]) else f"writes or reads waited for {gap:,.0f} ms"
+        waited = "no requests" if math.isnan(gap := change["gap_ms"]) else f"writes or reads waited for {gap:,.0f} ms"
         click.echo(
             f"term {change['term']}: from member {change['leader_before']} to member {change['leader_after']}, {waited}"
         )

@@ -171,7 +171,7 @@ def screen(title: str, *parts: Sequence[Mapping[str, Any]] | str) -> Group:
 
 
 def _screen(name: str, head: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> Group:
-    leads = "nobody leads" if head["leader"] is None else f"member {head['leader']} leads"
+    leads = "no leader" if head["leader"] is None else f"member {head['leader']} leads"
     done = [
         {"operations": kind, **{column: head[f"{kind}_{column}"] for column in ("per_s", "p50_ms", "p99_ms")}}
         for kind in ("writes", "reads")

@@ -161,7 +161,7 @@ def _pair_for_tuple(pack: _Pack, unpack: _Unpack) -> _Pair:
         return tuple([unpack(item) for item in value])
 
     def pack_tuple(items: Any) -> list[Any]:
-        assert len(items) <= ITEMS_MAX, f"{len(items)} items in one list, nobody could read them; at most {ITEMS_MAX}"
+        assert len(items) <= ITEMS_MAX, f"{len(items)} items in one list; a reader accepts at most {ITEMS_MAX}"
         return list(items) if pack is _as_is else [pack(item) for item in items]
 
     return pack_tuple, unpack_tuple

@@ -99,7 +99,7 @@ def majority(voter_count: int) -> int:
 
     Two majorities of one set share a member, for even sizes too; Ruaft's fault RF1 was `n // 2` for them.
     """
-    assert voter_count > 0, "a majority of nobody: the configuration in force has no voter"
+    assert voter_count > 0, "no majority: the configuration in force has no voter"
     return voter_count // 2 + 1
 
 
