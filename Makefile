@@ -163,13 +163,14 @@ snapshot-bench: $(STAMP) ## GIB=1: a state sent from node to node beside the ser
 replace: $(STAMP) ## a member killed with its disk removed, on three nodes, replaced unasked under load
 	$(BIN)/python -m tests.bench replace
 
-dist-check: $(STAMP) ## the wheel, made from the sdist, works in an empty environment outside the clone
+dist-check: $(STAMP) ## the wheel, made from the sdist, runs a store in an empty environment, beside a user's kv.py
 	@set -eu; box=$$(mktemp -d); trap 'rm -rf "$$box"' EXIT; constraints=$$(realpath $(CONSTRAINTS)); \
 	$(BIN)/python -m build --outdir "$$box/dist" . >"$$box/build.log" 2>&1 || { cat "$$box/build.log"; exit 1; }; \
 	$(BIN)/python -m venv "$$box/venv"; \
 	"$$box/venv/bin/python" -m pip --disable-pip-version-check --quiet install --constraint "$$constraints" "$$box"/dist/*.whl; \
 	cd "$$box"; \
-	venv/bin/python -I -c "$$DIST_CHECK" "$$box"; \
+	mkdir analysis; echo 'raise SystemExit("a module of the user was loaded")' | tee kv.py >analysis/__init__.py; \
+	PYTHONPATH= venv/bin/python -c "$$DIST_CHECK" "$$box"; \
 	venv/bin/raft-kv --help; \
 	echo "dist-check: $$(cd dist && echo *)"
 
@@ -189,6 +190,14 @@ for package in (raft_actors, analysis, kv):
     assert package.__version__ == version("raft-actors"), f"{package} says {package.__version__}"
 assert Path(raft_actors.__file__).with_name("py.typed").is_file(), "it came without py.typed"
 assert "ray" not in sys.modules, "importing the packages loaded Ray"
+
+import ray
+
+ray.init(address="local", num_cpus=1, include_dashboard=False, object_store_memory=100_000_000)
+with kv.start("dist", members=1, data_dir=str(box / "data"), config=kv.Config(allow_unsafe_data_dir=True)) as store:
+    store.put("a", 1)
+    assert store.get("a") == 1
+kv.shutdown("dist")
 endef
 export DIST_CHECK
 
