@@ -46,9 +46,11 @@ def failure(future: Future[bytes]) -> OperationError:
     return error
 
 
-def at_each_line(do: Callable[[], None], call: Callable[[], object], only: int | None = None) -> int:
+def at_each_line(
+    do: Callable[[], None], call: Callable[[], object], only: int | None = None, within: str = "raft_actors/client"
+) -> int:
     """Make the call, and do this before each line of the client that it runs in this thread, or before one of them.
-    Returns how many lines there were.
+    Returns how many lines there were. `within`: a part of the paths of the files that count.
 
     Lines with `with` are left out: they run once more when their lock is let go, and there Python looks for no signal.
     """
@@ -56,7 +58,7 @@ def at_each_line(do: Callable[[], None], call: Callable[[], object], only: int |
 
     def trace(frame: FrameType, event: str, _: object) -> Callable[..., object] | None:
         nonlocal count
-        if "raft_actors/client" not in frame.f_code.co_filename:
+        if within not in frame.f_code.co_filename:
             return None
         line = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
         if event == "line" and not line.lstrip().startswith("with"):

@@ -71,6 +71,22 @@ class TestAReplicatedCounterLosesNothing:
     def test_when_a_peer_is_killed(self, group: raft_actors.Group, role: str) -> None:
         self.kill_and_check(group, one_who_is(role, group).pid)
 
+    def test_and_the_leaders_application_tells_the_others_that_its_peer_is_gone(self, group: raft_actors.Group) -> None:
+        """ADR 20. Without the news they would notice the silence, a second later, and all else would be the same."""
+
+        def told() -> int:
+            journals = ray.get([peer.events.remote(0, 0) for peer in followers], timeout=10)
+            return [event["details"].get("why") for each in journals for event in each].count(
+                "the leader's process ended"
+            )
+
+        leader = one_who_is("leader", group)
+        followers = [peer for member, peer in enumerate(group.peers) if member != leader.id]
+        submit_once(group, "before the news")  # the leader's application is attached
+        before = told()
+        kill_process(leader.pid)
+        eventually(lambda: told() > before, within_s=10.0)
+
     def test_when_all_peers_are_killed_at_once(self, group: raft_actors.Group) -> None:
         self.kill_and_check(group, *(status.pid for status in group.status()))
 

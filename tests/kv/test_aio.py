@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import itertools
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 
 from raft_actors.client import shared_client
 from raft_actors.client.futures import TURN_BYTES_MAX
+from raft_actors.client.limits import ClientLimits
 from raft_actors.client.sender import NOT_SENT, SENT, GroupClient
 from raft_actors.errors import OperationError
 from raft_actors.kv.client import AsyncClient, Client
@@ -21,6 +23,7 @@ from raft_actors.kv.errors import KeyInvalid, TypeMismatch, VersionMismatch
 from raft_actors.kv.lease_commands import CLAIM_VALUE_BYTES_MAX
 from raft_actors.kv.machine import KVMachine
 from raft_actors.kv.waiting import GIVEN_BACK
+from tests.client.test_sender import at_each_line
 from tests.client.world import FakeGroup, FakeServers
 from tests.kv.test_client import Opaque, Rows
 from tests.kv.watched import WatchedServers
@@ -272,3 +275,22 @@ def test_what_became_of_one_request_is_not_said_of_the_whole_call(
     store.queue("x").put(bytes(CLAIM_VALUE_BYTES_MAX + 1))
     monkeypatch.setattr(type(store._requests), "claimed", hold)
     asyncio.run(main())
+
+
+def test_ctrl_c_at_any_line_of_a_put_leaves_the_next_put_working(servers: FakeServers) -> None:
+    """Schedule 18. With room for three commands, a slot that is lost shows soon."""
+
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    limits = ClientLimits(commands_max=3)
+    with Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers, limits=limits)) as store:
+        store.put("a", 0)
+        for line in itertools.count(1):
+            try:
+                at_each_line(interrupt, lambda: store.put("a", 1), only=line, within="/raft_actors/")
+            except KeyboardInterrupt:
+                store.put("b", line)
+            else:
+                break
+        assert store.get("b") == line - 1 > 50
