@@ -90,7 +90,7 @@ class KeyAnswers:
         """Numbers of deletes that removed something."""
         self.removals: list[OperationAnswers] = []
         """Deletes that may have removed something, but whose write number is unknown."""
-        self.absences: list[Span] = [(0, NEVER)]
+        self.missing_intervals: list[Span] = [(0, NEVER)]
         """The spans in which the key may be missing, in ascending order."""
         self.is_shared = False
         """Whether a part of a put_many of unknown outcome may have been seen."""
@@ -225,7 +225,7 @@ def find_missing_intervals(index: AnswersIndex) -> None:
     for key in index.keys.values():
         if key.numbers:
             removed = [(number, key.next[number]) for number in key.removed_at]
-            key.absences = _joined(
+            key.missing_intervals = _joined(
                 [(0, key.numbers[0]), *removed, *(_span(key, removal, clock) for removal in key.removals)]
             )
 

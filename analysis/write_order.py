@@ -290,8 +290,8 @@ class _Order:
             return 0, NEVER
         if seen:
             return seen, key.next[seen]
-        place = bisect_right(key.absences, position, key=itemgetter(1))
-        return key.absences[min(place, len(key.absences) - 1)]
+        place = bisect_right(key.missing_intervals, position, key=itemgetter(1))
+        return key.missing_intervals[min(place, len(key.missing_intervals) - 1)]
 
     def _shown(self, holder: OperationAnswers | None, floor: int) -> list[Call | None]:
         """The calls that explain a floor: one that returned with this position, and the one that wrote its number."""

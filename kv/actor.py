@@ -33,7 +33,7 @@ from raft_actors.application.packing import split_pieces
 from raft_actors.application.peer_protocol import Apply, ApplyAnswer, NotLeader
 from raft_actors.application.reads import settle
 from raft_actors.application.settings import HostLimits
-from raft_actors.client.operation import Request, Session
+from raft_actors.client.operation import ClientSession, Request
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
 from raft_actors.kv import commands, results
@@ -69,7 +69,7 @@ class KVServer(ApplicationActor):
         super().__init__(group, member_id, made, limits)
         self._store = KVMachine(Limits())
         """The machine created most recently: in use, or about to be."""
-        self._session = Session(ClientId(os.urandom(16)), opens=0)
+        self._session = ClientSession(ClientId(os.urandom(16)), opens=0)
         self._watchers = Watchers(self._watched, self._confirm, WATCHERS_MAX)
 
     def __repr__(self) -> str:
@@ -178,7 +178,7 @@ class KVServer(ApplicationActor):
         if isinstance(answer, Done):
             session.answered()
         elif isinstance(answer, SessionExpired) and session is self._session:
-            self._session = Session(ClientId(os.urandom(16)), opens=answer.applied_index)
+            self._session = ClientSession(ClientId(os.urandom(16)), opens=answer.applied_index)
         return answer
 
     def _no_result(self, answer: Answer | QueryAnswer) -> OperationError:

@@ -1,7 +1,7 @@
 """Requests to the store as bytes: commands that change it and queries that do not.
 
 Here:   for each command and query an encoder, which refuses early what the store would refuse, and a decoder, which
-        trusts nothing. The first byte is the `Op`.
+        trusts nothing. The first byte is the `Opcode`.
 Never:  what a command does (machine.py), results (results.py), sessions and batches of commands (the application host).
 
 Every member decodes every command, so single-key commands have a fixed header, and decoders return plain tuples.
@@ -39,7 +39,7 @@ LEAP: Final = 2**40
 """More than the number of writes in any one life of a store: 12.7 days in microseconds."""
 
 
-class Op(IntEnum):
+class Opcode(IntEnum):
     """First byte of every command and query. The numbers are in the log: never give one another meaning."""
 
     PUT = 1
@@ -123,12 +123,12 @@ _ADD: Final = Struct("<Bq")
 """Op, what is added; then the key."""
 _TAKE: Final = Struct("<BIQII")
 """Op, token count, ns between two tokens, bucket size, longest wait in ms; then the name."""
-_PUT_MANY: Final = bytes((Op.PUT_MANY,))
-_COMMIT: Final = bytes((Op.COMMIT,))
+_PUT_MANY: Final = bytes((Opcode.PUT_MANY,))
+_COMMIT: Final = bytes((Opcode.COMMIT,))
 _VALUE_KINDS: Final = (ConditionKind.VALUE_IS, ConditionKind.VALUE_IS_NOT)
-_GET: Final = bytes((Op.GET,))
-_GET_MANY: Final = bytes((Op.GET_MANY,))
-_SCAN: Final = bytes((Op.SCAN,))
+_GET: Final = bytes((Opcode.GET,))
+_GET_MANY: Final = bytes((Opcode.GET_MANY,))
+_SCAN: Final = bytes((Opcode.SCAN,))
 
 
 # -- the client's side ----------------------------------------------------------------------------------------------
@@ -142,19 +142,19 @@ def encode_put(key: str, value: Encoded, *, if_version: int | None = None, lease
     limits.check_value(len(value.data) - 1)
     encoded = _key(key, limits)
     version = -1 if if_version is None else _version(if_version)
-    return _PUT.pack(Op.PUT, version, lease_id, len(encoded)) + encoded + value.data
+    return _PUT.pack(Opcode.PUT, version, lease_id, len(encoded)) + encoded + value.data
 
 
 def encode_append(key: str, value: Encoded, *, lease_id: int = 0, limits: Limits) -> bytes:
     """Raises `KeyInvalid`, `KeyTooLarge`, `ValueTooLarge`. Only the store can check that the kinds match."""
     limits.check_value(value.size_bytes)
     encoded = _key(key, limits)
-    return _APPEND.pack(Op.APPEND, lease_id, len(encoded)) + encoded + value.data
+    return _APPEND.pack(Opcode.APPEND, lease_id, len(encoded)) + encoded + value.data
 
 
 def encode_delete(key: str, *, if_version: int | None = None, limits: Limits) -> bytes:
     """Raises `KeyInvalid`, `KeyTooLarge`, `ArgumentInvalid`."""
-    return _DELETE.pack(Op.DELETE, -1 if if_version is None else _version(if_version)) + _key(key, limits)
+    return _DELETE.pack(Opcode.DELETE, -1 if if_version is None else _version(if_version)) + _key(key, limits)
 
 
 def encode_put_many(values: Mapping[str, Encoded], *, lease_id: int = 0, limits: Limits) -> bytes:
@@ -220,7 +220,7 @@ def encode_add(key: str, amount: int, *, limits: Limits) -> bytes:
     """The int under this key grows by `amount`; a missing key counts as 0. Raises `ArgumentInvalid`."""
     if type(amount) is not int or not -(2**63) <= amount < 2**63:
         raise ArgumentInvalid(f"{amount!r:.80} cannot be added to a counter: give an int of 64 bits")
-    return _ADD.pack(Op.ADD, amount) + _key(key, limits)
+    return _ADD.pack(Opcode.ADD, amount) + _key(key, limits)
 
 
 def encode_take(name: str, count: int, interval_ns: int, burst: int, wait_ms_max: int) -> bytes:
@@ -231,7 +231,7 @@ def encode_take(name: str, count: int, interval_ns: int, burst: int, wait_ms_max
         )
     if type(count) is not int or not 1 <= count <= burst:
         raise ArgumentInvalid(f"{count!r} tokens cannot be taken at once: take 1 to burst={burst}")
-    return _TAKE.pack(Op.TAKE, count, interval_ns, burst, min(wait_ms_max, WAIT_MS_MAX)) + encode_name(name)
+    return _TAKE.pack(Opcode.TAKE, count, interval_ns, burst, min(wait_ms_max, WAIT_MS_MAX)) + encode_name(name)
 
 
 def encode_skip(now_us: int, *, from_a_state: bool) -> bytes:
@@ -240,7 +240,7 @@ def encode_skip(now_us: int, *, from_a_state: bool) -> bytes:
     `from_a_state`: the store starts from an earlier life's state, whose numbers may exceed the clock if a clock is or
     was wrong. They then leap by a distance that depends on the time, so that two restores of one state differ.
     """
-    return _SKIP.pack(Op.SKIP, min(now_us, CLOCK_US_MAX), LEAP + now_us % LEAP if from_a_state else 0)
+    return _SKIP.pack(Opcode.SKIP, min(now_us, CLOCK_US_MAX), LEAP + now_us % LEAP if from_a_state else 0)
 
 
 def encode_get(key: str, *, limits: Limits) -> bytes:

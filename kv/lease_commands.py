@@ -12,7 +12,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from raft_actors.kv import results
-from raft_actors.kv.commands import HOLDER_BYTES_MAX, NAME_BYTES_MAX, Op, encode_name, fields_of, head_of, is_count
+from raft_actors.kv.commands import HOLDER_BYTES_MAX, NAME_BYTES_MAX, Opcode, encode_name, fields_of, head_of, is_count
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Encoded, Field, is_encoded, pack_many
 from raft_actors.kv.errors import ArgumentInvalid, CommandMalformed
@@ -30,13 +30,13 @@ _LEASE: Final = Struct("<BQ")
 """Op, lease; for `FENCED`, the wrapped command follows."""
 _ENTER: Final = Struct("<BQIBI")
 """Op, time to live in ms, permits, 1 to change their number, length of the line's name; then name and holder."""
-_RENEW: Final = bytes((Op.RENEW,))
+_RENEW: Final = bytes((Opcode.RENEW,))
 
 
 def encode_grant(ttl_ms: int, holder: bytes, *, limits: Limits) -> bytes:
     """Grants a lease, whose id is the write's number. `holder` is for display. Raises `LeaseTtlInvalid`."""
     limits.check_ttl(ttl_ms)
-    return _GRANT.pack(Op.GRANT, ttl_ms) + holder[:HOLDER_BYTES_MAX]
+    return _GRANT.pack(Opcode.GRANT, ttl_ms) + holder[:HOLDER_BYTES_MAX]
 
 
 def encode_enter(
@@ -55,15 +55,15 @@ def encode_enter(
     if type(permits) is not int or not 1 <= permits <= PERMITS_MAX:
         raise ArgumentInvalid(f"{permits!r} permits or parties: it must be a whole number from 1 to {PERMITS_MAX}")
     name = (BARRIER if is_barrier else b"") + encode_name(line)
-    return _ENTER.pack(Op.ENTER, ttl_ms, permits, bool(resize), len(name)) + name + holder[:HOLDER_BYTES_MAX]
+    return _ENTER.pack(Opcode.ENTER, ttl_ms, permits, bool(resize), len(name)) + name + holder[:HOLDER_BYTES_MAX]
 
 
 def encode_fenced(lease_id: int, command: bytes) -> bytes:
     """Wraps the command so that it runs only while this lease holds a permit or claims an item."""
-    return _LEASE.pack(Op.FENCED, lease_id) + command
+    return _LEASE.pack(Opcode.FENCED, lease_id) + command
 
 
-def encode_for_lease(op: Op, lease_id: int) -> bytes:
+def encode_for_lease(op: Opcode, lease_id: int) -> bytes:
     """Encodes a request whose only argument is a lease: to end it, ask its position, or act on its claimed item."""
     return _LEASE.pack(op, lease_id)
 
@@ -71,7 +71,7 @@ def encode_for_lease(op: Op, lease_id: int) -> bytes:
 def encode_places_query(line: str) -> bytes:
     """Query for the places in the lines with this name prefix. An empty prefix includes the leases that are in no line.
     Raises `ArgumentInvalid`."""
-    return bytes((Op.PLACES,)) + (b"" if line == "" else encode_name(line))
+    return bytes((Opcode.PLACES,)) + (b"" if line == "" else encode_name(line))
 
 
 def encode_renew(lease_ids: Iterable[int]) -> bytes:
@@ -99,7 +99,7 @@ def decode_enter(command: bytes) -> tuple[bytes, int, int, bool, bytes]:
 def decode_fenced(command: bytes) -> tuple[int, bytes]:
     """Returns the fence's lease and the wrapped command."""
     _, lease_id = head_of(_LEASE, command)
-    if command[_LEASE.size : _LEASE.size + 1] == bytes((Op.FENCED,)):
+    if command[_LEASE.size : _LEASE.size + 1] == bytes((Opcode.FENCED,)):
         raise CommandMalformed.of()
     return int(lease_id), command[_LEASE.size :]
 
@@ -203,7 +203,7 @@ def encode_enqueue(name: str, values: Iterable[Encoded], count_max: int, *, limi
         limits.check_value(value.size_bytes)
         fields.append(value.data)
     limits.check_batch(sum(len(field) for field in fields if isinstance(field, bytes)))
-    command = bytes((Op.ENQUEUE,)) + pack_many(fields)
+    command = bytes((Opcode.ENQUEUE,)) + pack_many(fields)
     limits.check_batch(len(command))
     return command
 
@@ -215,16 +215,16 @@ def encode_claim(name: str, ttl_ms: int, tries_max: int, done: int, holder: byte
     if type(tries_max) is not int or not 1 <= tries_max <= TRIES_MAX:
         raise ArgumentInvalid(f"tries={tries_max!r} must be a whole number from 1 to {TRIES_MAX}")
     encoded = encode_name(name)
-    return _CLAIM.pack(Op.CLAIM, ttl_ms, tries_max, done, len(encoded)) + encoded + holder[:HOLDER_BYTES_MAX]
+    return _CLAIM.pack(Opcode.CLAIM, ttl_ms, tries_max, done, len(encoded)) + encoded + holder[:HOLDER_BYTES_MAX]
 
 
 def encode_tidy(name: str, how: int) -> bytes:
     """`RETRY_DEAD`, `DROP_DEAD` or `DROP_ALL`, for at most `TIDIED_MAX` items."""
-    return _TIDY.pack(Op.TIDY, how) + encode_name(name)
+    return _TIDY.pack(Opcode.TIDY, how) + encode_name(name)
 
 
 def encode_queue_query(name: str, items_max: int = ITEMS_SHOWN_MAX) -> bytes:
-    return _QUEUE.pack(Op.QUEUE, items_max) + encode_name(name)
+    return _QUEUE.pack(Opcode.QUEUE, items_max) + encode_name(name)
 
 
 def decode_claimed(result: bytes) -> Claimed | None:

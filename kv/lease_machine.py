@@ -12,14 +12,14 @@ from typing import Final, TypeAlias
 
 from raft_actors.kv import lease_commands, results
 from raft_actors.kv.change_log import Kind
-from raft_actors.kv.commands import Op, decode_take
+from raft_actors.kv.commands import Opcode, decode_take
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import ITEM, Field, Rope
 from raft_actors.kv.errors import ClaimLost, RateExceeded, TooManyLimiters
 from raft_actors.kv.keyspace import Keyspace
 from raft_actors.kv.lease_commands import CLAIM_VALUE_BYTES_MAX, DROP_DEAD, RETRY_DEAD, TIDIED_MAX
-from raft_actors.kv.lease_table import Ended, LeaseTable
-from raft_actors.kv.queue_table import Queues, is_dead, keys_of
+from raft_actors.kv.lease_table import EndedLease, LeaseTable
+from raft_actors.kv.queue_table import QueueTable, is_dead, keys_of
 
 PLACES_MAX: Final = 1_000
 """Places in one answer."""
@@ -89,7 +89,7 @@ class LeaseMachine:
     ) -> None:
         self._limits, self._leases, self._rates = limits, leases, rates
         self._keys = Keyspace(leases, write_count, values)
-        self._queues = Queues(self._keys)
+        self._queues = QueueTable(self._keys)
 
     @property
     def next_due_ms(self) -> int | None:
@@ -133,7 +133,7 @@ class LeaseMachine:
         ended = self._leases.end(lease_commands.decode_for_lease(command))
         return results.encode_number(0 if ended is None else self._clear(ended, Kind.DELETED))
 
-    def _clear(self, ended: Ended, kind: Kind, *, is_done: bool = False) -> int:
+    def _clear(self, ended: EndedLease, kind: Kind, *, is_done: bool = False) -> int:
         """Cleans up after an ended lease: notifies its line and removes its keys. Returns the write number of its end.
 
         A claimed item returns to its queue, unless `is_done`."""
@@ -245,24 +245,24 @@ class LeaseMachine:
 _Do: TypeAlias = Callable[[LeaseMachine, bytes], bytes]
 
 LEASE_CHANGES: Final[dict[bytes, _Do]] = {
-    bytes((Op.GRANT,)): LeaseMachine._grant,
-    bytes((Op.RENEW,)): LeaseMachine._renew,
-    bytes((Op.END_LEASE,)): LeaseMachine._end_lease,
-    bytes((Op.ENTER,)): LeaseMachine._enter,
-    bytes((Op.STANDING,)): LeaseMachine._confirm,
-    bytes((Op.TAKE,)): LeaseMachine._take,
-    bytes((Op.ENQUEUE,)): LeaseMachine._enqueue,
-    bytes((Op.CLAIM,)): LeaseMachine._claim,
-    bytes((Op.ACKNOWLEDGE,)): LeaseMachine._acknowledge,
-    bytes((Op.TIDY,)): LeaseMachine._tidy,
-    bytes((Op.UNCLAIM,)): LeaseMachine._unclaim,
+    bytes((Opcode.GRANT,)): LeaseMachine._grant,
+    bytes((Opcode.RENEW,)): LeaseMachine._renew,
+    bytes((Opcode.END_LEASE,)): LeaseMachine._end_lease,
+    bytes((Opcode.ENTER,)): LeaseMachine._enter,
+    bytes((Opcode.STANDING,)): LeaseMachine._confirm,
+    bytes((Opcode.TAKE,)): LeaseMachine._take,
+    bytes((Opcode.ENQUEUE,)): LeaseMachine._enqueue,
+    bytes((Opcode.CLAIM,)): LeaseMachine._claim,
+    bytes((Opcode.ACKNOWLEDGE,)): LeaseMachine._acknowledge,
+    bytes((Opcode.TIDY,)): LeaseMachine._tidy,
+    bytes((Opcode.UNCLAIM,)): LeaseMachine._unclaim,
 }
 """Methods by the first byte of a command."""
 
 LEASE_ANSWERS: Final[dict[bytes, _Do]] = {
-    bytes((Op.STANDING,)): LeaseMachine._standing,
-    bytes((Op.PLACES,)): LeaseMachine._places,
-    bytes((Op.QUEUE,)): LeaseMachine._queue,
-    bytes((Op.CLAIMED,)): LeaseMachine._claimed,
+    bytes((Opcode.STANDING,)): LeaseMachine._standing,
+    bytes((Opcode.PLACES,)): LeaseMachine._places,
+    bytes((Opcode.QUEUE,)): LeaseMachine._queue,
+    bytes((Opcode.CLAIMED,)): LeaseMachine._claimed,
 }
 """Methods by the first byte of a query."""

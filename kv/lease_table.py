@@ -80,7 +80,7 @@ class _Line:
     """Leases at a barrier whose holders have confirmed their presence."""
 
 
-class Ended(NamedTuple):
+class EndedLease(NamedTuple):
     """What a lease leaves behind."""
 
     line: bytes
@@ -155,7 +155,7 @@ class LeaseTable:
         lease.deadline_ms = now_ms + lease.ttl_ms * (100 + GRACE_PERCENT) // 100
         heapq.heappush(self._deadlines, (lease.deadline_ms, lease_id))
 
-    def end(self, lease_id: int) -> Ended | None:
+    def end(self, lease_id: int) -> EndedLease | None:
         """Forget the lease; None: it has ended already."""
         lease = self._leases.pop(lease_id, None)
         self._tidy()
@@ -168,9 +168,9 @@ class LeaseTable:
             if not line.places:
                 del self._lines[lease.line]
                 self._barriers.discard(lease.line)
-        return Ended(lease.line, sorted(lease.keys))
+        return EndedLease(lease.line, sorted(lease.keys))
 
-    def end_due(self, now_ms: int) -> Iterator[Ended]:
+    def end_due(self, now_ms: int) -> Iterator[EndedLease]:
         """Ends the expired leases, the longest overdue first.
 
         Stops at about `LEASE_KEYS_MAX` leases and keys in total; the rest wait for the next entry.

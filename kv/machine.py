@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias, assert_never
 from raft_actors.application.packing import Malformed, pack_fields
 from raft_actors.kv import commands, results
 from raft_actors.kv.change_log import Watched
-from raft_actors.kv.commands import ConditionKind, EncodedCondition, Op, Scanned
+from raft_actors.kv.commands import ConditionKind, EncodedCondition, Opcode, Scanned
 from raft_actors.kv.config import Limits, check_machine_version, decode_settings, encode_settings
 from raft_actors.kv.encoded import APPENDABLE, INT64_MAX, INT64_MIN, ITEM, Rope, ValueKind, int_in, int_value
 from raft_actors.kv.errors import (
@@ -317,24 +317,24 @@ _Do: TypeAlias = Callable[[KVMachine, bytes], bytes]
 
 _CHANGES: Final[dict[bytes, _Do]] = {
     **LEASE_CHANGES,
-    bytes((Op.PUT,)): KVMachine._put,
-    bytes((Op.APPEND,)): KVMachine._append,
-    bytes((Op.DELETE,)): KVMachine._delete,
-    bytes((Op.PUT_MANY,)): KVMachine._put_many,
-    bytes((Op.COMMIT,)): KVMachine._commit,
-    bytes((Op.FENCED,)): KVMachine._fenced,
-    bytes((Op.SKIP,)): KVMachine._skip,
-    bytes((Op.ADD,)): KVMachine._add,
+    bytes((Opcode.PUT,)): KVMachine._put,
+    bytes((Opcode.APPEND,)): KVMachine._append,
+    bytes((Opcode.DELETE,)): KVMachine._delete,
+    bytes((Opcode.PUT_MANY,)): KVMachine._put_many,
+    bytes((Opcode.COMMIT,)): KVMachine._commit,
+    bytes((Opcode.FENCED,)): KVMachine._fenced,
+    bytes((Opcode.SKIP,)): KVMachine._skip,
+    bytes((Opcode.ADD,)): KVMachine._add,
 }
 """Methods by the first byte of a command."""
 
 _ANSWERS: Final[dict[bytes, _Do]] = {
     **LEASE_ANSWERS,
-    bytes((Op.GET,)): KVMachine._get,
-    bytes((Op.GET_MANY,)): KVMachine._get_many,
-    bytes((Op.SCAN,)): KVMachine._scan,
-    bytes((Op.COMMIT,)): KVMachine._compare,
-    bytes((Op.FENCED,)): KVMachine._fenced_query,
+    bytes((Opcode.GET,)): KVMachine._get,
+    bytes((Opcode.GET_MANY,)): KVMachine._get_many,
+    bytes((Opcode.SCAN,)): KVMachine._scan,
+    bytes((Opcode.COMMIT,)): KVMachine._compare,
+    bytes((Opcode.FENCED,)): KVMachine._fenced_query,
 }
 """Methods by the first byte of a query."""
 

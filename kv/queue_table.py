@@ -47,7 +47,7 @@ class _Queue:
     """Number of all items, claimed ones and dead letters too."""
 
 
-class Queues:
+class QueueTable:
     """All queues of a store. Used by one thread at a time."""
 
     def __init__(self, keys: Keyspace) -> None:

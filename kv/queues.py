@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raft_actors.errors import Overloaded, Timeout, TooManyCallbacks
-from raft_actors.kv.commands import Op
+from raft_actors.kv.commands import Opcode
 from raft_actors.kv.encoded import Encoded
 from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, Empty, Full, KVError
 from raft_actors.kv.lease_commands import (
@@ -79,7 +79,7 @@ class _Item(Held):
 
     def unused(self, lease_id: int) -> bytes:
         """Returns the command that ends an unused claim. The try counts only if the item is unreadable."""
-        return super().unused(lease_id) if self.is_unreadable else encode_for_lease(Op.UNCLAIM, lease_id)
+        return super().unused(lease_id) if self.is_unreadable else encode_for_lease(Opcode.UNCLAIM, lease_id)
 
     def acking(self, timeout_s: float | None) -> Steps[None]:
         """Acknowledges the item. The store decides if it is too late: a claim may outlive its TTL in an outage."""

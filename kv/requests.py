@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 from raft_actors.client.operation import Consistency
 from raft_actors.kv import commands, lease_commands, results
 from raft_actors.kv import history_rows as rows
-from raft_actors.kv.commands import BURST_MAX, FULL_NS_MAX, ConditionKind, Op
+from raft_actors.kv.commands import BURST_MAX, FULL_NS_MAX, ConditionKind, Opcode
 from raft_actors.kv.conditions import MISSING, Condition, Missing
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Encoded, ValueKind, Versioned
@@ -232,12 +232,12 @@ class Requests:
         return Ask("enter", data, results.decode_standing, is_urgent=True, measure=rows.place_told)
 
     def standing(self, lease_id: int) -> Ask[Standing]:
-        query = lease_commands.encode_for_lease(Op.STANDING, lease_id)
+        query = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
         return Ask("standing", query, results.decode_standing, "linearizable")
 
     def confirm(self, lease_id: int) -> Ask[Standing]:
         """Like `standing`, but also confirms that the holder of a place at a barrier is present."""
-        data = lease_commands.encode_for_lease(Op.STANDING, lease_id)
+        data = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
         return Ask("confirm", data, results.decode_standing, is_urgent=True)
 
     def places(self, prefix: str) -> Ask[list[Place]]:
@@ -251,7 +251,7 @@ class Requests:
 
     def end_lease(self, lease_id: int) -> Ask[bool]:
         """Request to end a lease. Its result says whether the lease was still active."""
-        data = lease_commands.encode_for_lease(Op.END_LEASE, LeaseToken(self.group, plain(lease_id)).id)
+        data = lease_commands.encode_for_lease(Opcode.END_LEASE, LeaseToken(self.group, plain(lease_id)).id)
         return Ask("end_lease", data, results.decode_removed, is_urgent=True, measure=rows.removal_told)
 
     def enqueue(self, queue: str, values: Iterable[Any], count_max: int) -> Ask[int]:
@@ -270,10 +270,10 @@ class Requests:
         return Ask("claim", data, lease_commands.decode_claimed)
 
     def acknowledge(self, lease_id: int) -> Ask[int]:
-        return Ask("ack", lease_commands.encode_for_lease(Op.ACKNOWLEDGE, lease_id), results.decode_number)
+        return Ask("ack", lease_commands.encode_for_lease(Opcode.ACKNOWLEDGE, lease_id), results.decode_number)
 
     def claimed(self, lease_id: int) -> Ask[Versioned[Encoded] | None]:
-        query = lease_commands.encode_for_lease(Op.CLAIMED, lease_id)
+        query = lease_commands.encode_for_lease(Opcode.CLAIMED, lease_id)
         return Ask("claimed", query, results.decode_found, "linearizable")
 
     def queue(self, name: str, items_max: int = ITEMS_SHOWN_MAX) -> Ask[QueueState]:

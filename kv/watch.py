@@ -33,7 +33,7 @@ from raft_actors.kv.requests import Requests
 from raft_actors.kv.results import Page
 from raft_actors.kv.values import plain
 from raft_actors.kv.waiting import Calls, run, run_async
-from raft_actors.kv.watch_hub import LOOK_S, Heard, Inbox, Item, hub_of
+from raft_actors.kv.watch_hub import LOOK_S, Heard, Item, WatchInbox, hub_of
 
 T = TypeVar("T")
 
@@ -82,7 +82,7 @@ coroutines share the logic."""
 class _Story:
     """Tracks what a watch of keys has reported, and works out the next changes."""
 
-    def __init__(self, requests: Requests, inbox: Inbox) -> None:
+    def __init__(self, requests: Requests, inbox: WatchInbox) -> None:
         self._requests = requests
         self._inbox = inbox
         self._told: dict[str, int] = {}
@@ -192,7 +192,7 @@ class Line:
 class _Turn:
     """Follows the changes in a line."""
 
-    def __init__(self, inbox: Inbox, line: Line) -> None:
+    def __init__(self, inbox: WatchInbox, line: Line) -> None:
         self._inbox = inbox
         self._line = line
         self._asks = True
@@ -244,7 +244,7 @@ class _Watch:
         self._calls = calls
         self._place = None if line is None else line.place
         self._is_of_keys = line is None
-        self._inbox = Inbox(
+        self._inbox = WatchInbox(
             hub_of(calls.shared.get()),
             prefix.encode() if line is None else LINE + line.name,
             deliver,

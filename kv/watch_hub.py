@@ -46,7 +46,7 @@ class Heard:
     news: News
     size_bytes: int
     fresh: int
-    """The number of the latest `Inbox.refresh` served: the watch now has every change from before that call."""
+    """The number of the latest `WatchInbox.refresh` served: the watch now has every change from before that call."""
 
 
 Item: TypeAlias = Heard | ClientClosed | None
@@ -54,7 +54,7 @@ Item: TypeAlias = Heard | ClientClosed | None
 
 
 @dataclass(slots=True, eq=False)
-class Inbox:
+class WatchInbox:
     """Receives the news for one watch."""
 
     hub: Hub
@@ -102,7 +102,7 @@ class _Call:
     until_s: float
     since: int | None
     is_fresh: bool
-    included: dict[Inbox, int]
+    included: dict[WatchInbox, int]
     """The inboxes that the call serves, each with its `asked` count when the call began."""
     member_count: int
     """Number of members that could be asked."""
@@ -118,7 +118,7 @@ class Hub:
         self._lock = threading.RLock()
         self._messages: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
-        self._inboxes: dict[Inbox, None] = {}
+        self._inboxes: dict[WatchInbox, None] = {}
         self._call: _Call | None = None
         self._numbers = 0
         self._member_place = int.from_bytes(self._process[:2], "little")
@@ -139,7 +139,7 @@ class Hub:
         """Seconds since a server last answered."""
         return self._looked_s - self._heard_s
 
-    def join(self, inbox: Inbox) -> None:
+    def join(self, inbox: WatchInbox) -> None:
         with self._lock:
             if self._thread is None:
                 self._heard_s = self._looked_s = time.monotonic()
@@ -153,7 +153,7 @@ class Hub:
         """Wakes the hub's thread, because an inbox has joined, has room again, or wants fresh news."""
         self._messages.put(self._supersede)
 
-    def leave(self, inbox: Inbox) -> None:
+    def leave(self, inbox: WatchInbox) -> None:
         self._inboxes.pop(inbox, None)
 
     # -- the hub's thread ---------------------------------------------------------------------------------------------
@@ -191,7 +191,7 @@ class Hub:
         with contextlib.suppress(queue.Empty):
             self._messages.get(timeout=min(LOOK_S, max(0.001, wake_s - now_s)))()
 
-    def _asking(self) -> dict[Inbox, int]:
+    def _asking(self) -> dict[WatchInbox, int]:
         """Returns the inboxes that have room, each with its count of requests for fresh news."""
         return {inbox: inbox.asked for inbox in list(self._inboxes) if not inbox.is_full}
 
@@ -278,7 +278,7 @@ class Hub:
                 self.leave(inbox)
                 self._hand(inbox, None)
 
-    def _deliver(self, inbox: Inbox, news: News, fresh: int) -> None:
+    def _deliver(self, inbox: WatchInbox, news: News, fresh: int) -> None:
         position, is_fresh = inbox.position, fresh > inbox.fresh
         if position is None and not is_fresh:
             return
@@ -293,7 +293,7 @@ class Hub:
             inbox.delivered_bytes += size_bytes
             self._hand(inbox, Heard(News(inbox.position, changes, has_more=False), size_bytes, fresh))
 
-    def _hand(self, inbox: Inbox, item: Item) -> None:
+    def _hand(self, inbox: WatchInbox, item: Item) -> None:
         try:
             inbox.deliver(item)
         except RuntimeError:  # the reader's event loop is closed

@@ -1,4 +1,4 @@
-"""Encodes and decodes messages between peers: envelopes, `Hello`, `Ended` and `Join`.
+"""Encodes and decodes messages between peers: envelopes, `Hello`, `PeerEnded` and `Join`.
 
 Never:  entries and the head of a frame (codec.py, whose rules for what is decoded hold here too).
 """
@@ -71,7 +71,7 @@ class Hello:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ended:
+class PeerEnded:
     """The server beside a peer sends it to the other peers when that peer's process is gone; it needs no answer."""
 
     cluster_id: bytes
@@ -145,14 +145,14 @@ def decode_hello(data: bytes) -> Hello:
     return Hello(cluster_id=cluster_id, sender=sender, incarnation=incarnation)
 
 
-def encode_ended(ended: Ended) -> bytes:
+def encode_ended(ended: PeerEnded) -> bytes:
     return _encode_notice(FrameKind.ENDED, ended.cluster_id, ended.member_id, ended.incarnation)
 
 
-def decode_ended(data: bytes) -> Ended:
+def decode_ended(data: bytes) -> PeerEnded:
     """The reverse of `encode_ended`. Raises `CodecError`."""
     cluster_id, member_id, incarnation = _decode_notice(FrameKind.ENDED, data)
-    return Ended(cluster_id=cluster_id, member_id=member_id, incarnation=incarnation)
+    return PeerEnded(cluster_id=cluster_id, member_id=member_id, incarnation=incarnation)
 
 
 def _encode_notice(kind: FrameKind, cluster_id: bytes, member_id: MemberId, incarnation: Incarnation) -> bytes:

@@ -46,7 +46,7 @@ WORKLOADS: Final = {"put": 0.0, "get": 1.0, "ycsb-a": 0.5}
 """The fraction of reads, by workload name."""
 
 
-class Call(NamedTuple):
+class PlannedCall(NamedTuple):
     """An operation to be made."""
 
     operation: str
@@ -67,17 +67,17 @@ class Played(NamedTuple):
     took_s: float
 
 
-def load(reads: float, keys: Sequence[str], value_bytes: int, rate: float | None) -> Iterator[Call]:
+def load(reads: float, keys: Sequence[str], value_bytes: int, rate: float | None) -> Iterator[PlannedCall]:
     """Yields calls endlessly, due at `rate` per second or, with None, as soon as a slot is free."""
-    dice = random.Random(1)
+    rng = random.Random(1)
     weights = list(itertools.accumulate(1 / number**ZIPF for number in range(1, len(keys) + 1)))
     for number in itertools.count():
-        (key,) = dice.choices(keys, cum_weights=weights)
-        operation = "get" if dice.random() < reads else "put"
-        yield Call(operation, key, value_bytes, None if rate is None else number / rate)
+        (key,) = rng.choices(keys, cum_weights=weights)
+        operation = "get" if rng.random() < reads else "put"
+        yield PlannedCall(operation, key, value_bytes, None if rate is None else number / rate)
 
 
-def recorded(path: Path, prefix: str) -> list[Call]:
+def recorded(path: Path, prefix: str) -> list[PlannedCall]:
     """Returns a run's single-key operations, with their due times and prefixed keys. Prints how many other operations
     it skips. Raises `RunError`, ImportError."""
     recorded_ops = analysis.load_run(path).ops
@@ -90,15 +90,15 @@ def recorded(path: Path, prefix: str) -> list[Call]:
     first_ns = due.min()
     sizes = ops["value_size"].fillna(0)
     calls = [
-        Call(operation, f"{prefix}{key}", int(size), (due_ns - first_ns) / 1e9)
+        PlannedCall(operation, f"{prefix}{key}", int(size), (due_ns - first_ns) / 1e9)
         for operation, key, size, due_ns in zip(ops["op"], ops["key"], sizes, due, strict=True)
     ]
     return sorted(calls, key=lambda call: call.due_s or 0.0)
 
 
-def play(store: kv.Client, calls: Iterable[Call], outstanding_max: int, seconds: float) -> Played:
+def play(store: kv.Client, calls: Iterable[PlannedCall], outstanding_max: int, seconds: float) -> Played:
     """Makes calls for `seconds`, at most `outstanding_max` in flight. Raises the first failure if none succeeded."""
-    begin: dict[str, Callable[[Call], Future[Any]]] = {
+    begin: dict[str, Callable[[PlannedCall], Future[Any]]] = {
         "put": lambda call: store.submit_put(call.key, "x" * call.value_bytes),
         "get": lambda call: store.submit_get(call.key),
         "append": lambda call: store.submit_append(call.key, "x" * call.value_bytes),
@@ -193,7 +193,7 @@ def bench(
     """
     prefix = f"raft-kv-bench/{secrets.token_hex(4)}/"
     keys = [f"{prefix}{number}" for number in range(max(1, min(KEYS_MAX, DATA_BYTES_MAX // value_bytes)))]
-    loads: list[tuple[str, Iterable[Call], int]] = []
+    loads: list[tuple[str, Iterable[PlannedCall], int]] = []
     if replay is not None:
         try:
             calls = recorded(replay, prefix)

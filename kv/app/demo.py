@@ -33,7 +33,7 @@ from raft_actors.errors import RaftActorsError
 from raft_actors.kv.app.demo_setup import (
     DemoClient,
     Killed,
-    Watch,
+    StatusPoller,
     ended_afterwards,
     faults_of,
     fresh_directory,
@@ -196,7 +196,7 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
     """Runs the clients for `seconds`, and kills the leader's process halfway through."""
     view = LiveView(clients)
     with (
-        Watch(name) as watch,
+        StatusPoller(name) as watch,
         view.live or nullcontext(),
         ThreadPoolExecutor(len(clients), thread_name_prefix="demo") as threads,
     ):
@@ -235,7 +235,7 @@ def _raise_failure(at_work: Sequence[Future[None]], within_s: float) -> None:
         work.result()
 
 
-def _kill(name: str, watch: Watch) -> Killed:
+def _kill(name: str, watch: StatusPoller) -> Killed:
     """End the leader's process without warning, and note it in the run."""
     status = watch.wait_for(lambda status: status.leader is not None, "a leader", NEW_LEADER_S)
     recorder = find_recorder(name)

@@ -134,7 +134,7 @@ class NotInTime(RaftActorsError, TimeoutError):
     """The members did not reach a state in time. The message names that state and their actual states."""
 
 
-class Watch:
+class StatusPoller:
     """Polls a store's status on a separate thread, because a call to a dead member may take seconds."""
 
     def __init__(self, name: str) -> None:

@@ -55,7 +55,7 @@ class BadLine(RaftActorsError, ValueError):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Item:
+class InputItem:
     """A key and its value, or a queue item, with its location in the file."""
 
     place: str
@@ -68,7 +68,7 @@ class Item:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Layout:
+class FileLayout:
     """The caller's description of a file. All but the first field are for CSV, and `values_are_json` for text, too."""
 
     input_format: str | None
@@ -93,7 +93,7 @@ class FormatUnknown(RaftActorsError, ValueError):
 class InputFile:
     """The keys and values of one file, each read when it is asked for."""
 
-    def __init__(self, source: BinaryIO, layout: Layout, file_name: str) -> None:
+    def __init__(self, source: BinaryIO, layout: FileLayout, file_name: str) -> None:
         """Inspects the first lines. Raises `FormatUnknown`, and `BadLine` if they are ambiguous."""
         self._lines = _Lines(source)
         self._file_name = file_name
@@ -113,7 +113,7 @@ class InputFile:
         self.queued_count = 0
         """Items of queues that were read so far."""
 
-    def __iter__(self) -> Iterator[Item]:
+    def __iter__(self) -> Iterator[InputItem]:
         """Yields the items; the file can be iterated only once. Raises `BadLine` at the first bad line."""
         lines, before_bytes = self._lines, 0
         while True:
@@ -131,7 +131,7 @@ class InputFile:
                 self.count += 1
                 self.keys.add(key)
             size_bytes, before_bytes = lines.read_bytes - before_bytes, lines.read_bytes
-            yield Item(place=f"{self._file_name}:{lines.number}", key=key, value=value, size_bytes=size_bytes)
+            yield InputItem(place=f"{self._file_name}:{lines.number}", key=key, value=value, size_bytes=size_bytes)
 
     @contextmanager
     def _blaming(self, line: int | None) -> Iterator[None]:
@@ -199,7 +199,7 @@ class _Lines:
 # -- CSV -------------------------------------------------------------------------------------------------------------
 
 
-def _read_csv(lines: _Lines, layout: Layout) -> tuple[str, Pairs]:
+def _read_csv(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
     csv.field_size_limit(LINE_BYTES_MAX)  # the module's own, 128 KiB, is below what a store takes
     first = [line for line in lines.ahead() if line.strip("\r\n")]
     delimiter, names = _header(first[0], layout) if first and not layout.first_is_data else (layout.delimiter, None)
@@ -218,7 +218,7 @@ def _read_csv(lines: _Lines, layout: Layout) -> tuple[str, Pairs]:
     )
 
 
-def _header(line: str, layout: Layout) -> tuple[str | None, list[str] | None]:
+def _header(line: str, layout: FileLayout) -> tuple[str | None, list[str] | None]:
     """Returns the delimiter and the names of the columns, if this first line names them.
 
     Raises ValueError if the line lacks the requested columns, or looks like a header with other names.
@@ -271,7 +271,7 @@ def _csv_pairs(records: Iterable[list[str]], count: int, key_at: int, value_at: 
 # -- JSON lines, dumps, text -----------------------------------------------------------------------------------------
 
 
-def _read_jsonl(lines: _Lines, _: Layout) -> tuple[str, Pairs]:
+def _read_jsonl(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
     return "JSON lines", (_json_pair(read_json(line)) for line in lines if line.strip(BLANK))
 
 
@@ -283,7 +283,7 @@ def _json_pair(found: object) -> tuple[str, object]:
     raise ValueError('expected {"key": "...", "value": ...} and nothing else')
 
 
-def _read_dump(lines: _Lines, _: Layout) -> tuple[str, Pairs]:
+def _read_dump(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
     header = read_json(next(lines))
     if header[MARK] != VERSION:
         raise ValueError(f"a dump of format {header[MARK]!r}, and this version knows {VERSION}: upgrade raft-actors")
@@ -310,7 +310,7 @@ def _text_pairs(lines: _Lines) -> Pairs:
             yield found[1], found[2]
 
 
-_READERS: Final[dict[str, Callable[[_Lines, Layout], tuple[str, Pairs]]]] = {
+_READERS: Final[dict[str, Callable[[_Lines, FileLayout], tuple[str, Pairs]]]] = {
     "csv": _read_csv,
     "dump": _read_dump,
     "jsonl": _read_jsonl,

@@ -23,10 +23,10 @@ from raft_actors.errors import RaftActorsError
 from raft_actors.kv.app.input_files import (
     INPUT_FORMATS,
     BadLine,
+    FileLayout,
     FormatUnknown,
     InputFile,
-    Item,
-    Layout,
+    InputItem,
     input_format_of,
 )
 from raft_actors.kv.app.options import Common, command_options, say, stdin
@@ -56,16 +56,16 @@ class _Pipeline:
         self._store = store
         self._timeout_s = timeout_s
         self._tell_written = written
-        self._batch: dict[str, Item] = {}
+        self._batch: dict[str, InputItem] = {}
         self._batch_bytes = 0
-        self._open: deque[tuple[dict[str, Item], Future[dict[str, int]]]] = deque()
-        self._queued: list[Item] = []
+        self._open: deque[tuple[dict[str, InputItem], Future[dict[str, int]]]] = deque()
+        self._queued: list[InputItem] = []
         """Queue items not yet sent, all for the same queue."""
         self.counts = {"written": 0, "unknown": 0, "not_written": 0}
         self.failure: str | None = None
         """The first failure, with its file and line."""
 
-    def put(self, item: Item) -> None:
+    def put(self, item: InputItem) -> None:
         """Adds an item. A key is never in two batches in flight, so that its last line wins."""
         if isinstance(item.key, QueueName):
             size_bytes = sum(before.size_bytes for before in self._queued) + item.size_bytes
@@ -137,7 +137,7 @@ class _Pipeline:
             case _:
                 raise failure
 
-    def _one_by_one(self, batch: Mapping[str, Item]) -> None:
+    def _one_by_one(self, batch: Mapping[str, InputItem]) -> None:
         """Retries a refused batch item by item, to find the line that caused the refusal."""
         for item in batch.values():
             if self.failure is not None:
@@ -152,17 +152,17 @@ class _Pipeline:
             else:
                 self._written([item])
 
-    def _written(self, items: Sequence[Item]) -> None:
+    def _written(self, items: Sequence[InputItem]) -> None:
         self.counts["written"] += len(items)
         self._tell_written(sum(item.size_bytes for item in items))
 
-    def _failed(self, items: Sequence[Item], failure: KVError) -> None:
+    def _failed(self, items: Sequence[InputItem], failure: KVError) -> None:
         self.counts["unknown" if failure.outcome == "unknown" else "not_written"] += len(items)
         self.failure = self.failure or f"{items[0].place}: {failure}"
 
 
 def put_all(
-    store: Client, items: Iterable[Item], *, timeout_s: float | None = None, written: Callable[[int], None]
+    store: Client, items: Iterable[InputItem], *, timeout_s: float | None = None, written: Callable[[int], None]
 ) -> int:
     """Puts all items in pipelined batches, keeping their order per key. Returns the number written.
 
@@ -250,7 +250,7 @@ def load(
     chosen = input_format or input_format_of(file)
     if (delimiter or columns or no_header) and chosen != "csv":
         raise click.UsageError("--delimiter, --columns and --no-header are for CSV: give --input-format csv")
-    layout = Layout(
+    layout = FileLayout(
         input_format=chosen,
         delimiter=delimiter,
         columns=columns,

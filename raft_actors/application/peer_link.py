@@ -27,7 +27,7 @@ from raft_actors.application.slices import Slice
 from raft_actors.application.waits import Waits
 from raft_actors.connection import find_actor, members_with
 from raft_actors.core.types import Incarnation, MemberId
-from raft_actors.envelopes import Ended, encode_ended
+from raft_actors.envelopes import PeerEnded, encode_ended
 from raft_actors.names import peer_name
 from raft_actors.process import keep_from_forks, pid_behind, same_user
 
@@ -180,7 +180,7 @@ class PeerEnd:
         self._forget()
         self._look.set()
         incarnation = Incarnation(directory_id=attached.directory_id, start_count=attached.start_count)
-        ended = Ended(cluster_id=attached.cluster_id, member_id=self._member_id, incarnation=incarnation)
+        ended = PeerEnded(cluster_id=attached.cluster_id, member_id=self._member_id, incarnation=incarnation)
         try:
             self._process = os.pidfd_open(pid)
         except ProcessLookupError:

@@ -42,14 +42,14 @@ from raft_actors.application.peer_protocol import LogFull, NotLeader, Overloaded
 from raft_actors.client import outcomes
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import (
-    Ended,
+    ClientSession,
+    EndedOperations,
     Operation,
     OperationKind,
     OperationReport,
     PendingBatch,
     Result,
     ServerCall,
-    Session,
 )
 from raft_actors.client.pending_operations import PendingOperations
 from raft_actors.client.route import Route, TimeoutEstimator
@@ -73,7 +73,7 @@ class ClientEngine:
         """`draw_client_id` returns a globally unique id for each new session."""
         self._limits = limits
         self._draw_client_id = draw_client_id
-        self._session = Session(draw_client_id())
+        self._session = ClientSession(draw_client_id())
         self._session_used_ms: int | None = None
         self._fence: PendingBatch | None = None
         """An empty batch in flight, which only tells the group what was given up."""
@@ -88,7 +88,7 @@ class ClientEngine:
         self._deadlines: list[int] = []
         self._calls: dict[int, ServerCall] = {}
         self._numbers = count(1)
-        self._ended: list[Ended] = []
+        self._ended: list[EndedOperations] = []
         self._looked_ms = -1
         """When `next_calls` was last called."""
         self._seeks_leader = False
@@ -116,7 +116,7 @@ class ClientEngine:
         """Set the known members. Returns True if a server named a leader that is not among them."""
         return self._route.know(members)
 
-    def take_ended(self) -> list[Ended]:
+    def take_ended(self) -> list[EndedOperations]:
         """Returns the operations that ended since the last call, each once."""
         ended, self._ended = self._ended, []
         return ended
@@ -456,7 +456,7 @@ class ClientEngine:
         before the session was dropped.
         """
         if batch.session is self._session:
-            self._session = Session(self._draw_client_id(), opens=applied_index)
+            self._session = ClientSession(self._draw_client_id(), opens=applied_index)
         if batch.ended or batch.session is None:
             return
         if batch.attempts_in_session == 1:
@@ -499,7 +499,7 @@ class ClientEngine:
         if ended:
             attempts = 0 if batch is None else batch.attempts
             report = OperationReport(attempts=attempts, server=server, leader=self._route.leader, term=term)
-            self._ended.append(Ended(ended, report))
+            self._ended.append(EndedOperations(ended, report))
 
     def _give_up(self, batch: PendingBatch, now_ms: int) -> None:
         """Stop retrying the batch. If it may still be applied, plan a fence against its late copies (schedule 15)."""

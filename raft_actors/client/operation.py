@@ -30,7 +30,7 @@ from raft_actors.recording.schema import Row
 T = TypeVar("T")
 
 
-class Session:
+class ClientSession:
     """Sequences of one `client_id`. Used by one thread at a time."""
 
     def __init__(self, client_id: ClientId, opens: int | None = None) -> None:
@@ -220,7 +220,7 @@ class PendingBatch:
     operations: list[Operation]
     last_deadline_ms: int
     """When the batch is given up."""
-    session: Session | None = None
+    session: ClientSession | None = None
     """Session of a batch of commands, where `sequence` counts; None until the batch is sent for the first time."""
     sequence: int = -1
     acked_below: int = 0
@@ -289,7 +289,7 @@ class OperationReport:
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class EndedOperations:
     """The outcomes of operations that ended together."""
 
     results: dict[Operation, Result]

@@ -28,7 +28,7 @@ from raft_actors.client import outcomes
 from raft_actors.client.engine import ClientEngine
 from raft_actors.client.futures import Callbacks, DecodedFuture, Deliveries
 from raft_actors.client.limits import ClientLimits
-from raft_actors.client.operation import Ended, Operation, OperationKind, OperationReport, Result
+from raft_actors.client.operation import EndedOperations, Operation, OperationKind, OperationReport, Result
 from raft_actors.client.server_link import is_link_thread
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, ConfigError, OperationError
@@ -180,7 +180,7 @@ class GroupClient:
         """Written by the sender thread alone."""
         self._arrived: list[Operation] = []
         """Operations on their way from the inbox to the engine."""
-        self._telling: list[Ended] = []
+        self._telling: list[EndedOperations] = []
         """Outcomes that are being delivered to their waiters."""
         self._deliveries = Deliveries()
         self.closed = False

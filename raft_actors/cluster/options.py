@@ -38,7 +38,7 @@ class RunningOptions(TypedDict, total=False):
 
     members: int
     """Number of places in the newest configuration; until one exists, the number given at the start."""
-    config: dict[str, Any]
+    config: dict[str, int]
     """`RaftConfig.to_dict()`."""
     data_dir: str | None
     placement: list[dict[str, str]] | None

@@ -39,7 +39,7 @@ from raft_actors.connection import (
 )
 from raft_actors.core.types import MemberId
 from raft_actors.names import recorder_name
-from raft_actors.peer.status import PeerRow
+from raft_actors.peer.status import PeerEvent, PeerRow
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import RecorderSilent, RowBuffer, RunClock, boot_id, compare
 from raft_actors.recording.schema import Row
@@ -224,7 +224,7 @@ class RunRecorder:
         news = {frame: row_count - before.get(frame, 0) for frame, row_count in dropped.items()}
         self.append(written, news, boot, self._clocks[member_id].bound_ns, str(member_id), more_may_come=False)
 
-    def _record_event(self, member_id: MemberId, event: dict[str, Any]) -> None:
+    def _record_event(self, member_id: MemberId, event: PeerEvent) -> None:
         process, number = self._seen.get(member_id, (0, 0))
         if event["process"] == process and event["number"] <= number:
             return

@@ -138,7 +138,7 @@ def carry_out(plan: RecoveryPlan, options: GroupOptions) -> Genesis:
         stop_group(plan.group, delete_data=False)
     refusal = f"group {plan.group!r} is being started by another process: shut it down, then recover it again"
     with seeder_of(options, plan.member, there(plan.node.node_id), refusal=refusal) as seeder:
-        what = f"founding the new cluster on {plan.node.address}"
+        what = f"seeding the new cluster on {plan.node.address}"
         genesis: Genesis = told(seeder.recover.remote, FOUND_TIMEOUT_S, what)
         return genesis
 

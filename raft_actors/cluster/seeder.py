@@ -154,7 +154,7 @@ def named_failures(path: str) -> Iterator[None]:
         raise
     except OSError as failure:
         raise StorageFailed(
-            f"founding the directory {path} failed: {failure.strerror or failure}; check the disk, then try again",
+            f"seeding the directory {path} failed: {failure.strerror or failure}; check the disk, then try again",
             path=path,
         ) from failure
 

@@ -22,7 +22,7 @@ from raft_actors.core.persistence import persist_hard_state, send_request
 from raft_actors.core.progress import Progress
 from raft_actors.core.replication import append_as_leader, broadcast
 from raft_actors.core.roles import adopt_term, become_follower, change_role, restart_election_timer, stop_election_timer
-from raft_actors.core.state import Leader, Leading, State, per_voter
+from raft_actors.core.state import KnownLeader, Leading, State, per_voter
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Role, RpcId, Term
 
 
@@ -141,7 +141,7 @@ def _become_leader(state: State, now_ms: int, out: list[Effect]) -> None:
         since_ms=now_ms,
         counted_ms=now_ms,
     )
-    state.leader = Leader(member_id=state.member_id, incarnation=state.incarnation)
+    state.leader = KnownLeader(member_id=state.member_id, incarnation=state.incarnation)
     state.votes.clear()
     change_role(state, Role.LEADER, out, why="elected")
     stop_election_timer(state, out)

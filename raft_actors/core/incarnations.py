@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from raft_actors.core.effects import Effect
 from raft_actors.core.roles import change_role, restart_election_timer
-from raft_actors.core.state import Leader, State
+from raft_actors.core.state import KnownLeader, State
 from raft_actors.core.types import Incarnation, MemberId
 
 
@@ -55,7 +55,7 @@ def incarnation_ended(state: State, incarnation: Incarnation, out: list[Effect])
     _leader_is_gone(state, leader, out, why="the leader's process ended")
 
 
-def _leader_is_gone(state: State, leader: Leader, out: list[Effect], *, why: str) -> None:
+def _leader_is_gone(state: State, leader: KnownLeader, out: list[Effect], *, why: str) -> None:
     """Schedule an election without waiting for the election timeout.
 
     The voters campaign in turn, starting with the member id after the leader's. If they campaigned together, each would

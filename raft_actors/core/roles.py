@@ -20,7 +20,7 @@ from raft_actors.core.effects import (
 from raft_actors.core.events import StepDownRequested
 from raft_actors.core.messages import Envelope
 from raft_actors.core.persistence import persist_hard_state
-from raft_actors.core.state import Leader, State
+from raft_actors.core.state import KnownLeader, State
 from raft_actors.core.types import Role, Term
 
 LEGAL_TRANSITIONS: Final = frozenset(
@@ -102,7 +102,7 @@ def follow(state: State, envelope: Envelope, now_ms: int, out: list[Effect]) -> 
         adopt_term(state, envelope.message.term, out)
     if state.role is not Role.FOLLOWER or state.leader is None or state.leader.incarnation != envelope.incarnation:
         state.votes.clear()
-        state.leader = Leader(member_id=envelope.sender, incarnation=envelope.incarnation)
+        state.leader = KnownLeader(member_id=envelope.sender, incarnation=envelope.incarnation)
         change_role(state, Role.FOLLOWER, out, why=f"follows member {envelope.sender}")
     state.last_heard_ms = now_ms
     restart_election_timer(state, out)

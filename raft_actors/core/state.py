@@ -75,7 +75,7 @@ class Leading:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Leader:
+class KnownLeader:
     """The peer that we believe leads the current term. Our configuration may not list it."""
 
     member_id: MemberId
@@ -123,7 +123,7 @@ class State:
 
     # Volatile on every peer.
     role: Role = Role.FOLLOWER
-    leader: Leader | None = None
+    leader: KnownLeader | None = None
     commit_index: LogIndex = LogIndex(0)
     log_time_ms: int = 0
     """Log time as a leader counted it, perhaps this member (log_time.py); 0 after a start."""

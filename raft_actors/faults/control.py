@@ -184,7 +184,7 @@ class Faults(Words[str | None]):
     # -- the run ------------------------------------------------------------------------------------------------------
 
     def faults(self) -> list[dict[str, Any]]:
-        """Returns all faults so far as rows of a run's `faults` frame; `params["bit"]` says if a fault took effect."""
+        """Returns all faults so far as rows of a run's `faults` frame, each with `params["took_effect"]`."""
         return list(self._ask("faults"))
 
     def check(self) -> None:

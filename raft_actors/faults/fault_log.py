@@ -86,7 +86,7 @@ class Fault:
     """None if unknown: too few messages were in scope, or the fault does nothing to messages."""
 
     def row(self) -> dict[str, object]:
-        params = {**self.params, "bit": self.took_effect}
+        params = {**self.params, "took_effect": self.took_effect}
         if self.rules:
             params |= {"offered": self.offered, "touched": self.touched}
         return {

@@ -33,7 +33,7 @@ from raft_actors.peer.application_listener import ApplicationListener
 from raft_actors.peer.engine import PENDING_CALLS_MAX
 from raft_actors.peer.environment import PeerOptions, Transport
 from raft_actors.peer.peer import Peer
-from raft_actors.peer.status import PeerDescription, ProcessRow
+from raft_actors.peer.status import PeerDescription, PeerEvent, ProcessRow
 from raft_actors.peer.transport import RayTransport
 from raft_actors.process import end_process, give_memory_back, log_to_stderr, prefer_this_process
 from raft_actors.recording.calls import CallRecords
@@ -140,7 +140,7 @@ class RayPeer(Peer):
         """Returns this peer's options, for a keeper that is created while the member already runs."""
         return self._made_with
 
-    def events(self, process: int, after: int) -> list[dict[str, Any]]:
+    def events(self, process: int, after: int) -> list[PeerEvent]:
         """Events since number `after` of `process`, for the recorder."""
         return self.journal.since(process, after)
 

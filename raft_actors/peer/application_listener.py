@@ -49,7 +49,7 @@ class ApplicationListener:
         self._running_peer = running_peer
         self._closed = threading.Event()
         self._connections: list[ApplicationConnection] = []
-        self._thread = threading.Thread(target=self._listen, name="application door", daemon=True)
+        self._thread = threading.Thread(target=self._listen, name="application listener", daemon=True)
         self._thread.start()
 
     def close(self, timeout_s: float = 2.0) -> None:

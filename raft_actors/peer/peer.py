@@ -87,7 +87,7 @@ class Peer:
         """Writers of the genesis or of the runtime, kept even after it stops: they may hang on the disk."""
         self._lock = threading.RLock()
         """Guards the lifecycle fields above, never a write or an operation of the running peer."""
-        self._founding = threading.Lock()
+        self._bootstrapping = threading.Lock()
         """Held while this directory is initialised. No call waits for it: the disk may hang, and callers retry."""
         self._leave = threading.Event()
         self._kill_done = threading.Event()
@@ -210,7 +210,7 @@ class Peer:
 
         A concurrent call is refused instead of waiting, because the first call may hang on the disk.
         """
-        if not self._founding.acquire(blocking=False):
+        if not self._bootstrapping.acquire(blocking=False):
             return f"member {self._options.member_id} writes the record of a group, and its disk has not answered yet"
         try:
             with self._lock:
@@ -220,10 +220,10 @@ class Peer:
                     return refusal
             return self._begin(genesis)
         finally:
-            self._founding.release()
+            self._bootstrapping.release()
 
     def _begin(self, genesis: Genesis) -> str | None:
-        """Write the genesis and start the runtime. Returns None or an error message. The caller holds `_founding`.
+        """Write the genesis and start the runtime. Returns None or an error message. The caller holds `_bootstrapping`.
 
         The write may hang, and `kill` must not wait for it, so `_lock` is held only before and after it. A thread that
         stops the peer meanwhile finds the write in `_writers`, and leaves the storage open until it ends.

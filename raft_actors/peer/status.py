@@ -15,7 +15,7 @@ import time
 from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, Final, TypedDict
+from typing import Final, TypedDict
 
 from raft_actors.application.packing import TEXT_CHARS_MAX
 from raft_actors.codec import encode_configuration, encode_genesis
@@ -35,13 +35,27 @@ KEPT_MAX: Final = 10_000
 LOG: Final = logging.getLogger("raft_actors.peer")
 
 
+class PeerEvent(TypedDict):
+    """One event of a peer, as the recorder fetches it."""
+
+    number: int
+    """Counts from 1 in each process."""
+    wall_ns: int
+    monotonic_ns: int
+    boot_id: str
+    process: int
+    member: int
+    kind: str
+    details: dict[str, object]
+
+
 class EventJournal:
     """The last events of one member, as log lines and as rows for a run. Thread-safe."""
 
     def __init__(self, group: str, member_id: MemberId) -> None:
         self._group = group
         self._member_id = member_id
-        self._events: deque[dict[str, Any]] = deque(maxlen=KEPT_MAX)
+        self._events: deque[PeerEvent] = deque(maxlen=KEPT_MAX)
         self._boot_id = boot_id()
         self._count = 0
         self._term = 0
@@ -80,7 +94,7 @@ class EventJournal:
         """Log one trace line at DEBUG, without keeping it."""
         LOG.debug("group=%s member=%s term=%s %s", self._group, self._member_id, self._term, text)
 
-    def since(self, process: int, number: int) -> list[dict[str, Any]]:
+    def since(self, process: int, number: int) -> list[PeerEvent]:
         """Returns the kept events after `number`; all of them if `process` is not ours, as numbers are per process."""
         after = number if process == os.getpid() else 0
         with self._lock:

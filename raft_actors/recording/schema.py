@@ -18,13 +18,13 @@ from typing import Any, Final, Self, TypeAlias
 
 Row: TypeAlias = dict[str, Any]
 
-RUN_FORMAT: Final = 7
+RUN_FORMAT: Final = 8
 """Format of a run directory. Any change to a column raises it, and analysis refuses what is newer than itself.
 
 2: `ops` says what a judge of its history has to know (`value`, `found`, `if_version`, `consistency`, `parts`).
 3: and where a scan looked (`scanned`). 4: a delete that removed something has its number as `version`.
 5: commits, and what they depended on (`conditions`). 6: writes with a lease (`leased`). 7: a line holds columns of many
-rows; calls between processes are recorded (`rpcs`), and more gauges."""
+rows; calls between processes are recorded (`rpcs`), and more gauges. 8: a fault's `bit` is called `took_effect`."""
 
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1

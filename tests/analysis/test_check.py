@@ -340,7 +340,7 @@ class TestRunsThatAreNotWhole:
         assert len(json.loads(invoke(path, "--format", "json").stdout)["failing"]) == 6
 
     def test_a_fault_that_did_nothing_voids_the_run(self, tmp_path: Path) -> None:
-        fault = {"fault_id": "f1", "kind": "drop", "t_start": 0, "params": {"bit": False}}
+        fault = {"fault_id": "f1", "kind": "drop", "t_start": 0, "params": {"took_effect": False}}
         verdict = checked(recorded(tmp_path / "run", GOOD, [fault]))
         assert (verdict.judgement, verdict.reasons) == (
             Judgement.UNKNOWN,

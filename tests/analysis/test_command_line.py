@@ -100,12 +100,19 @@ class TestSummary:
 
     def test_a_run_with_a_fault_that_did_nothing_is_said_to_be_void(self, tmp_path: Path) -> None:
         with RunWriter(tmp_path / "run", FACTS) as writer:
-            for number, bit in enumerate((True, False, None), start=1):
+            for number, took_effect in enumerate((True, False, None), start=1):
                 fault = {"fault_id": f"f{number}", "kind": "drop", "target": "*->*", "t_start": 1, "t_end": 2}
-                writer.record("faults", fault | {"params": {"bit": bit}})
+                writer.record("faults", fault | {"params": {"took_effect": took_effect}})
         result = invoke(tmp_path / "run")
         assert result.exit_code == 0, result.output
         assert "the run is void: faults that did nothing: f2" in result.stderr
+
+    def test_so_is_a_run_of_format_7_which_has_another_word_for_it(self, tmp_path: Path) -> None:
+        with RunWriter(tmp_path / "run", FACTS) as writer:
+            writer.record("faults", {"fault_id": "f1", "kind": "drop", "t_start": 1, "params": {"bit": False}})
+        meta = tmp_path / "run" / "meta.json"
+        meta.write_text(json.dumps(json.loads(meta.read_text()) | {"format": 7}))
+        assert "the run is void: faults that did nothing: f1" in invoke(tmp_path / "run").stderr
 
     def test_an_empty_run_is_no_failure(self, tmp_path: Path) -> None:
         RunWriter(tmp_path / "run", FACTS).close()

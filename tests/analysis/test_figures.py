@@ -391,7 +391,7 @@ class TestTheCommandLine:
         assert (">1,005</td>" in waited, ">5</td>" in took, ">7</td>" in took) == (True, True, False)
 
     def test_each_reason_is_said_once(self, killed: Run, tmp_path: Path) -> None:
-        void = [fault(4.0) | {"params": {"bit": False}}]
+        void = [fault(4.0) | {"params": {"took_effect": False}}]
         told = {"closed": False, "dropped": {"ops": 7, "rpcs": 8}, "lines_unreadable": {"ops": 1}, "rows": {}}
         run = replace(killed, faults=run_of([], faults=void).faults, meta=killed.meta | told)
         analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")

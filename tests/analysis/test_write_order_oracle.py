@@ -218,7 +218,7 @@ def _never_hidden(
 
 def _only_before_the_first(facts: answers_index.AnswersIndex) -> None:
     for key in facts.keys.values():
-        key.absences = [(0, key.numbers[0] if key.numbers else answers_index.NEVER)]
+        key.missing_intervals = [(0, key.numbers[0] if key.numbers else answers_index.NEVER)]
 
 
 FAULTS: Final[dict[str, tuple[str, Callable[..., object]]]] = {

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv.app.bench import Call, Played, _rows, play, recorded
+from raft_actors.kv.app.bench import PlannedCall, Played, _rows, play, recorded
 from raft_actors.kv.app.cli import cli
 from raft_actors.kv.app.options import Common
 from raft_actors.kv.config import Limits
@@ -50,8 +50,8 @@ class Store(dict[str, Any]):
         return future
 
 
-def at_once(number: int) -> Iterator[Call]:
-    return (Call("put", f"{each}", 1) for each in range(number))
+def at_once(number: int) -> Iterator[PlannedCall]:
+    return (PlannedCall("put", f"{each}", 1) for each in range(number))
 
 
 def test_so_many_operations_are_under_way_and_never_more() -> None:
@@ -102,7 +102,7 @@ def test_who_waits_behind_a_stall_waits_from_when_he_was_due() -> None:
         return put(key, value)
 
     store.submit_put = stalled
-    played = play(store, (Call("put", f"{each}", 1, each / 100) for each in range(60)), 8, seconds=60)
+    played = play(store, (PlannedCall("put", f"{each}", 1, each / 100) for each in range(60)), 8, seconds=60)
     late = [latency_ms for latency_ms in played.latencies_ms["put"] if latency_ms > 50]
     assert len(late) >= 20
     assert max(late) >= 300
@@ -126,7 +126,7 @@ class Rows:
 def test_an_open_loop_records_when_an_operation_was_due() -> None:
     servers, rows = FakeServers(FakeGroup(machine=lambda: KVMachine(Limits()))), Rows()
     with kv.Client("test", make_client=lambda: GroupClient("test", servers), record=rows) as store:
-        play(store, (Call("put", f"{each}", 1, each / 100) for each in range(5)), 8, seconds=60)
+        play(store, (PlannedCall("put", f"{each}", 1, each / 100) for each in range(5)), 8, seconds=60)
         play(store, at_once(1), 8, seconds=60)
     *opened, closed = sorted(rows.rows, key=lambda row: row["t_invoke"])
     due = [row["t_intended"] for row in opened]

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raft_actors.errors import NoQuorum, Timeout
-from raft_actors.kv.app.input_files import InputFile, Item, Layout
+from raft_actors.kv.app.input_files import FileLayout, InputFile, InputItem
 from raft_actors.kv.app.load import BATCH_BYTES_MAX, BATCH_COUNT_MAX, OPEN_MAX, LoadStopped, put_all
 from raft_actors.kv.backup import QueueName
 from raft_actors.kv.errors import BatchTooLarge, Full, KeyTooLarge, KVError
@@ -77,16 +77,16 @@ class Waited(Future[dict[str, int]]):
         return super().exception(timeout)
 
 
-def items(*keys: str, size_bytes: int = 10) -> Iterator[Item]:
+def items(*keys: str, size_bytes: int = 10) -> Iterator[InputItem]:
     for line, key in enumerate(keys, start=1):
-        yield Item(place=f"in:{line}", key=key, value=line, size_bytes=size_bytes)
+        yield InputItem(place=f"in:{line}", key=key, value=line, size_bytes=size_bytes)
 
 
 def read(data: bytes, file_name: str) -> InputFile:
-    return InputFile(io.BytesIO(data), Layout(input_format="text"), file_name)
+    return InputFile(io.BytesIO(data), FileLayout(input_format="text"), file_name)
 
 
-def load(store: Any, source: Iterable[Item]) -> int:
+def load(store: Any, source: Iterable[InputItem]) -> int:
     return put_all(store, source, written=lambda _: None)
 
 
@@ -184,7 +184,7 @@ class TestWriting:
             load(Remembers(lambda _: NoQuorum("no leader")), source)
 
     def test_ctrl_c_waits_for_nothing_and_says_what_is_not_known(self) -> None:
-        def interrupted() -> Iterator[Item]:
+        def interrupted() -> Iterator[InputItem]:
             yield from items(*map(str, range(BATCH_COUNT_MAX + 1)))
             raise KeyboardInterrupt
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 from raft_actors.application.host import STATE_FORMAT
 from raft_actors.application.packing import pack_fields
 from raft_actors.kv.app.cli import cli
-from raft_actors.kv.app.input_files import BadLine, InputFile, Layout, dump_lines
+from raft_actors.kv.app.input_files import BadLine, FileLayout, InputFile, dump_lines
 from raft_actors.kv.backup import QueueName, SavedStore
 from raft_actors.kv.config import encode_settings
 from raft_actors.kv.lease_commands import encode_claim, encode_enqueue
@@ -44,7 +44,7 @@ def run(*words: str) -> Result:
 
 
 def read(data: str) -> dict[str, object]:
-    reading = InputFile(io.BytesIO(data.encode()), Layout(input_format=None), "in")
+    reading = InputFile(io.BytesIO(data.encode()), FileLayout(input_format=None), "in")
     return {item.key: item.value for item in reading}
 
 
@@ -73,7 +73,7 @@ class TestLines:
         store.apply(encode_claim("jobs", 10_000, 5, 0, b"", limits=LIMITS))
         state = b"".join([*pack_fields(HOST_PART), *store.snapshot()])
         text = run("--backup", saved(tmp_path, settings_of(encode_settings(LIMITS)), state)).stdout
-        reading = InputFile(io.BytesIO(text.encode()), Layout(input_format=None), "in")
+        reading = InputFile(io.BytesIO(text.encode()), FileLayout(input_format=None), "in")
         found = [(type(item.key), item.key, to_encoded(item.value)) for item in reading]
         assert found == [
             (str, "a", to_encoded(1)),
@@ -108,7 +108,7 @@ class TestLines:
     def test_one_of_them_alone_is_a_json_line_without_a_pickle(self, backup: str) -> None:
         lines = run("--backup", backup).stdout.splitlines(keepends=True)
         first, second, pickle = (
-            InputFile(io.BytesIO(line.encode()), Layout(input_format="jsonl"), "in") for line in lines[1:4]
+            InputFile(io.BytesIO(line.encode()), FileLayout(input_format="jsonl"), "in") for line in lines[1:4]
         )
         assert [item.key for item in (*first, *second)] == ["a", "b\n"]
         with pytest.raises(BadLine, match="from a whole `raft-kv dump` only"):

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 import raft_actors.kv.app.input_files
-from raft_actors.kv.app.input_files import BadLine, FormatUnknown, InputFile, Layout
+from raft_actors.kv.app.input_files import BadLine, FileLayout, FormatUnknown, InputFile
 
 
 def read(text: str | bytes, input_format: str | None, **said: Any) -> InputFile:
     data = text.encode() if isinstance(text, str) else text
-    return InputFile(io.BytesIO(data), Layout(input_format=input_format, **said), "in")
+    return InputFile(io.BytesIO(data), FileLayout(input_format=input_format, **said), "in")
 
 
 def pairs(text: str | bytes, input_format: str, **said: Any) -> list[tuple[str, object]]:
@@ -85,7 +85,7 @@ class TestFormats:
                 return b"x" * size
 
         with pytest.raises(BadLine, match="more than"):
-            next(iter(InputFile(Endless(), Layout(input_format="text"), "in")))  # type: ignore[arg-type]
+            next(iter(InputFile(Endless(), FileLayout(input_format="text"), "in")))  # type: ignore[arg-type]
 
     def test_what_nobody_names_is_not_guessed(self) -> None:
         with pytest.raises(FormatUnknown, match="give --input-format"):

@@ -15,7 +15,7 @@ from ray.exceptions import RayError
 from raft_actors.application import peer_link as peer_end_module
 from raft_actors.application.peer_link import PeerEnd
 from raft_actors.core.types import MemberId
-from raft_actors.envelopes import Ended, decode_ended
+from raft_actors.envelopes import PeerEnded, decode_ended
 from tests.application.fake_peer import CLUSTER, attached, until
 
 QUIET_S = 0.05
@@ -25,7 +25,7 @@ class Others:
     """The other members' peers, by the names of their actors."""
 
     def __init__(self) -> None:
-        self.told: list[Ended] = []
+        self.told: list[PeerEnded] = []
         self.peers = {"raft:g:peer:0": self._peer(), "raft:g:peer:2": self._peer()}
 
     def _peer(self) -> Any:

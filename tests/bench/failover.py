@@ -17,7 +17,7 @@ from statistics import median
 from typing import Final
 
 from raft_actors import kv
-from raft_actors.kv.app.demo_setup import Watch, kill_leader
+from raft_actors.kv.app.demo_setup import StatusPoller, kill_leader
 from tests.bench.figures import Figure, first_after
 from tests.bench.stores import wait_until_whole
 
@@ -107,7 +107,7 @@ def key_of(number: int) -> str:
 def run_failover(store: kv.Client, kills: int, progress: Callable[[str], None]) -> Failover:
     """Kill the leader so many times. Raises `NotInTime` when the group does not become whole between two kills."""
     loop, gaps_ms = OpenLoop(store), []
-    with Watch(store.group) as watch, loop.going():
+    with StatusPoller(store.group) as watch, loop.going():
         for kill in range(1, kills + 1):
             whole = wait_until_whole(watch, MEMBERS, WHOLE_S)
             killed = kill_leader(whole)

@@ -18,7 +18,7 @@ from typing import Final
 from raft_actors import kv
 from raft_actors.config import MIB
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.app.demo_setup import NotInTime, Watch, fresh_directory
+from raft_actors.kv.app.demo_setup import NotInTime, StatusPoller, fresh_directory
 from tests.bench.figures import Figure
 from tests.bench.load import Puts
 from tests.bench.nodes import ray_of_nodes
@@ -72,7 +72,7 @@ def _replace_two(store: kv.Client, directory: Path, progress: Callable[[str], No
     store.put_many({f"before/{number:06}": BLOCK for number in range(KEYS_BEFORE // 4)}, timeout_s=60)
     acknowledged = [f"before/{number:06}" for number in range(KEYS_BEFORE // 4)]
     figures = []
-    with Watch(NAME) as watch, Puts(store, PUTS_PER_S, lambda number: f"beside/{number:08}") as puts:
+    with StatusPoller(NAME) as watch, Puts(store, PUTS_PER_S, lambda number: f"beside/{number:08}") as puts:
         for who in ("a follower", "the leader"):
             status = wait_until_whole(watch, len(RACKS), WHOLE_S)
             leads = status.leader

@@ -24,7 +24,7 @@ import ray
 from raft_actors import kv
 from raft_actors.config import MIB, RaftConfig
 from raft_actors.core.types import MemberId
-from raft_actors.kv.app.demo_setup import Watch
+from raft_actors.kv.app.demo_setup import StatusPoller
 from raft_actors.names import NAMESPACE, peer_name
 from raft_actors.process import KEPT_S
 from tests.bench.figures import Figure
@@ -77,7 +77,7 @@ def run_pause(store: kv.Client, keys: int, progress: Callable[[str], None]) -> P
         store.put_many({f"key/{number:09}": VALUE for number in range(first, min(first + BATCH, keys))}, timeout_s=60)
         if first % (BATCH * 20) == 0:
             progress(f"{first:,} of {keys:,} keys loaded, {time.monotonic() - began_s:.0f} s")
-    with Watch(store.group) as watch:
+    with StatusPoller(store.group) as watch:
         wait_until_whole(watch, 3, WHOLE_S)
         progress(f"{keys:,} keys loaded; waiting for a quiet minute")
         watch.wait_for(lambda status: longest_stall_ms(status) < QUIET_MS, "quiet loops", 4 * KEPT_S)
@@ -133,7 +133,7 @@ def _figures(label: str, taken: list[_Taken], *, at_most: float | None) -> list[
     return figures
 
 
-def _take(store: kv.Client, watch: Watch, gets: Gets, members: list[int]) -> _Taken:
+def _take(store: kv.Client, watch: StatusPoller, gets: Gets, members: list[int]) -> _Taken:
     """Have these members take a snapshot, all at once, of something new."""
     store.put("pause", time.time())
     gets.take_longest_gap_ms()

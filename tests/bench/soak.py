@@ -21,7 +21,7 @@ import psutil
 
 from raft_actors import kv
 from raft_actors.config import MIB
-from raft_actors.kv.app.demo_setup import Watch
+from raft_actors.kv.app.demo_setup import StatusPoller
 from tests.bench.figures import Figure
 from tests.bench.load import Outstanding
 from tests.bench.stores import wait_until_whole
@@ -66,7 +66,7 @@ class Soak:
 def run_soak(store: kv.Client, load: Load, minutes: float, progress: Callable[[str], None]) -> Soak:
     """Watch for so long, under that load. Raises `NotInTime` when the group is not whole at its start."""
     puts, stop = Outstanding(store, OUTSTANDING, timeout_s=PUT_TIMEOUT_S), threading.Event()
-    with Watch(store.group) as watch, ThreadPoolExecutor(1, thread_name_prefix="soak") as threads:
+    with StatusPoller(store.group) as watch, ThreadPoolExecutor(1, thread_name_prefix="soak") as threads:
         before = wait_until_whole(watch, MEMBERS, WHOLE_S)
         rss_before = rss_bytes(before)
         began_s = told_s = time.monotonic()

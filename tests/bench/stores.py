@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from raft_actors import kv
-from raft_actors.kv.app.demo_setup import Watch, ended_afterwards, fresh_directory, fresh_name
+from raft_actors.kv.app.demo_setup import StatusPoller, ended_afterwards, fresh_directory, fresh_name
 
 
 @contextmanager
@@ -25,7 +25,7 @@ def fresh_store(purpose: str, *, members: int = 3, config: kv.Config | None = No
         shutil.rmtree(directory)
 
 
-def wait_until_whole(watch: Watch, members: int, timeout_s: float) -> kv.Status:
+def wait_until_whole(watch: StatusPoller, members: int, timeout_s: float) -> kv.Status:
     """The status once all members follow one leader and have caught up with what it had committed by then.
 
     Raises `NotInTime`.

@@ -29,7 +29,7 @@ from raft_actors.codec import CHUNK_BYTES_MAX
 from raft_actors.config import MIB, RaftConfig
 from raft_actors.connection import IN_NO_GROUP
 from raft_actors.core.types import MemberId
-from raft_actors.kv.app.demo_setup import NotInTime, Watch, fresh_directory
+from raft_actors.kv.app.demo_setup import NotInTime, StatusPoller, fresh_directory
 from raft_actors.names import NAMESPACE, peer_name
 from tests.bench.figures import Figure
 from tests.bench.load import Outstanding, Puts
@@ -96,7 +96,7 @@ def run_transfer(gib: float, progress: Callable[[str], None]) -> Transfer:
 def _transfers(store: kv.Client, gib: float, directory: Path, progress: Callable[[str], None]) -> Transfer:
     _load(store, "block", round(gib * 2**30 / VALUE_BYTES), progress)
     rounds = []
-    with Watch(store.group) as watch:
+    with StatusPoller(store.group) as watch:
         before = wait_until_whole(watch, len(PLACES), WHOLE_S)
         for _ in range(ROUNDS):
             rounds.append(_round(store, watch, gib, directory, progress))
@@ -151,7 +151,9 @@ class _Round:
     puts_failed: int
 
 
-def _round(store: kv.Client, watch: Watch, gib: float, directory: Path, progress: Callable[[str], None]) -> _Round:
+def _round(
+    store: kv.Client, watch: StatusPoller, gib: float, directory: Path, progress: Callable[[str], None]
+) -> _Round:
     plain = plain_bytes_per_s(gib, directory)
     with _puts(store):
         beside = plain_bytes_per_s(gib, directory)

@@ -30,7 +30,7 @@ def _rules(scene: Scene, *rules: str | None) -> Begun:
             scene.faults.remove(rule)
 
     def took_effect() -> bool:
-        return any(row["fault_id"] in rules and row["params"]["bit"] for row in scene.faults.faults())
+        return any(row["fault_id"] in rules and row["params"]["took_effect"] for row in scene.faults.faults())
 
     return Begun(took_effect=took_effect, end=end)
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.client.operation import Session
+from raft_actors.client.operation import ClientSession
 from tests.application.builders import client
 
 
-def session() -> Session:
-    return Session(client("c"), opens=7)
+def session() -> ClientSession:
+    return ClientSession(client("c"), opens=7)
 
 
 class TestOpens:
@@ -20,7 +20,7 @@ class TestOpens:
         assert given.cut([b""]).opens is None
 
     def test_is_the_first_index_learned_and_never_a_later_one(self) -> None:
-        given = Session(client("c"))
+        given = ClientSession(client("c"))
         given.learn(3)
         given.learn(9)
         assert given.cut([b""]).opens == 3
@@ -38,7 +38,7 @@ class TestOpens:
 
     def test_without_it_no_batch_may_be_cut(self) -> None:
         with pytest.raises(AssertionError, match="before an applied index is known"):
-            Session(client("c")).cut([b""])
+            ClientSession(client("c")).cut([b""])
 
 
 class TestAckedBelow:

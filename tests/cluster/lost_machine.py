@@ -37,7 +37,7 @@ def main(root: Path) -> dict[str, Any]:
         saw = {
             "its own node was spared": spared,
             "acknowledged": version > 0,
-            "faults": [(row["kind"], row["target"], row["params"]["bit"]) for row in inject.faults()],
+            "faults": [(row["kind"], row["target"], row["params"]["took_effect"]) for row in inject.faults()],
             "killed in time": all(
                 killed_in_time(ray.get_actor(peer_name(NAME, MemberId(member)), namespace=NAMESPACE))
                 for member in (0, 1)

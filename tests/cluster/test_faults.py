@@ -380,7 +380,7 @@ class TestWhatIsWritten:
         with kv.start(group_name, members=2, data_dir=data_dir, record_dir=str(tmp_path / "runs"), faults=True):
             injector = faults.connect(group_name)
             injector.isolate(0)
-            eventually(lambda: injector.faults()[0]["params"]["bit"])
+            eventually(lambda: injector.faults()[0]["params"]["took_effect"])
             injector.heal()
             injector.pause(1)
             injector.resume(1)
@@ -390,7 +390,7 @@ class TestWhatIsWritten:
         assert [*run.faults.kind] == ["isolate", "pause"]
         assert [*run.faults.target] == ["0", "1"]
         assert (run.faults.t_end >= run.faults.t_start).all()
-        assert run.faults.params.str.contains('"bit": true').all()
+        assert run.faults.params.str.contains('"took_effect": true').all()
 
     def test_a_fault_that_did_nothing_voids_the_run(self, injector: Faults) -> None:
         """Two hundred calls pass, and none is touched: an error in the plan, not a group that bears it."""
@@ -449,7 +449,7 @@ def test_a_full_object_store_makes_a_snapshot_late_and_no_worse(injector: Faults
     eventually(lambda: (row_of(NAME, behind).snapshot_index or 0) > ended)
     c1.put("beside it", 1, timeout_s=PATIENT_S)
     assert injector.free_object_store(behind)
-    assert [(row["kind"], row["params"]["bit"]) for row in injector.faults()[-2:]] == [
+    assert [(row["kind"], row["params"]["took_effect"]) for row in injector.faults()[-2:]] == [
         ("kill", True),
         ("fill_object_store", True),
     ]

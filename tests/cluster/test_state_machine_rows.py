@@ -82,7 +82,7 @@ def injector(group: Group) -> Iterator[faults.Faults]:
     yield injector
     injector.heal()
     ours = [fault for fault in injector.faults() if fault["fault_id"] not in others]
-    assert [fault for fault in ours if fault["params"]["bit"] is not True] == []
+    assert [fault for fault in ours if fault["params"]["took_effect"] is not True] == []
 
 
 def test_basic_4a(counter: Counter) -> None:

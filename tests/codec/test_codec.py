@@ -42,9 +42,9 @@ from raft_actors.core.messages import (
 )
 from raft_actors.core.types import VACANT, EntryId, Incarnation
 from raft_actors.envelopes import (
-    Ended,
     Hello,
     Join,
+    PeerEnded,
     decode_ended,
     decode_envelope,
     decode_hello,
@@ -104,7 +104,7 @@ geneses = st.builds(
     Genesis, cluster_id=ids, group=st.text(max_size=20), configuration=configurations, settings=st.binary()
 )
 hellos = st.builds(Hello, cluster_id=ids, sender=u32, incarnation=incarnations)
-ends = st.builds(Ended, cluster_id=ids, member_id=u32, incarnation=incarnations)
+ends = st.builds(PeerEnded, cluster_id=ids, member_id=u32, incarnation=incarnations)
 
 FORMS = [
     (envelopes, lambda each: encode_envelope(without_heads(each)), decode_envelope),
@@ -249,7 +249,7 @@ class TestGoldenBytes:
         assert decode_hello(bytes.fromhex(golden)) == hello
 
     def test_ended(self):
-        ended = Ended(cluster_id=b"C" * 16, member_id=1, incarnation=SPEAKER)
+        ended = PeerEnded(cluster_id=b"C" * 16, member_id=1, incarnation=SPEAKER)
         golden = "52410213" + HEAD[:-8]
         assert encode_ended(ended).hex() == golden
         assert decode_ended(bytes.fromhex(golden)) == ended

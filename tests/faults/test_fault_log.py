@@ -390,9 +390,9 @@ class TestRows:
             "target": "0->1",
             "t_start": 1001,
             "t_end": 1002,
-            "params": {"ms": "5", "bit": True, "offered": 3, "touched": 3},
+            "params": {"ms": "5", "took_effect": True, "offered": 3, "touched": 3},
         }
-        assert rows[1]["params"] == {"only": "peer", "bit": False}, "of messages it says nothing"
+        assert rows[1]["params"] == {"only": "peer", "took_effect": False}, "of messages it says nothing"
         assert [row["t_end"] for row in rows[1:]] == [None, None]
 
     def test_what_was_said_stays_as_it_was(self) -> None:
@@ -400,7 +400,7 @@ class TestRows:
         fault_log.begin("delay", "*", params, 1)
         params["ms"] = "9"
         fault_log.rows()[0]["params"] = None
-        assert fault_log.rows()[0]["params"] == {"ms": "5", "bit": None}
+        assert fault_log.rows()[0]["params"] == {"ms": "5", "took_effect": None}
 
     def test_toothless_are_those_that_certainly_did_nothing(self) -> None:
         run = Run()

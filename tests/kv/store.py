@@ -12,7 +12,7 @@ from typing import Any
 
 from raft_actors.kv.commands import (
     ConditionKind,
-    Op,
+    Opcode,
     encode_append,
     encode_commit,
     encode_delete,
@@ -80,7 +80,7 @@ class Store:
         return decode_ended(self.apply(encode_renew(leases)))
 
     def end(self, lease: int) -> bool:
-        return decode_number(self.apply(encode_for_lease(Op.END_LEASE, lease))) > 0
+        return decode_number(self.apply(encode_for_lease(Opcode.END_LEASE, lease))) > 0
 
     def pass_time(self, stamp_ms: int) -> None:
         """An entry without commands, at this log time."""

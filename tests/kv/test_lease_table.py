@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raft_actors.kv import lease_table
 from raft_actors.kv.change_log import LINE
-from raft_actors.kv.commands import Op
+from raft_actors.kv.commands import Opcode
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import LeaseEnded, LeaseFull, LeaseTtlInvalid, TooManyLeases
 from raft_actors.kv.lease_commands import BARRIER, encode_enter, encode_for_lease, encode_grant
@@ -173,7 +173,9 @@ class TestBounds:
     def test_a_lease_that_nobody_granted(self) -> None:
         with pytest.raises(LeaseEnded):
             Store().put("a", 1, lease=2**60)
-        assert Store().apply(encode_for_lease(Op.END_LEASE, 5)) == Store().apply(encode_for_lease(Op.END_LEASE, 6))
+        assert Store().apply(encode_for_lease(Opcode.END_LEASE, 5)) == Store().apply(
+            encode_for_lease(Opcode.END_LEASE, 6)
+        )
 
 
 @dataclass

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raft_actors.kv import lease_machine
-from raft_actors.kv.commands import Op, encode_add, encode_get, encode_put, encode_take
+from raft_actors.kv.commands import Opcode, encode_add, encode_get, encode_put, encode_take
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Encoded
 from raft_actors.kv.errors import (
@@ -63,7 +63,7 @@ class QueueStore(Store):
         return value_of(claimed)
 
     def acknowledge(self, lease_id: int) -> None:
-        assert decode_number(self.apply(encode_for_lease(Op.ACKNOWLEDGE, lease_id))) > 0
+        assert decode_number(self.apply(encode_for_lease(Opcode.ACKNOWLEDGE, lease_id))) > 0
 
     def tidy(self, how: int, name: str = "q") -> int:
         return decode_number(self.apply(encode_tidy(name, how)))
@@ -207,12 +207,12 @@ class TestAQueue:
         claimed = store.claim()
         assert claimed is not None
         assert claimed.value is None
-        found = decode_found(store.machine.query(encode_for_lease(Op.CLAIMED, claimed.lease_id)))
+        found = decode_found(store.machine.query(encode_for_lease(Opcode.CLAIMED, claimed.lease_id)))
         assert found is not None
         assert decode(found.value) == "x" * 5000
         store.pass_time(OVER_MS)
         with pytest.raises(ClaimLost):
-            decode_found(store.machine.query(encode_for_lease(Op.CLAIMED, claimed.lease_id)))
+            decode_found(store.machine.query(encode_for_lease(Opcode.CLAIMED, claimed.lease_id)))
 
     def test_no_client_sees_or_touches_its_keys(self, store: QueueStore) -> None:
         store.put("a", 1)

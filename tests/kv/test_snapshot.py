@@ -13,7 +13,7 @@ import msgpack
 import pytest
 
 from raft_actors.errors import VersionDiffers
-from raft_actors.kv.commands import Op
+from raft_actors.kv.commands import Opcode
 from raft_actors.kv.config import MACHINE_VERSION, Limits, encode_settings
 from raft_actors.kv.encoded import pack_many
 from raft_actors.kv.errors import SnapshotMalformed
@@ -63,7 +63,7 @@ class TestRoundTrip:
         second = enter()
         store.machine = restored(store.snapshot())
         store.end(second.lease_id)  # who has heard goes first
-        told = decode_standing(store.machine.query(encode_for_lease(Op.STANDING, first.lease_id)))
+        told = decode_standing(store.machine.query(encode_for_lease(Opcode.STANDING, first.lease_id)))
         assert (told.before_count, second.before_count, told.cohort) == (0, 1, second.cohort)
         assert enter().cohort == 0
 

@@ -73,7 +73,9 @@ def record_cuts(recorder: RemoteRecorder, history: Sequence[tuple[float, frozens
         at_ns = int(at_s * 1e9) + offset_ns
         for pair in sorted(began.keys() - cut):
             row = {"fault_id": f"host-{next(count)}", "kind": "host cut", "target": f"{pair[0]}->{pair[1]}"}
-            recorder.record("faults", row | {"t_start": began.pop(pair), "t_end": at_ns, "params": {"bit": None}})
+            recorder.record(
+                "faults", row | {"t_start": began.pop(pair), "t_end": at_ns, "params": {"took_effect": None}}
+            )
         began |= dict.fromkeys(cut - began.keys(), at_ns)
     assert not began, f"{sorted(began)} are cut still"
 

@@ -41,7 +41,7 @@ ATTACH = peer_protocol.ATTACH.encode(
 )
 ANSWER = Applied(applied_index=LogIndex(1), chain=bytes(16), checkpoints=())
 APPLIED = peer_protocol.APPLY_ANSWER.encode(ANSWER)
-THREADS = {"application door", "application link"}
+THREADS = {"application listener", "application link"}
 
 
 def call(first_index: int, *commands: bytes) -> ApplyCall:
@@ -394,7 +394,7 @@ class TestLife:
 
     def test_closing_it_ends_every_connection_and_leaves_no_thread(self, house: House) -> None:
         visitors = [house.attach() for _ in range(2)]
-        assert sorted(threads()) == ["application door", "application link", "application link"]
+        assert sorted(threads()) == ["application listener", "application link", "application link"]
         house.listener.close(LONG_S)
         assert threads() == []
         assert sorted(map(id, house.host.gone)) == sorted(id(link) for _, link in visitors)

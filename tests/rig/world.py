@@ -19,8 +19,8 @@ from raft_actors.core.events import HelloReceived, IncarnationEnded, RequestRece
 from raft_actors.core.state import State
 from raft_actors.core.types import MemberId, Role
 from raft_actors.envelopes import (
-    Ended,
     Hello,
+    PeerEnded,
     decode_ended,
     decode_envelope,
     decode_hello,
@@ -184,7 +184,7 @@ class World:
         """The application beside this peer says that its newest process has ended, be it true or not."""
         incarnation = self._member(number).incarnation
         assert incarnation is not None, f"member {number} never ran"
-        ended = Ended(cluster_id=self.genesis.cluster_id, member_id=MemberId(number), incarnation=incarnation)
+        ended = PeerEnded(cluster_id=self.genesis.cluster_id, member_id=MemberId(number), incarnation=incarnation)
         for other in self.members:
             if other != number:
                 self.network.send(

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from raft_actors.client.operation import Operation, OperationKind, Result
 from raft_actors.errors import OperationError
-from raft_actors.kv.commands import Op
+from raft_actors.kv.commands import Opcode
 from raft_actors.kv.encoded import Encoded
 from raft_actors.kv.errors import ClaimLost
 from raft_actors.kv.lease_commands import (
@@ -83,7 +83,7 @@ class Consumer:
         if done is not None:
             self._queues.finishing(done)
         if done is not None and self._world.rng.random() < 0.5:
-            self._ask(encode_for_lease(Op.ACKNOWLEDGE, lease_id), partial(self._acknowledged, done))
+            self._ask(encode_for_lease(Opcode.ACKNOWLEDGE, lease_id), partial(self._acknowledged, done))
             return
         sent_ms, seen = self._client.clock.now_ms(), self._queues.done_count
         claim = encode_claim(NAME, TTL_MS, TRIES_MAX, lease_id if done else 0, b"", limits=LIMITS)

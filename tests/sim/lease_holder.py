@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from raft_actors.client.operation import Operation, OperationKind, Result
 from raft_actors.errors import OperationError
-from raft_actors.kv.commands import Op, encode_put
+from raft_actors.kv.commands import Opcode, encode_put
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Encoded
 from raft_actors.kv.errors import LeaseEnded, NotHeld
@@ -80,7 +80,7 @@ class LeaseHolder:
             self._give_up()
             return
         if self._world.rng.random() < GIVES_BACK:
-            self._ask(OperationKind.URGENT, encode_for_lease(Op.END_LEASE, self._lease_id), lambda _: None)
+            self._ask(OperationKind.URGENT, encode_for_lease(Opcode.END_LEASE, self._lease_id), lambda _: None)
             self._give_up()
             return
         self._ask(OperationKind.URGENT, encode_renew([self._lease_id]), partial(self._renewed, sent_ms, self._lease_id))
@@ -91,7 +91,7 @@ class LeaseHolder:
             fenced = encode_fenced(self._lease_id, encode_put("fenced", VALUE, limits=LIMITS))
             self._ask(OperationKind.COMMAND, fenced, partial(self._written, self._lease_id))
         else:
-            query = encode_for_lease(Op.STANDING, self._lease_id)
+            query = encode_for_lease(Opcode.STANDING, self._lease_id)
             self._ask(OperationKind.READ, query, partial(self._stands, self._lease_id))
         renewal_us = TTL_MS * 1000 // RENEWED_PER_TTL
         self._later(renewal_us // 2, renewal_us)

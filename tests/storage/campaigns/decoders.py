@@ -129,7 +129,7 @@ _PEERS: Final = (
         "ended",
         envelopes.decode_ended,
         envelopes.encode_ended,
-        envelopes.encode_ended(envelopes.Ended(cluster_id=b"C" * 16, member_id=MemberId(1), incarnation=_SPEAKER)),
+        envelopes.encode_ended(envelopes.PeerEnded(cluster_id=b"C" * 16, member_id=MemberId(1), incarnation=_SPEAKER)),
     ),
     _peer_decoder(
         "join",
@@ -351,8 +351,8 @@ _STORE: Final = (
         name="request: for a lease",
         decode=lease_commands.decode_for_lease,
         errors=(CommandMalformed,),
-        encode=partial(lease_commands.encode_for_lease, commands.Op.END_LEASE),
-        samples=(lease_commands.encode_for_lease(commands.Op.END_LEASE, 7),),
+        encode=partial(lease_commands.encode_for_lease, commands.Opcode.END_LEASE),
+        samples=(lease_commands.encode_for_lease(commands.Opcode.END_LEASE, 7),),
     ),
     Decoder(
         name="watcher's call",
