@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Final
 
-from raft_actors.analysis.history import UNSEEN, Call, Found, Mismatch, Opcode, Outcome, Result, Written
+from raft_actors.analysis.history import UNSEEN, Call, Found, Mismatch, Op, Outcome, Result, Written
 from raft_actors.analysis.linearizability import Judgement, Verdict, judge
 from raft_actors.analysis.write_order import judge_by_version
-from raft_actors.kv.commands import Opcode as Command
+from raft_actors.kv.commands import Opcode
 from raft_actors.kv.errors import VersionMismatch
 from raft_actors.kv.results import decode_committed, decode_version
 from tests.sim.checks.commits import Commits
@@ -31,7 +31,7 @@ STEPS_MAX = 2_000_000
 @dataclass(slots=True, kw_only=True)
 class _Asked:
     client: str
-    op: Opcode
+    op: Op
     key: str
     invoked: int
     value: Hashable
@@ -59,7 +59,7 @@ class Clients:
         op_id: int,
         *,
         client: str,
-        op: Opcode,
+        op: Op,
         key: str,
         at: int,
         value: Hashable = UNSEEN,
@@ -157,7 +157,7 @@ class Clients:
             yield replace(call, key=asked.also, result=Written(version=call.result.version + 1))
         for key, version in asked.depends_on.items():
             read = Found(value=UNSEEN, version=version)
-            yield replace(call, op=Opcode.GET, key=key, value=UNSEEN, if_version=None, result=read)
+            yield replace(call, op=Op.GET, key=key, value=UNSEEN, if_version=None, result=read)
 
     def _as_known(self, call: Call, end: int) -> Call | None:
         """The call, with what the machines know of its outcome; None: it never happened, or was refused."""
@@ -195,7 +195,7 @@ class Clients:
 
 def written(command: bytes, answer: bytes) -> Written | Mismatch:
     """What the machine's answer to a put or an append says, or to a commit that writes one key."""
-    if command[0] == Command.COMMIT:
+    if command[0] == Opcode.COMMIT:
         committed = decode_committed(answer, then=("",), otherwise=())
         return Written(version=committed.versions[""]) if committed.held else Mismatch(current=None)
     try:
