@@ -394,7 +394,7 @@ class TestLife:
 
     def test_closing_it_ends_every_connection_and_leaves_no_thread(self, house: House) -> None:
         visitors = [house.attach() for _ in range(2)]
-        assert sorted(threads()) == ["application listener", "application link", "application link"]
+        assert sorted(threads()) == ["application link", "application link", "application listener"]
         house.listener.close(LONG_S)
         assert threads() == []
         assert sorted(map(id, house.host.gone)) == sorted(id(link) for _, link in visitors)
