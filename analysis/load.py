@@ -118,9 +118,8 @@ class Run:
     @property
     def ineffective(self) -> list[str]:
         """Ids of faults that certainly did nothing: a run with one of them shows nothing, it is void."""
-        took_effect = detail(
-            self.faults, "bit" if self.meta.get("format", RUN_FORMAT) < 8 else "took_effect", column="params"
-        )
+        name = "bit" if self.meta.get("format", RUN_FORMAT) < 8 else "took_effect"
+        took_effect = detail(self.faults, name, column="params")
         return [
             str(fault_id) for fault_id, each in zip(self.faults["fault_id"], took_effect, strict=True) if each is False
         ]

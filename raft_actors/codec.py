@@ -212,7 +212,7 @@ def successor_cluster_id(old: bytes, group: str, members: Iterable[Member], sett
     """The 16 bytes that name a cluster founded from the state of an older one with the id `old` (ADR 14).
 
     The id is a hash of `old` and of what the cluster starts with. Each founded directory gets a new random id, so no
-    two bootstraps give the same cluster id.
+    two successors have the same cluster id.
     """
     assert len(old) == CLUSTER_ID_BYTES, f"cluster id of {len(old)} bytes"
     parts = old + cluster_id_of(group, members, settings)

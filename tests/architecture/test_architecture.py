@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import get_args
@@ -52,5 +51,5 @@ def test_what_carries_questions_to_the_leader_names_none_of_them(ours: Sources) 
 
 def test_no_two_classes_share_a_name(ours: Sources) -> None:
     """Except a refusal between processes and the error that a user gets for it: they mean the same."""
-    names = Counter(node.name for file in ours.files for node in file.tree.body if isinstance(node, ast.ClassDef))
-    assert {name for name, count in names.items() if count > 1 and name[0] != "_"} == {"LogFull", "Overloaded"}
+    names = Counter(name for file in ours.files for name in rules.public_classes(file))
+    assert {name for name, count in names.items() if count > 1} == {"LogFull", "Overloaded"}

@@ -46,8 +46,11 @@ def failure(future: Future[bytes]) -> OperationError:
     return error
 
 
+CLIENT = "raft_actors/client"
+
+
 def at_each_line(
-    do: Callable[[], None], call: Callable[[], object], only: int | None = None, within: str = "raft_actors/client"
+    do: Callable[[], None], call: Callable[[], object], only: int | None = None, within: str = CLIENT
 ) -> int:
     """Make the call, and do this before each line of the client that it runs in this thread, or before one of them.
     Returns how many lines there were. `within`: a part of the paths of the files that count.
@@ -74,6 +77,23 @@ def at_each_line(
     finally:
         sys.settrace(before)
     return count
+
+
+def ctrl_c_at_each_line(call: Callable[[], object], then: Callable[[], object], within: str = CLIENT) -> int:
+    """Interrupt the call at its first line, its second, and so on; `then` follows each. Returns how often."""
+
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    count = 0
+    while True:
+        try:
+            at_each_line(interrupt, call, only=count + 1, within=within)
+        except KeyboardInterrupt:
+            count += 1
+            then()
+        else:
+            return count
 
 
 class TestFutures:
@@ -219,40 +239,22 @@ class TestInTheMidst:
     def test_of_every_line_ctrl_c_may_come_and_the_next_call_works(self) -> None:
         """Schedule 18."""
 
-        def interrupt() -> None:
-            raise KeyboardInterrupt
+        def ask() -> bytes:
+            return given.query(b"?", LONG_S).result(LONG_S)
 
         with client(FakeServers(), ClientLimits(queries_max=2)) as given:
-            line = 0
-            while True:
-                line += 1
-                try:
-                    at_each_line(interrupt, lambda: given.query(b"?", LONG_S).result(LONG_S), only=line)
-                except KeyboardInterrupt:
-                    given.query(b"?", LONG_S).result(LONG_S)
-                else:
-                    break
-            assert line > 20
+            assert ctrl_c_at_each_line(ask, ask) >= 20
 
     def test_the_same_in_a_coroutine_whose_event_loop_goes_on(self) -> None:
-        def interrupt() -> None:
-            raise KeyboardInterrupt
-
         async def ask() -> bytes:
             return await given.perform(OperationKind.READ, b"?", LONG_S, bytes)
 
         loop = asyncio.new_event_loop()
         with client(FakeServers()) as given, contextlib.closing(loop):
-            line = 0
-            while True:
-                line += 1
-                try:
-                    at_each_line(interrupt, lambda: loop.run_until_complete(ask()), only=line)
-                except KeyboardInterrupt:
-                    loop.run_until_complete(asyncio.wait_for(ask(), 5.0))
-                else:
-                    break
-            assert line > 20
+            interruptions = ctrl_c_at_each_line(
+                lambda: loop.run_until_complete(ask()), lambda: loop.run_until_complete(asyncio.wait_for(ask(), 5.0))
+            )
+            assert interruptions >= 20
 
 
 class TestCallsOfOthers:

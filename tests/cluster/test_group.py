@@ -76,9 +76,8 @@ class TestAReplicatedCounterLosesNothing:
 
         def told() -> int:
             journals = ray.get([peer.events.remote(0, 0) for peer in followers], timeout=10)
-            return [event["details"].get("why") for each in journals for event in each].count(
-                "the leader's process ended"
-            )
+            reasons = [event["details"].get("why") for journal in journals for event in journal]
+            return reasons.count("the leader's process ended")
 
         leader = one_who_is("leader", group)
         followers = [peer for member, peer in enumerate(group.peers) if member != leader.id]

@@ -23,7 +23,7 @@ from raft_actors.kv.errors import KeyInvalid, TypeMismatch, VersionMismatch
 from raft_actors.kv.lease_commands import CLAIM_VALUE_BYTES_MAX
 from raft_actors.kv.machine import KVMachine
 from raft_actors.kv.waiting import GIVEN_BACK
-from tests.client.test_sender import at_each_line
+from tests.client.test_sender import ctrl_c_at_each_line
 from tests.client.world import FakeGroup, FakeServers
 from tests.kv.test_client import Opaque, Rows
 from tests.kv.watched import WatchedServers
@@ -279,18 +279,9 @@ def test_what_became_of_one_request_is_not_said_of_the_whole_call(
 
 def test_ctrl_c_at_any_line_of_a_put_leaves_the_next_put_working(servers: FakeServers) -> None:
     """Schedule 18. With room for three commands, a slot that is lost shows soon."""
-
-    def interrupt() -> None:
-        raise KeyboardInterrupt
-
     limits = ClientLimits(commands_max=3)
     with Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers, limits=limits)) as store:
         store.put("a", 0)
-        for line in itertools.count(1):
-            try:
-                at_each_line(interrupt, lambda: store.put("a", 1), only=line, within="/raft_actors/")
-            except KeyboardInterrupt:
-                store.put("b", line)
-            else:
-                break
-        assert store.get("b") == line - 1 > 50
+        numbers = itertools.count(1)
+        count = ctrl_c_at_each_line(lambda: store.put("a", 1), lambda: store.put("b", next(numbers)), "/raft_actors/")
+        assert store.get("b") == count > 50

@@ -72,16 +72,6 @@ def servers() -> FakeServers:
 
 
 @pytest.fixture
-def clocks(servers: FakeServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
-    clocks = Clocks(servers)
-    monkeypatch.setattr(leases, "clock_s", lambda: clocks.now_s)
-    monkeypatch.setattr(renewal, "clock_s", lambda: clocks.now_s)
-    monkeypatch.setattr(renewal, "_renewer", ByHand())
-    leases._unsettled.clear()
-    return clocks
-
-
-@pytest.fixture
 def store(servers: FakeServers, clocks: Clocks) -> Iterator[kv.Client]:
     with client(servers) as given:
         clocks.store = given

@@ -8,7 +8,7 @@ import pickle
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
@@ -21,34 +21,12 @@ from raft_actors.analysis.history import calls_of
 from raft_actors.analysis.linearizability import Judgement
 from raft_actors.analysis.write_order import judge_by_version
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv import leases, locks, renewal
+from raft_actors.kv import locks, renewal
 from tests.kv.test_client import Rows
-from tests.kv.test_leases import ByHand, Clocks
+from tests.kv.test_leases import Clocks
 from tests.kv.watched import WatchedServers
 
 LONG_S = 10.0
-
-
-@pytest.fixture
-def servers() -> WatchedServers:
-    return WatchedServers()
-
-
-@pytest.fixture
-def clocks(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
-    clocks = Clocks(servers)
-    monkeypatch.setattr(leases, "clock_s", lambda: clocks.now_s)
-    monkeypatch.setattr(renewal, "clock_s", lambda: clocks.now_s)
-    monkeypatch.setattr("raft_actors.kv.locks.clock_s", lambda: clocks.now_s)
-    monkeypatch.setattr(renewal, "_renewer", ByHand())
-    leases._unsettled.clear()
-    return clocks
-
-
-@pytest.fixture
-def store(servers: WatchedServers, clocks: Clocks) -> Iterator[kv.Client]:
-    with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as given:
-        yield given
 
 
 def standing(store: kv.Client) -> int:

@@ -79,7 +79,7 @@ def load(environment: dict[str, str]) -> None:
     if "ray" in sys.modules:
         return
     os.environ.update(environment)
-    import ray.actor
+    import ray.actor  # only now: Ray reads its environment when it is imported
 
     class WithoutRaysDice:
         """Each class that becomes an actor's gets a random identity."""
