@@ -37,8 +37,8 @@ OPTIONS: dict[str, Any] = {
 DEAD_AFTER: Final = {"RAY_health_check_period_ms": "500"}
 """Ray looks five times before it holds a node for dead: after 3 s, not after 15. One that does not answer is waited for
 10 s each time."""
-AGENTS_WATCH_A_PIPE: Final = {"RAY_enable_pipe_based_agent_to_parent_health_check": "1"}
-"""Lets a node's two agents be forks, too. Otherwise an agent ends when its parent is not the raylet."""
+FORKED_AGENTS: Final = {"RAFT_ACTORS_TEST_FORK_AGENTS": "1", "RAY_enable_pipe_based_agent_to_parent_health_check": "1"}
+"""Makes a node's two agents forks, too. They must watch the raylet by a pipe, because it is not their parent."""
 DRAIN_MS: Final = 30_000
 # A Ray that is started here is nobody else's: it does not become the machine's "current" one.
 ray._private.utils.write_ray_address = lambda *_, **__: None
@@ -76,7 +76,7 @@ class Nodes:
             "RAFT_ACTORS_HOME": data,
             "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}",
             "RAFT_ACTORS_TEST_FORKSERVERS": self._fork_addresses,
-            **(AGENTS_WATCH_A_PIPE if self._fork_addresses else {}),
+            **(FORKED_AGENTS if self._fork_addresses else {}),
         }
         node = self._cluster.add_node(
             num_cpus=1,

@@ -6,7 +6,7 @@ from types import ModuleType
 
 addresses = os.environ.get("RAFT_ACTORS_TEST_FORKSERVERS")
 forked = ("/default_worker.py",)
-if "RAY_enable_pipe_based_agent_to_parent_health_check" in os.environ:  # see three_nodes.py
+if "RAFT_ACTORS_TEST_FORK_AGENTS" in os.environ:  # see three_nodes.py
     forked += ("/dashboard/agent.py", "/runtime_env/agent/main.py")
 if addresses and sys.argv[0].endswith(forked):
     from forkserver import let_a_fork_do_it
