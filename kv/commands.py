@@ -123,6 +123,7 @@ _ADD: Final = Struct("<Bq")
 """Op, what is added; then the key."""
 _TAKE: Final = Struct("<BIQII")
 """Op, token count, ns between two tokens, bucket size, longest wait in ms; then the name."""
+_PUT_OPCODE: Final = Opcode.PUT.value
 _PUT_MANY: Final = bytes((Opcode.PUT_MANY,))
 _COMMIT: Final = bytes((Opcode.COMMIT,))
 _VALUE_KINDS: Final = (ConditionKind.VALUE_IS, ConditionKind.VALUE_IS_NOT)
@@ -142,7 +143,7 @@ def encode_put(key: str, value: Encoded, *, if_version: int | None = None, lease
     limits.check_value(len(value.data) - 1)
     encoded = _key(key, limits)
     version = -1 if if_version is None else _version(if_version)
-    return _PUT.pack(Opcode.PUT, version, lease_id, len(encoded)) + encoded + value.data
+    return _PUT.pack(_PUT_OPCODE, version, lease_id, len(encoded)) + encoded + value.data
 
 
 def encode_append(key: str, value: Encoded, *, lease_id: int = 0, limits: Limits) -> bytes:

@@ -227,8 +227,8 @@ def decode_number(result: bytes) -> int:
     """Decodes a one-number result."""
     if len(result) != _VERSION.size or result[0] != OK:
         raise refusal_in(result)
-    _, version = _VERSION.unpack(result)
-    return int(version)
+    number: int = _VERSION.unpack(result)[1]
+    return number
 
 
 def decode_removed(result: bytes) -> bool:

@@ -55,10 +55,11 @@ def encode(value: Any, *, allow_pickle: bool = True, value_bytes_max: int) -> En
     Raises `ValueTooLarge` beyond value_bytes_max bytes, `ValueInvalid` for a text with a lone surrogate, and
     `ValueNotNative` where the value is not native and allow_pickle is False, or where cloudpickle cannot take it.
     """
-    if type(value) is Encoded:
-        encoded = value
-    elif type(value) in _LEAVES or (type(value) is int and INT64_MIN <= value <= INT64_MAX):
+    kind = type(value)
+    if kind in _LEAVES or (kind is int and INT64_MIN <= value <= INT64_MAX):
         encoded = _encode_native(value)
+    elif kind is Encoded:
+        encoded = value
     elif (foreign := _foreign(value, value_bytes_max)) is None:
         encoded = _encode_native(plain(value))
     elif allow_pickle:

@@ -71,9 +71,11 @@ def awaited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
     async def twin(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
         asked = call(self, *args, **options)
         if isinstance(asked, tuple) and asked[0].found is None:  # the common case: saves a coroutine
-            result: T = await self._calls.perform(*asked)
+            waiting = self._calls.perform(*asked)
         else:
-            result = await self._calls.run_async(asked)
+            waiting = self._calls.run_async(asked)
+        del asked, args, options  # only the command's bytes have to wait for the answer
+        result: T = await waiting
         return result
 
     _describe(twin, call, "{}")
@@ -157,8 +159,8 @@ class Calls(Requester):
 
     def wait(self, request: Request[T], timeout_s: float | None) -> T:
         self.require_thread()
-        future = self.submit(request, timeout_s)
-        return future.result(WAIT_GRACE_S + (self.timeout_s if timeout_s is None else timeout_s))
+        # No variable holds the future: it would form a cycle with the traceback of its error.
+        return self.submit(request, timeout_s).result(WAIT_GRACE_S + (timeout_s or self.timeout_s))
 
     def run(self, call: Asked[T] | Generator[Any, Any, T]) -> T:
         if isinstance(call, tuple):

@@ -496,6 +496,8 @@ class ClientEngine:
     ) -> None:
         """Record the outcomes of these operations of one batch, skipping any that have already ended."""
         ended = {each: result for each, result in results if self._operations.pop(each.number, None) is not None}
+        for operation in ended:
+            operation.batch = None  # the cycle would keep all of the batch's bytes until a garbage collection
         if ended:
             attempts = 0 if batch is None else batch.attempts
             report = OperationReport(attempts=attempts, server=server, leader=self._route.leader, term=term)

@@ -246,7 +246,7 @@ class DecodedFuture(Future[T], Generic[T]):
             try:
                 self._decoded = (decode(self._result),)
             except OperationError as refusal:
-                self._decoded = refusal
+                self._decoded = refusal.with_traceback(None)  # or it would hold this frame, and so itself
             self._decode = None  # free the caller's objects here, not in the sender thread
         assert self._decoded is not None, "nothing was decoded, though the decoder is gone"
         return self._decoded

@@ -17,9 +17,9 @@ import random
 import secrets
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
@@ -124,28 +124,27 @@ class _Close:
 _Message: TypeAlias = Operation | _Answered | _Call | _Withdrawn | _Close
 
 
+_POOLS: Final = {
+    OperationKind.COMMAND: "commands",
+    OperationKind.URGENT: "urgent commands",
+    OperationKind.READ: "queries",
+    OperationKind.STALE: "queries",
+}
+"""The limit that each kind of operation counts against, named as in error messages."""
+
+
 @dataclass(slots=True)
 class _Load:
     """Operations counted since the beginning."""
 
-    commands: int = 0
-    urgent: int = 0
-    queries: int = 0
+    counts: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_POOLS.values(), 0))
+    """By pool."""
     size_bytes: int = 0
-
-    def count(self, kind: OperationKind, number: int) -> None:
-        """Add `number` operations of this kind."""
-        if kind is OperationKind.COMMAND:
-            self.commands += number
-        elif kind is OperationKind.URGENT:
-            self.urgent += number
-        else:
-            self.queries += number
 
     def take_back(self, operation: Operation) -> None:
         """Remove this operation from the counts."""
         self.size_bytes -= len(operation.request)
-        self.count(operation.kind, -1)
+        self.counts[_POOLS[operation.kind]] -= 1
 
 
 class GroupClient:
@@ -174,6 +173,11 @@ class GroupClient:
         # Reentrant: a signal handler or a `__del__` may interrupt any line, call this client and wait for the result.
         # The sender thread never acquires the lock, so that wait cannot deadlock.
         self._lock = threading.RLock()
+        self._counts_max = {
+            "commands": self._limits.commands_max,
+            "urgent commands": self._limits.urgent_max,
+            "queries": self._limits.queries_max,
+        }
         self._begun = _Load()
         """Written under the lock."""
         self._over = _Load()
@@ -267,16 +271,16 @@ class GroupClient:
         check_timeout(timeout_s)
         timeout_ms = int(timeout_s * 1000) or 1
         operation = Operation(kind, request, timeout_ms, self._clock.now_ms() + timeout_ms, waiter, observe)
-        begun = self._begun
+        begun, pool = self._begun, _POOLS[kind]
         with self._lock:
-            refusal = self._refusal(kind, len(request))
+            refusal = self._refusal(pool, len(request))
             if refusal is None:
                 # Queue before counting: Ctrl-C between the two must not leak capacity.
                 self._inbox.append(operation)
                 begun.size_bytes += len(request)
-                begun.count(kind, 1)
+                begun.counts[pool] += 1
         if refusal is not None:
-            self._tell(operation, refusal, NO_REPORT)
+            self._tell({operation: refusal})
             self._deliveries.hand_over()
         elif self.closed:  # the sender thread may already have checked its inbox for the last time
             self._refuse_the_rest()
@@ -301,21 +305,16 @@ class GroupClient:
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
-    def _refusal(self, kind: OperationKind, size_bytes: int) -> OperationError | None:
+    def _refusal(self, pool: str, size_bytes: int) -> OperationError | None:
         """Returns the error that refuses such an operation now, or None if it is accepted."""
-        begun, over, limits = self._begun, self._over, self._limits
         if self.closed:
             return outcomes.closed(None)
-        if kind is OperationKind.URGENT:  # these are small, and must not wait behind a backlog (schedule 25)
-            too_many = begun.urgent - over.urgent >= limits.urgent_max
-            return outcomes.too_many(f"{limits.urgent_max} urgent commands") if too_many else None
-        if begun.size_bytes - over.size_bytes + size_bytes > limits.waiting_bytes_max:
-            return outcomes.too_many(f"{begun.size_bytes - over.size_bytes} bytes of operations")
-        if kind is OperationKind.COMMAND:
-            if begun.commands - over.commands >= limits.commands_max:
-                return outcomes.too_many(f"{limits.commands_max} commands")
-        elif begun.queries - over.queries >= limits.queries_max:
-            return outcomes.too_many(f"{limits.queries_max} queries")
+        waiting_bytes = self._begun.size_bytes - self._over.size_bytes
+        # Urgent commands are small, and must not wait behind a backlog (schedule 25).
+        if waiting_bytes + size_bytes > self._limits.waiting_bytes_max and pool != "urgent commands":
+            return outcomes.too_many(f"{waiting_bytes} bytes of operations")
+        if self._begun.counts[pool] - self._over.counts[pool] >= self._counts_max[pool]:
+            return outcomes.too_many(f"{self._counts_max[pool]} {pool}")
         return None
 
     def _withdraw(self, operation: Operation) -> bool:
@@ -334,7 +333,7 @@ class GroupClient:
             while True:
                 message = self._inbox.popleft()
                 if isinstance(message, Operation):
-                    self._tell(message, outcomes.closed(None), NO_REPORT)
+                    self._tell({message: outcomes.closed(None)})
                 elif isinstance(message, _Call):
                     message.done(None)
         self._deliveries.hand_over()
@@ -380,7 +379,7 @@ class GroupClient:
                     "log",
                     outcome="unknown",
                 )
-                self._tell(operation, failed, NO_REPORT)
+                self._tell({operation: failed})
         self._refuse_the_rest()
         self._callbacks.close()
         self.servers.close()
@@ -435,29 +434,29 @@ class GroupClient:
         over = self._over
         for ended in self._telling:
             over.size_bytes += sum([len(operation.request) for operation in ended.results])
-            over.count(next(iter(ended.results)).kind, len(ended.results))  # a batch holds only one kind
-            for operation, result in ended.results.items():
-                self._tell(operation, result, ended.report)
+            over.counts[_POOLS[next(iter(ended.results)).kind]] += len(ended.results)  # a batch holds only one kind
+            self._tell(ended.results, ended.report)
         self._deliveries.hand_over()
         self._telling = []
 
-    def _tell(self, operation: Operation, result: Result, report: OperationReport) -> None:
-        if operation.observe is not None:
-            try:
-                operation.observe(result, report)
-            except BaseException:  # a failing observer must not cost any caller its answer
-                log.exception("an observer of operations raised; its record is lost")
-        operation.outcome = result
-        waiter: Waiter = operation.waiter
-        if isinstance(waiter, DecodedFuture):
-            waiter.tell(result)
-        else:
-            self._deliveries.tell(operation)
+    def _tell(self, results: Mapping[Operation, Result], report: OperationReport = NO_REPORT) -> None:
+        for operation, result in results.items():
+            if operation.observe is not None:
+                try:
+                    operation.observe(result, report)
+                except BaseException:  # a failing observer must not cost any caller its answer
+                    log.exception("an observer of operations raised; its record is lost")
+            operation.outcome = result
+            waiter: Waiter = operation.waiter
+            if isinstance(waiter, DecodedFuture):
+                waiter.tell(result)
+            else:
+                self._deliveries.tell(operation)
 
 
 def check_timeout(timeout_s: object) -> None:
     """Raises `ConfigError` unless `timeout_s` is a number above 0 and at most `TIMEOUT_S_MAX`."""
-    if isinstance(timeout_s, bool) or not isinstance(timeout_s, (int, float)) or not 0 < timeout_s <= TIMEOUT_S_MAX:
+    if type(timeout_s) is bool or not isinstance(timeout_s, (float, int)) or not 0 < timeout_s <= TIMEOUT_S_MAX:
         raise ConfigError(f"timeout_s={timeout_s!r} must be seconds above 0, at most {TIMEOUT_S_MAX:g}")
 
 

@@ -111,9 +111,7 @@ class Recorder(Protocol):
 class NullRecorder:
     """A `Recorder` that discards all rows: the default, since recording is off unless requested."""
 
-    @property
-    def enabled(self) -> bool:
-        return False
+    enabled: Final = False
 
     def now_ns(self) -> int:
         """Always 0: no run, no start."""
