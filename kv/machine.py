@@ -213,7 +213,7 @@ class KVMachine(LeaseMachine):
         return results.encode_number(self._keys.skip(*commands.decode_skip(command)))
 
     def _check(self, key: bytes, value: bytes) -> None:
-        if key not in self._keys.values or key.startswith(ITEM):  # an existing key was checked when it was written
+        if key not in self._keys.values or key >= ITEM:  # only items sort there; other keys were checked when new
             self._limits.check_key(key)
         self._limits.check_value(len(value) - 1)
 

@@ -61,9 +61,6 @@ STALE_DEADLINES_MAX: Final = 50
 """The heap may hold this many deadlines of ended operations, plus one per unfinished operation."""
 RETURN_SHARE: Final = 2
 """Callers that were answered together get half the usual response time to join the next batch."""
-NUMBER_BITS: Final = 48
-"""Bits of an operation's number, below its deadline in one int: the heap of deadlines holds no objects that Python's
-garbage collector has to look at."""
 
 
 class ClientEngine:
@@ -85,7 +82,9 @@ class ClientEngine:
         self._timeouts = TimeoutEstimator(limits)
         self._pending = {kind: PendingOperations(kind, limits, rng) for kind in OperationKind}
         self._operations: dict[int, Operation] = {}
-        self._deadlines: list[int] = []
+        self._deadlines: list[tuple[int, int, int]] = []
+        """Heap of (earliest deadline, first number, last number). Operations that began together share an item until
+        that deadline passes, as most of them end long before it."""
         self._calls: dict[int, ServerCall] = {}
         self._numbers = count(1)
         self._ended: list[EndedOperations] = []
@@ -96,13 +95,15 @@ class ClientEngine:
 
     # -- the caller -----------------------------------------------------------------------------------------------
 
-    def begin(self, operations: Iterable[Operation]) -> None:
+    def begin(self, operations: Sequence[Operation]) -> None:
         """Queue these operations in order. Each ends once, by its deadline at the latest."""
         for operation in operations:
             operation.number = number = next(self._numbers)
             self._operations[number] = operation
-            heapq.heappush(self._deadlines, operation.deadline_ms << NUMBER_BITS | number)
             self._pending[operation.kind].waiting.append(operation)
+        if operations:
+            earliest_ms = min([operation.deadline_ms for operation in operations])
+            heapq.heappush(self._deadlines, (earliest_ms, operations[0].number, operations[-1].number))
 
     def withdraw(self, operations: Iterable[Operation]) -> None:
         """End these operations, if unfinished. Their callers have claimed them, so no batch holds them."""
@@ -131,15 +132,15 @@ class ClientEngine:
 
     def tick(self, now_ms: int) -> None:
         """End the operations whose deadline has passed, and suspect the servers of silent calls."""
-        while self._deadlines and self._deadlines[0] >> NUMBER_BITS <= now_ms:
-            number = heapq.heappop(self._deadlines) & ((1 << NUMBER_BITS) - 1)
-            if (late := self._operations.get(number)) is not None:
-                self._deadline_passed(late, now_ms)
+        while self._deadlines and self._deadlines[0][0] <= now_ms:
+            _, first, last = heapq.heappop(self._deadlines)
+            for operation in filter(None, map(self._operations.get, range(first, last + 1))):
+                if first == last:
+                    self._deadline_passed(operation, now_ms)
+                else:
+                    heapq.heappush(self._deadlines, (operation.deadline_ms, operation.number, operation.number))
         if len(self._deadlines) > 2 * len(self._operations) + STALE_DEADLINES_MAX:
-            # Most operations end long before their deadline.
-            self._deadlines = sorted(
-                [operation.deadline_ms << NUMBER_BITS | number for number, operation in self._operations.items()]
-            )
+            self._deadlines = sorted((each.deadline_ms, number, number) for number, each in self._operations.items())
         if self._fence is not None and now_ms >= self._fence.last_deadline_ms:
             self._finish(self._fence)
         for call in self._calls.values():
@@ -158,7 +159,7 @@ class ClientEngine:
         """
         times = [call.patient_until_ms for call in self._calls.values() if not call.silent]
         if self._deadlines:
-            times.append(self._deadlines[0] >> NUMBER_BITS)
+            times.append(self._deadlines[0][0])
         if self._fence is not None:
             times.append(self._fence.last_deadline_ms)
         elif self._looked_ms < self._fence_from_ms and self._session.owes_fence:

@@ -20,7 +20,7 @@ from raft_actors.application.peer_protocol import LogFull as ServerLogFull
 from raft_actors.application.peer_protocol import Overloaded as ServerOverloaded
 from raft_actors.client.engine import RETURN_SHARE
 from raft_actors.client.limits import ClientLimits
-from raft_actors.client.operation import OperationKind
+from raft_actors.client.operation import Operation, OperationKind
 from raft_actors.core.types import LogIndex, Term
 from raft_actors.errors import LogFull, NoQuorum, OperationError, Overloaded, Timeout
 from tests.application.builders import Journal
@@ -597,3 +597,21 @@ class TestOutcomes:
         rig.group.elect(2)
         rig.pass_time(200)
         assert "within 0.5 s (2 attempts at server 0, 2)" in str(rig.result(number))
+
+
+class TestOperationsThatBeginTogether:
+    @pytest.mark.parametrize("leader", [None, 0], ids=["refused", "lost"])
+    def test_end_each_at_its_own_deadline(self, leader: int | None) -> None:
+        rig = Rig()
+        rig.submit()
+        rig.pump()
+        rig.group.elect(leader)
+        if leader is not None:
+            rig.fate = lambda _: "lose"
+        began_ms, timeouts_ms = rig.now_ms, [700, 200, 9_000, 200, 500]
+        rig.engine.begin(
+            [Operation(OperationKind.COMMAND, b"x", ms, began_ms + ms, -n) for n, ms in enumerate(timeouts_ms, 1)]
+        )
+        for at_ms in sorted({ms - early for ms in timeouts_ms for early in (0, 1)}):
+            rig.pass_time(began_ms + at_ms - rig.now_ms)
+            assert {-n for n in rig.outcomes if n < 0} == {n for n, ms in enumerate(timeouts_ms, 1) if ms <= at_ms}
