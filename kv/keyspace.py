@@ -55,8 +55,7 @@ class Keyspace:
 
     def write(self, key: bytes, value: bytes, lease_id: int = 0) -> int:
         """Stores the encoded value. Returns the number of this write, which is the key's new version."""
-        if self._frozen:
-            self._before_change(key)
+        self._before_change(key)
         version = self.write_count = self.write_count + 1
         body_bytes = len(value) - 1
         before = self.values.get(key)

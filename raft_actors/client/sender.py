@@ -124,11 +124,12 @@ class _Close:
 _Message: TypeAlias = Operation | _Answered | _Call | _Withdrawn | _Close
 
 
+_COMMANDS, _URGENT, _QUERIES = "commands", "urgent commands", "queries"
 _POOLS: Final = {
-    OperationKind.COMMAND: "commands",
-    OperationKind.URGENT: "urgent commands",
-    OperationKind.READ: "queries",
-    OperationKind.STALE: "queries",
+    OperationKind.COMMAND: _COMMANDS,
+    OperationKind.URGENT: _URGENT,
+    OperationKind.READ: _QUERIES,
+    OperationKind.STALE: _QUERIES,
 }
 """The limit that each kind of operation counts against, named as in error messages."""
 
@@ -174,9 +175,9 @@ class GroupClient:
         # The sender thread never acquires the lock, so that wait cannot deadlock.
         self._lock = threading.RLock()
         self._counts_max = {
-            "commands": self._limits.commands_max,
-            "urgent commands": self._limits.urgent_max,
-            "queries": self._limits.queries_max,
+            _COMMANDS: self._limits.commands_max,
+            _URGENT: self._limits.urgent_max,
+            _QUERIES: self._limits.queries_max,
         }
         self._begun = _Load()
         """Written under the lock."""
@@ -311,7 +312,7 @@ class GroupClient:
             return outcomes.closed(None)
         waiting_bytes = self._begun.size_bytes - self._over.size_bytes
         # Urgent commands are small, and must not wait behind a backlog (schedule 25).
-        if waiting_bytes + size_bytes > self._limits.waiting_bytes_max and pool != "urgent commands":
+        if waiting_bytes + size_bytes > self._limits.waiting_bytes_max and pool != _URGENT:
             return outcomes.too_many(f"{waiting_bytes} bytes of operations")
         if self._begun.counts[pool] - self._over.counts[pool] >= self._counts_max[pool]:
             return outcomes.too_many(f"{self._counts_max[pool]} {pool}")
@@ -456,7 +457,7 @@ class GroupClient:
 
 def check_timeout(timeout_s: object) -> None:
     """Raises `ConfigError` unless `timeout_s` is a number above 0 and at most `TIMEOUT_S_MAX`."""
-    if type(timeout_s) is bool or not isinstance(timeout_s, (float, int)) or not 0 < timeout_s <= TIMEOUT_S_MAX:
+    if isinstance(timeout_s, bool) or not isinstance(timeout_s, (int, float)) or not 0 < timeout_s <= TIMEOUT_S_MAX:
         raise ConfigError(f"timeout_s={timeout_s!r} must be seconds above 0, at most {TIMEOUT_S_MAX:g}")
 
 

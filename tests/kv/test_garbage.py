@@ -17,20 +17,13 @@ from raft_actors.client.operation import Operation, Request
 from raft_actors.client.sender import GroupClient
 from raft_actors.errors import OperationError, Timeout
 from raft_actors.kv.client import Client
-from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import VersionMismatch
-from raft_actors.kv.machine import KVMachine
-from tests.client.world import FakeGroup, FakeServers
+from tests.client.world import FakeServers
 
 LONG_S = 30.0
 VALUE_BYTES = 100_000
 
 Put = Callable[..., type | None]
-
-
-@pytest.fixture
-def servers() -> FakeServers:
-    return FakeServers(FakeGroup(machine=lambda: KVMachine(Limits())))
 
 
 @pytest.fixture
