@@ -313,7 +313,7 @@ class ApplicationActor:
     def _take_up(self, attached: Attached) -> None:
         assert self._epoch is not None, "attached without having asked"
         assert self._link is not None, "attached through nothing"
-        self._peer_end.watch(self._link.pid, attached)
+        self._peer_end.watch(self._link.pid, attached, self._link.gone)
         goes_on = self._host is not None and attached.first_index == self._host.applied_index + 1
         if self._host is None or not goes_on:
             if self._host is not None:

@@ -3,19 +3,19 @@
 Never:  what is said (peer_protocol.py), what follows from it (actor.py).
 
 Ray reports an actor's death after 1.3 to 1.9 s; the kernel reports it at once. A closed socket proves nothing, because
-a live peer disconnects a lagging application. So we watch the process itself through a pidfd. Nothing is reported where
-that is unavailable: in another pid namespace, or on a kernel before 5.3.
+a live peer disconnects a lagging application. But a process that ends always closes its socket, so from then on we poll
+the process itself. Nothing is reported for a peer in another pid namespace.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import socket
 from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
+import psutil
 from ray.exceptions import RayError
 
 from raft_actors.application import peer_protocol
@@ -158,6 +158,8 @@ class PeerLink(asyncio.Protocol):
 
 REFRESH_S: Final = 60.0
 """Seconds between two lookups of the other members. Each attachment also triggers a lookup."""
+POLL_S: Final = (0.001, 0.1)
+"""First and longest pause between two polls of a peer's process whose socket has closed."""
 
 
 class PeerEnd:
@@ -169,26 +171,21 @@ class PeerEnd:
         self._others: list[Any] = []
         """Handles of the other members' peers, kept so that nothing is looked up when it matters."""
         self._look = asyncio.Event()
-        self._process: int | None = None
-        """Descriptor of the process that is watched."""
+        self._watching: asyncio.Task[None] | None = None
 
-    def watch(self, pid: int, attached: Attached) -> None:
+    def watch(self, pid: int, attached: Attached, closed: asyncio.Event) -> None:
         """Watch the process of the peer that has just answered `attached`. When it ends, notify the other peers once.
 
-        If the pid has been reused by now, the peer has already ended, so the notice is still true.
+        `closed` is set when the peer's socket closes. If the pid has been reused by now, the peer has already ended, so
+        the notice is still true.
         """
-        self._forget()
+        if self._watching is not None:
+            self._watching.cancel()
         self._look.set()
-        incarnation = Incarnation(directory_id=attached.directory_id, start_count=attached.start_count)
-        ended = PeerEnded(cluster_id=attached.cluster_id, member_id=self._member_id, incarnation=incarnation)
-        try:
-            self._process = os.pidfd_open(pid)
-        except ProcessLookupError:
-            self._tell(encode_ended(ended))
-        except OSError:
-            return  # the other peers will notice the silence instead
-        else:
-            asyncio.get_running_loop().add_reader(self._process, self._tell, encode_ended(ended))
+        if pid:
+            incarnation = Incarnation(directory_id=attached.directory_id, start_count=attached.start_count)
+            ended = PeerEnded(cluster_id=attached.cluster_id, member_id=self._member_id, incarnation=incarnation)
+            self._watching = asyncio.create_task(self._notify_when_ended(pid, closed, encode_ended(ended)))
 
     async def know_others_for_ever(self) -> None:
         while True:
@@ -199,17 +196,21 @@ class PeerEnd:
                     await self._look.wait()
             self._look.clear()
 
-    def _tell(self, ended: bytes) -> None:
-        self._forget()
+    async def _notify_when_ended(self, pid: int, closed: asyncio.Event, ended: bytes) -> None:
+        pause_s = POLL_S[0]
+        try:
+            process = psutil.Process(pid)
+            await closed.wait()
+            while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, POLL_S[1])
+        except psutil.NoSuchProcess:
+            pass
+        except psutil.AccessDenied:
+            return  # the other peers will notice the silence instead
         for peer in self._others:
             with contextlib.suppress(RayError):  # that peer is gone too
                 peer.peer_ended.remote(ended)
-
-    def _forget(self) -> None:
-        if self._process is not None:
-            asyncio.get_running_loop().remove_reader(self._process)
-            os.close(self._process)
-            self._process = None
 
     def _find_others(self) -> list[Any]:
         members = members_with(self._group, "peer") - {self._member_id}

@@ -22,7 +22,7 @@ def context(monkeypatch: pytest.MonkeyPatch) -> Iterator[Context]:
     monkeypatch.setattr(actor_module, "EXPIRE_S", 0.001)
     monkeypatch.setattr(actor_module.SnapshotTransfer, "meet_peer", nobody)
     monkeypatch.setattr(actor_module.PeerEnd, "know_others_for_ever", nobody)
-    monkeypatch.setattr(actor_module.PeerEnd, "watch", lambda _, *watched: context.watched.append(watched))
+    monkeypatch.setattr(actor_module.PeerEnd, "watch", lambda _, *watched: context.watched.append(watched[:2]))
     monkeypatch.setattr(actor_module, "BEGIN_TIMES", 0)  # no thread is left behind
     monkeypatch.setattr(actor_module, "freeze_what_lasts", lambda: None)  # of all that pytest holds
     monkeypatch.setattr(actor_module, "end_process", context.ended.set)

@@ -49,6 +49,19 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
         process.kill()
 
 
+@pytest.fixture(autouse=True)
+def without_pidfd(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As in conda-forge's builds of Python."""
+    monkeypatch.delattr("os.pidfd_open", raising=False)
+
+
+def closed() -> asyncio.Event:
+    """The peer's socket has closed, which says nothing about its process."""
+    event = asyncio.Event()
+    event.set()
+    return event
+
+
 def story(told: Callable[[PeerEnd], Coroutine[Any, Any, None]]) -> None:
     """Run `told` with the watch of member 1, once it knows the others."""
 
@@ -57,7 +70,6 @@ def story(told: Callable[[PeerEnd], Coroutine[Any, Any, None]]) -> None:
         knowing = asyncio.create_task(end.know_others_for_ever())
         await until(lambda: bool(end._others))
         await told(end)
-        end._forget()
         knowing.cancel()
 
     asyncio.run(run())
@@ -65,7 +77,7 @@ def story(told: Callable[[PeerEnd], Coroutine[Any, Any, None]]) -> None:
 
 def test_all_others_are_told_which_start_has_ended(others: Others, process: subprocess.Popen[bytes]) -> None:
     async def told(end: PeerEnd) -> None:
-        end.watch(process.pid, attached())
+        end.watch(process.pid, attached(), closed())
         await asyncio.sleep(QUIET_S)
         assert not others.told, "it lives"
         process.kill()
@@ -81,8 +93,8 @@ def test_a_second_attachment_takes_the_place_of_the_first(others: Others, proces
     """The peer had cut its application off. The process is the same, and its end is told once."""
 
     async def told(end: PeerEnd) -> None:
-        end.watch(process.pid, attached())
-        end.watch(process.pid, replace(attached(), start_count=2))
+        end.watch(process.pid, attached(), closed())
+        end.watch(process.pid, replace(attached(), start_count=2), closed())
         process.kill()
         await until(lambda: len(others.told) == 2)
         await asyncio.sleep(QUIET_S)
@@ -96,17 +108,17 @@ def test_a_process_that_is_gone_already_is_told_at_once(others: Others, process:
     process.wait()
 
     async def told(end: PeerEnd) -> None:
-        end.watch(process.pid, attached())
+        end.watch(process.pid, attached(), asyncio.Event())
+        await until(lambda: len(others.told) == 2)
 
     story(told)
-    assert len(others.told) == 2
 
 
 def test_nothing_is_told_of_a_process_that_cannot_be_seen(others: Others) -> None:
     """The kernel gives pid 0 for one in another namespace."""
 
     async def told(end: PeerEnd) -> None:
-        end.watch(0, attached())
+        end.watch(0, attached(), closed())
         await asyncio.sleep(QUIET_S)
 
     story(told)
@@ -120,8 +132,26 @@ def test_who_is_gone_too_keeps_the_news_from_nobody(others: Others, process: sub
     others.peers["raft:g:peer:0"].peer_ended.remote = gone
 
     async def told(end: PeerEnd) -> None:
-        end.watch(process.pid, attached())
+        end.watch(process.pid, attached(), closed())
         process.kill()
         await until(lambda: bool(others.told))
+
+    story(told)
+
+
+def test_a_peer_whose_socket_is_open_is_not_polled(
+    others: Others, process: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An idle member pays nothing for the watch."""
+    polls: list[object] = []
+    monkeypatch.setattr("psutil.Process.is_running", lambda process: polls.append(process))
+
+    async def told(end: PeerEnd) -> None:
+        socket_closed = asyncio.Event()
+        end.watch(process.pid, attached(), socket_closed)
+        await asyncio.sleep(QUIET_S)
+        assert not polls
+        socket_closed.set()
+        await until(lambda: bool(polls))
 
     story(told)
