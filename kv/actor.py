@@ -73,7 +73,7 @@ class KVServer(ApplicationActor):
         self._watchers = Watchers(self._watched, self._confirm, WATCHERS_MAX)
 
     def __repr__(self) -> str:
-        return f"KVServer({self._group}/{self._member_id})"
+        return f"KVServer({self._member})"
 
     @staticmethod
     def first_command() -> bytes:

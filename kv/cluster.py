@@ -91,7 +91,9 @@ def start(
 
     The client's `began` is "created", "resumed" (data existed) or "running". Failures that a new store would not
     survive are logged as warnings. Also raises `RayNotInitialised`, `InvalidName`, `ConfigError`, `VersionDiffers`,
-    `StartTimeout` (says which member waits for what), and `StartFailed` as soon as too many members have failed.
+    `UnsupportedSystem`, `StartTimeout` (says which member waits for what), and `StartFailed` within seconds if a node
+    cannot hold a new member, or if the keeper or too many members fail. A start that is refused for its options or its
+    `data_dir` leaves nothing running.
     """
     check_group(name)
     options = store_options(
@@ -174,6 +176,11 @@ class Status:
             return False
         following = {each.id for each in self.members if each.state == "running" and each.term == leads.term}
         return len(following.intersection(leads.voters)) > len(leads.voters) // 2
+
+    @property
+    def keeper_failure(self) -> str | None:
+        """The exception that keeps repeating in the keeper, which brings members back and replaces them; or None."""
+        return next((member.keeper_failure for member in self.members), None)
 
     def rows(self) -> list[dict[str, Any]]:
         """One dict for each member, for a table or a dataframe."""

@@ -36,7 +36,18 @@ LOOK_S: Final = 0.5
 """Seconds between two checks by the renewal thread. A late check also reveals that this process stalled."""
 STALL_S: Final = 1.0
 """A check that is this many seconds late counts as a stall, which the error for a lost lease mentions."""
-CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # on macOS the latter goes on in sleep, too
+
+
+def _best_clock() -> int:
+    """Returns the clock that goes on while the machine sleeps, unless this Python or its kernel lacks it."""
+    try:
+        time.clock_gettime(time.CLOCK_BOOTTIME)
+    except (AttributeError, OSError):
+        return time.CLOCK_MONOTONIC
+    return time.CLOCK_BOOTTIME
+
+
+CLOCK: Final = _best_clock()
 
 
 def clock_s() -> float:

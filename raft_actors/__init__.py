@@ -90,6 +90,7 @@ __all__ = [
     "TransferFailed",
     "UnknownGroup",
     "UnsafeDirectory",
+    "UnsupportedSystem",
     "VersionDiffers",
     "__version__",
     "analysis",

@@ -25,12 +25,16 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import ForkedProcess, RayNotInitialised
 from raft_actors.faults.rules import Node
 from raft_actors.names import NAMESPACE, member_of
+from raft_actors.system import require_linux
 
 K = TypeVar("K")
 
 IN_NO_GROUP: Final = {"scheduling_strategy": "DEFAULT"}
 """Option for every actor without another scheduling strategy. Otherwise Ray puts the actor into the placement group of
 the creating task, where a pinned actor finds no room, and kills it with that group."""
+
+NICENESS_VARIABLE: Final = "RAY_worker_niceness"
+"""A worker of Ray lowers its own priority by this much as it starts: 15 unless its environment says otherwise."""
 
 CREATE_ATTEMPTS: Final = 10
 CREATE_PAUSE_S: Final = 0.05
@@ -81,8 +85,9 @@ def connection() -> str | None:
 
 
 def require_ray() -> None:
-    """Raises `RayNotInitialised` unless this process is itself a connected driver or worker, and `ForkedProcess` if it
-    can never connect."""
+    """Raises `RayNotInitialised` unless this process is itself a connected driver or worker, `ForkedProcess` if it
+    can never connect, and `UnsupportedSystem` outside Linux."""
+    require_linux()
     refuse_in_a_fork()
     if ray_client.is_connected():
         raise RayNotInitialised(
@@ -158,6 +163,19 @@ def inherited_environment() -> Mapping[str, Any]:
         return {}
     inherited: Mapping[str, Any] = ray.get_runtime_context().runtime_env
     return inherited
+
+
+def normal_priority() -> dict[str, str]:
+    """Returns the variables with which a worker keeps the priority of its node; none if this job sets its own.
+
+    Only root can raise a priority again, but any user can ask Ray not to lower it (docs/adr/0023).
+    """
+    return {} if NICENESS_VARIABLE in (inherited_environment().get("env_vars") or {}) else {NICENESS_VARIABLE: "0"}
+
+
+def with_variables(variables: Mapping[str, str]) -> dict[str, Any]:
+    """Returns the options that add these variables to the environment that an actor or a task inherits."""
+    return {"runtime_env": {"env_vars": dict(variables)}} if variables else {}
 
 
 def _forked() -> None:

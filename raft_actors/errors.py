@@ -59,6 +59,10 @@ class RayNotInitialised(RefusedError):
     """No Ray in this process: call ray.init() first."""
 
 
+class UnsupportedSystem(RefusedError):
+    """The operating system, or this build of Python, lacks something that members need; the message names it."""
+
+
 class ForkedProcess(RefusedError):
     """The call needs threads or a connection that this forked process did not inherit: use spawn instead of fork."""
 
@@ -89,7 +93,7 @@ class StartTimeout(RefusedError, TimeoutError):
 
 
 class StartFailed(StartTimeout):
-    """Too many members failed for the group to start until the cause is fixed. Raised without waiting for a timeout."""
+    """The group cannot start until a cause is fixed, which the message names. Raised without waiting for a timeout."""
 
 
 class NothingToResume(RefusedError, FileNotFoundError):

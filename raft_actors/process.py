@@ -42,14 +42,30 @@ KEPT_S: Final = 60.0
 def prefer_this_process() -> None:
     """Switch threads often, and raise this process's scheduling priority to normal.
 
-    Ray starts its workers at niceness 15, where any busy driver starves a member, and a starved leader is deposed. So
-    this requests niceness 0, which needs root or CAP_SYS_NICE. On Linux niceness is per thread, and the threads that
-    Ray has already started matter most: they carry every message.
+    At Ray's niceness of 15 any busy driver starves a member, and a starved leader is deposed. Members are normally
+    started at 0 (docs/adr/0023). Where they are not, this requests 0, which needs root or CAP_SYS_NICE. On Linux
+    niceness is per thread, and the threads that Ray has already started matter most: they carry every message.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     with contextlib.suppress(OSError):
         for thread_id in os.listdir("/proc/self/task"):
             os.setpriority(os.PRIO_PROCESS, int(thread_id), 0)
+
+
+def niceness() -> int:
+    """Returns the calling thread's niceness, from -20 to 19; 0 where the system does not say."""
+    try:
+        return os.getpriority(os.PRIO_PROCESS, 0)
+    except OSError:
+        return 0
+
+
+def cpu_count() -> int:
+    """Returns the number of cores that this process may use, or that the machine has if the system does not say."""
+    try:
+        return len(os.sched_getaffinity(0))
+    except (AttributeError, OSError):
+        return os.cpu_count() or 1
 
 
 def call_until(is_done: Callable[[], bool], call: Callable[[], object], *, every_s: float, times: int) -> None:

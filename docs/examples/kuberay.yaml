@@ -58,6 +58,8 @@ spec:
               env:
                 - name: RAFT_ACTORS_HOME
                   value: /raft/data
+                - name: RAY_worker_niceness # at Ray's 15, busy neighbours would starve the members
+                  value: "0"
               volumeMounts:
                 - name: raft
                   mountPath: /raft

@@ -160,6 +160,8 @@ def status(common: Common) -> None:
         found = kv.status(common.name)
     with telling(0 if found.has_quorum else NO):
         common.show(found.rows(), STATUS_COLUMNS)
+        if found.keeper_failure:
+            say(found.keeper_failure)
     if not found.has_quorum:
         raise No(f"store {common.name!r} has no quorum: see the members' errors, or `raft-kv doctor`")
 

@@ -47,6 +47,7 @@ from raft_actors.kv.app.options import say
 from raft_actors.kv.app.top import live_screen, screen
 from raft_actors.names import NAMESPACE, recorder_name
 from raft_actors.questions import Question
+from raft_actors.system import require_linux
 
 # -- the display while it lasts ---------------------------------------------------------------------------------------
 
@@ -319,6 +320,7 @@ def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
     """Load real data, kill the leader half way, restart everything, and check that nothing was lost."""
     address = address or context.find_root().params.get("address")
     try:
+        require_linux()  # before a Ray is started for nothing
         code = run_demo(address, **sizes)
     except (RaftActorsError, RayError) as error:
         raise click.ClickException(str(error)) from error

@@ -21,15 +21,16 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors._version import __version__
-from raft_actors.cluster.group import group_status
+from raft_actors.cluster.group import group_status, low_priority
 from raft_actors.cluster.lifecycle import group_options
 from raft_actors.cluster.metrics import MetricsExport
 from raft_actors.cluster.nodes import NodeReport, RayNode, live_nodes, survey, there
 from raft_actors.core.types import MemberId
-from raft_actors.errors import UnknownGroup
+from raft_actors.errors import UnknownGroup, UnsupportedSystem
 from raft_actors.kv.app.ray_connection import sends_token, token_source
 from raft_actors.names import NAMESPACE, peer_name, server_name, shell_command
 from raft_actors.storage.inspection import member_path
+from raft_actors.system import require_calls
 
 LIBRARIES: Final = ("ray", "msgpack")
 
@@ -136,8 +137,7 @@ def _examine_nodes(found: Findings, reports: Sequence[NodeReport]) -> None:
 
 def node_troubles(node: RayNode, row: dict[str, Any], trouble: str | None) -> list[str]:
     troubles = [] if trouble is None else [trouble]
-    if row.get("data_trouble"):
-        troubles.append(row["data_trouble"])
+    troubles.extend(row[kind] for kind in ("system_trouble", "data_trouble") if row.get(kind))
     if row.get("raft_actors", __version__) != __version__:
         troubles.append(f"raft-actors {row['raft_actors']} there and {__version__} here: install the same everywhere")
     return [f"node {node.address}: {sentence}" for sentence in troubles]
@@ -148,6 +148,10 @@ def look_here(data_dir: str | None) -> dict[str, Any]:
     row: dict[str, Any] = {"python": platform.python_version(), "raft_actors": __version__}
     row.update({name: importlib.metadata.version(name) for name in LIBRARIES})
     row["metrics"] = "served" if MetricsExport.is_read() else "needs ray[default]"
+    try:
+        require_calls()
+    except UnsupportedSystem as refusal:
+        row["system_trouble"] = str(refusal)
     root = Path(member_path(data_dir, "group", MemberId(0))).parent.parent
     row["data_root"] = str(root)
     place = next(path for path in (root, *root.parents) if path.is_dir())  # where the root would be made
@@ -193,9 +197,14 @@ def _examine_members(found: Findings) -> None:
             "stall_ms_max": member.stall_ms_max,
             "data": paths.get(member.directory_id),
             "error": member.error,
+            "failure": member.failure,
+            "niceness": member.niceness,
         }
         found.members.append(row)
         found.troubles.extend(member_troubles(row))
+    found.troubles.extend({member.keeper_failure for member in members if member.keeper_failure})
+    if (risk := low_priority(members)) is not None:
+        found.risks.append(risk)
     if not any(member.role == "leader" and member.state == "running" for member in members):
         found.troubles.append("no member leads: writes and linearizable reads wait until a majority runs")
 
@@ -206,6 +215,8 @@ def member_troubles(row: dict[str, Any]) -> list[str]:
         return [f"member {row['member']}: its peer is unreachable: {row['error']}"]
     if row["state"] != "running":
         troubles.append(f"it is {row['state']}" + (f": {row['error']}" if row["error"] else ""))
+    elif row["failure"]:
+        troubles.append(row["failure"])
     elif row["data"] is None:
         troubles.append("its data directory was found on no node: was it deleted or moved under it?")
     for part in ("peer", "server"):

@@ -29,6 +29,7 @@ from ray._raylet import (  # type: ignore[attr-defined] # they are there; their 
 from ray.exceptions import AuthenticationError, RayError
 
 from raft_actors.names import NAMESPACE
+from raft_actors.system import require_linux
 
 PROBE_S: Final = 5.0
 """How long a Ray head may take to accept a connection, and to greet."""
@@ -51,6 +52,7 @@ def connect_to_ray(address: str) -> None:
 
     Raises `NoRay`: nothing is ever started here.
     """
+    require_linux()
     from_environment = os.environ.get("RAY_ADDRESS", "") if address == "auto" else ""
     named = from_environment or address
     said = f"{named!r}" + (" ($RAY_ADDRESS)" if from_environment else "")

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Final, TypedDict
 
@@ -43,6 +43,7 @@ from raft_actors.application.snapshot_transfer import SnapshotTransfer
 from raft_actors.application.waits import Waits
 from raft_actors.connection import detached
 from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.failures import SUCCESSOR_S, Failures, describe
 from raft_actors.process import (
     FreedMemory,
     RequestTimes,
@@ -52,6 +53,7 @@ from raft_actors.process import (
     end_process,
     freeze_what_lasts,
     log_to_stderr,
+    niceness,
     prefer_this_process,
     trim_memory,
 )
@@ -77,6 +79,15 @@ FREED_LOOK_S: Final = 1.0
 """Seconds between two checks of how much memory was freed."""
 LEADER_TRIMS_AFTER_S: Final = 10.0
 """The leader returns freed memory this much later than its followers, so that they do not all stall at once."""
+RUN_AGAIN_S: Final = 1.0
+"""Pause before a task that should run for ever is started again."""
+
+CONNECTING: Final = "its server cannot reach the socket of its peer"
+ATTACHING: Final = "its server cannot attach"
+RESTORING: Final = "its server cannot restore the snapshot"
+ANSWERING: Final = "its server cannot answer clients"
+IN_THE_LOOP: Final = "a task of its server fails"
+"""The server's activities, as `status` names them when they keep failing."""
 
 NO_STATE: Final = Unknown(why="this member has no state yet; ask another member")
 
@@ -91,6 +102,9 @@ class ServerRow(TypedDict):
     waiting: int
     """Proposals and reads without an answer yet."""
     error: str | None
+    failure: str | None
+    """The exceptions that repeat in this process."""
+    niceness: int
     malformed: int
     """Messages that could not be decoded."""
     state_bytes: int
@@ -106,6 +120,9 @@ class ServerRow(TypedDict):
 class ApplicationActor:
     """One member's state machine and its callers. All methods are coroutines on one loop."""
 
+    _member = "?"
+    """Group and id, for `repr`, which must work at any time."""
+
     def __init__(
         self,
         group: str,
@@ -117,6 +134,7 @@ class ApplicationActor:
         log_to_stderr()
         self._group = group
         self._member_id = member_id
+        self._member = f"{group}/{member_id}"
         self._machine = machine
         self._host_limits = limits or HostLimits()
         self._ended = EndedAttempts(self._host_limits.attempts_remembered_max)
@@ -130,6 +148,7 @@ class ApplicationActor:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._reads = ReadRounds(self._ask_read_index)
         self._error: str | None = None
+        self._failures = Failures(f"group={group} member={member_id}")
         self._malformed_count = 0
         self._running = False
         self._look_timer: asyncio.TimerHandle | None = None
@@ -149,7 +168,7 @@ class ApplicationActor:
         call_until(lambda: self._running, me.run.remote, every_s=BEGIN_AGAIN_S, times=BEGIN_TIMES)
 
     def __repr__(self) -> str:
-        return f"Application({self._group}/{self._member_id})"
+        return f"Application({self._member})"
 
     # -- hooks for subclasses -----------------------------------------------------------------------------------------
 
@@ -176,24 +195,35 @@ class ApplicationActor:
         """Start: attach to the peer, and reattach whenever the link is lost. A second call does nothing."""
         if not self._running:
             self._running = True
+            asyncio.get_running_loop().set_exception_handler(self._callback_failed)
             self._look_in(IDLE_S)
-            self._spawn(self._clients.listen_for_ever())
-            self._spawn(self._give_memory_back_for_ever())
+            self._spawn(self._keep_running(self._clients.listen_for_ever))
+            self._spawn(self._keep_running(self._give_memory_back_for_ever))
             self._spawn(self._snapshots.meet_peer())
-            self._spawn(self._peer_end.know_others_for_ever())
+            self._spawn(self._keep_running(self._peer_end.know_others_for_ever))
             self._spawn(self._attach_for_ever())
+
+    async def _keep_running(self, for_ever: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            try:
+                return await for_ever()
+            except Exception as bug:
+                self._failures.record(IN_THE_LOOP, bug)
+            await asyncio.sleep(RUN_AGAIN_S)
 
     async def _attach_for_ever(self) -> None:
         wait_s = ATTACH_RETRY_S[0]
         while True:
             try:
                 link = await PeerLink.connect(self._listener_address, self)
-                if link is not None and await self._attach(link):
+                self._failures.clear(CONNECTING)
+                if await self._attach(link):
                     wait_s = ATTACH_RETRY_S[0]
                     await link.gone.wait()
+            except OSError as refusal:  # at first the peer is only starting
+                self._failures.record(CONNECTING, refusal, grace_s=SUCCESSOR_S)
             except Exception as bug:  # else the member would lose its application without a trace
-                self._error = f"{type(bug).__name__}: {bug}"
-                LOG.exception("group=%s member=%s attaches again", self._group, self._member_id)
+                self._record(ATTACHING, bug)
             await asyncio.sleep(wait_s)
             wait_s = min(wait_s * 2, ATTACH_RETRY_S[1])
 
@@ -243,12 +273,12 @@ class ApplicationActor:
         try:
             host = await self._snapshots.restore(restore, partial(self._new_host, restore.settings))
         except Exception as failure:  # the file is gone, damaged or unreadable: the peer will name another
-            self._error = f"{type(failure).__name__}: {failure}"
-            LOG.warning("group=%s member=%s cannot restore: %s", self._group, self._member_id, self._error)
+            self._record(RESTORING, failure)
             await asyncio.sleep(self._restore_wait_s)  # each attempt reads the whole state
             self._restore_wait_s = min(2 * self._restore_wait_s, RESTORE_RETRY_S[1])
             return False
         self._restore_wait_s = RESTORE_RETRY_S[0]
+        self._failures.clear(RESTORING)
         self._host, self._cluster_id, self._error, self._is_disowned = host, restore.cluster_id, None, False
         LOG.info("group=%s member=%s resumes from index %s", self._group, self._member_id, restore.index)
         return True
@@ -304,9 +334,7 @@ class ApplicationActor:
             try:
                 self._take_up(answer)
             except Exception as failure:  # creating the machine failed, for example on a version mismatch
-                self._error = f"{type(failure).__name__}: {failure}"
-                LOG.exception("group=%s member=%s cannot attach", self._group, self._member_id)
-                answer = peer_protocol.NotReady(why=self._error)
+                answer = peer_protocol.NotReady(why=self._record(ATTACHING, failure))
         if self._attach_answer is not None and not self._attach_answer.done():
             self._attach_answer.set_result(answer)
 
@@ -324,6 +352,8 @@ class ApplicationActor:
         self._is_disowned = False
         self._cluster_id = attached.cluster_id
         self._error = None
+        self._failures.clear(ATTACHING)
+        self._failures.clear(RESTORING)
         self._deliver()
 
     def peer_applies(self, request: peer_protocol.Apply) -> peer_protocol.ApplyAnswer:
@@ -378,8 +408,22 @@ class ApplicationActor:
 
         A malformed batch is answered `Unreadable`: at once for a wrong head or length, otherwise by `apply`.
         """
+        return await self._answer(self._submit(b"".join(data)))
+
+    async def query(self, *data: bytes) -> bytes:
+        """Answer a `client_protocol.Query`, linearizable or stale, with one answer for all its requests."""
+        return await self._answer(self._query(b"".join(data)))
+
+    async def _answer(self, answer: Awaitable[bytes]) -> bytes:
         try:
-            attempt, timeout_ms = decode_submit(b"".join(data))
+            return await answer
+        except Exception as bug:  # a client takes it for a lost call, and tries again
+            self._failures.record(ANSWERING, bug)
+            raise
+
+    async def _submit(self, data: bytes) -> bytes:
+        try:
+            attempt, timeout_ms = decode_submit(data)
         except Malformed as malformed:
             self._count_malformed(malformed)
             return ANSWER.encode(Unreadable())
@@ -398,10 +442,9 @@ class ApplicationActor:
         self._times["submit"].add(time.perf_counter() - began_s, attempt.command_count)
         return ANSWER.encode(answer)
 
-    async def query(self, *data: bytes) -> bytes:
-        """Answer a `client_protocol.Query`, linearizable or stale, with one answer for all its requests."""
+    async def _query(self, data: bytes) -> bytes:
         try:
-            request = decode_query(b"".join(data))
+            request = decode_query(data)
         except Malformed as malformed:
             self._count_malformed(malformed)
             return QUERY_ANSWER.encode(Unknown(why=str(malformed)))
@@ -451,6 +494,8 @@ class ApplicationActor:
             "chain": host.chain.hex() if host is not None else None,
             "waiting": host.waiting_count if host is not None else 0,
             "error": self._error,
+            "failure": self._failures.repeated(),
+            "niceness": niceness(),
             "malformed": self._malformed_count,
             "stall_ms_max": round(self._stalls.ms_max, 1),
             "state_bytes": host.state_bytes if host is not None else 0,
@@ -493,8 +538,20 @@ class ApplicationActor:
     def _task_ended(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (failure := task.exception()) is not None:
-            self._error = f"{type(failure).__name__}: {failure}"
-            LOG.error("group=%s member=%s", self._group, self._member_id, exc_info=failure)
+            self._record(IN_THE_LOOP, failure)
+
+    def _callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """asyncio: a timer or a socket's callback has raised, which the loop survives."""
+        if "exception" in context:
+            self._failures.record(IN_THE_LOOP, context["exception"])
+        else:
+            loop.default_exception_handler(context)
+
+    def _record(self, activity: str, failure: BaseException) -> str:
+        """Shows the exception in `status` at once, and counts it. Returns its text."""
+        self._failures.record(activity, failure)
+        self._error = describe(failure)
+        return self._error
 
 
 def _now_ms() -> int:

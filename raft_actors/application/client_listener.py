@@ -63,7 +63,8 @@ class ClientListener:
                     while True:
                         await self._accept(listener)
             except OSError as failure:  # no descriptor left, or a kernel without abstract names
-                LOG.warning("clients of this node call through Ray: %s", failure)
+                if self._address or not self._has_tried.is_set():
+                    LOG.warning("clients of this node call through Ray: %s", failure)
             self._address = ""
             self._has_tried.set()
             await asyncio.sleep(RETRY_S)

@@ -67,8 +67,8 @@ class PeerLink(asyncio.Protocol):
         self.gone = asyncio.Event()
 
     @classmethod
-    async def connect(cls, address: str, application: Application) -> PeerLink | None:
-        """A connection to the peer at `address`, or None when no process of our user listens there."""
+    async def connect(cls, address: str, application: Application) -> PeerLink:
+        """A connection to the peer at `address`. Raises `OSError`, also when no process of our user listens there."""
         # Connect here, not through the loop: uvloop, which Ray uses if installed, lacks abstract addresses.
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         keep_from_forks(connection)
@@ -80,9 +80,9 @@ class PeerLink(asyncio.Protocol):
             loop = asyncio.get_running_loop()
             pid = pid_behind(connection)
             _, link = await loop.create_unix_connection(lambda: cls(application, pid), sock=connection)
-        except OSError:
+        except BaseException:
             connection.close()
-            return None
+            raise
         return link
 
     def attach(self, request: peer_protocol.Attach) -> None:

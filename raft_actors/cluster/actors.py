@@ -11,6 +11,7 @@ every process that looks the actor up loads that class, and clients need not hav
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -18,7 +19,7 @@ from typing import Any, Final
 import ray
 import ray.util
 from ray import cloudpickle
-from ray.exceptions import RayError
+from ray.exceptions import ActorDiedError, RayError, RuntimeEnvSetupError
 
 from raft_actors.application.actor import ServerRow, application_actor_options
 from raft_actors.application.settings import HostLimits
@@ -35,19 +36,25 @@ from raft_actors.connection import (
     find_actor,
     in_pieces,
     members_with,
+    normal_priority,
+    with_variables,
 )
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError
+from raft_actors.failures import REPEATS_MIN, last_line
 from raft_actors.names import peer_name, server_name
 from raft_actors.peer.actor import CONCURRENCY_GROUPS, RayPeer, peer_actor_options
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.status import PeerRow
+from raft_actors.process import niceness
 
 PACKED_BYTES_MAX: Final = 8 * MIB
 """Ray keeps 10 MiB of short arguments with an actor."""
 
 DESCRIBE_TIMEOUT_S: Final = 3.0
 KILL_TIMEOUT_S: Final = 5.0
+CRASHES_WITHIN_S: Final = 20.0
+"""An actor that Ray has restarted `REPEATS_MIN` times within this many seconds keeps crashing."""
 
 
 def packed(*arguments: Any) -> bytes:
@@ -123,6 +130,49 @@ class _Pair:
     machine from their peer, whose socket they cannot reach."""
 
 
+class Crashes:
+    """The actors that cannot report their own failure: the constructor raises, or the process keeps ending."""
+
+    def __init__(self) -> None:
+        self._first_calls: dict[str, Any] = {}
+        """By actor name: the first call to a new actor, until it has ended."""
+        self._not_created: dict[str, str] = {}
+        self._restarts: dict[str, dict[int, float]] = {}
+        """By actor name: when each recent value of its restart count was last seen, in monotonic seconds."""
+
+    def created(self, name: str, actor: Any) -> None:
+        """Watches a new actor. Ray frees the name of an actor whose constructor raises, and only a call learns why."""
+        self._restarts.pop(name, None)
+        if (call := begin(actor, "status")) is not None:
+            self._first_calls[name] = call
+
+    def poll(self) -> None:
+        """Collects the first calls that have ended. Does not wait."""
+        for name, call in list(self._first_calls.items()):
+            if not ray.wait([call], timeout=0)[0]:
+                continue
+            del self._first_calls[name]
+            self._not_created.pop(name, None)
+            try:
+                ray.get(call)
+            except RayError as failure:
+                has_raised = isinstance(failure, ActorDiedError) and failure.actor_init_failed
+                if has_raised or isinstance(failure, RuntimeEnvSetupError):
+                    self._not_created[name] = f"cannot be created: {last_line(failure)}"
+
+    def count(self, name: str, restarts: int, now_s: float) -> None:
+        """Notes how often Ray has restarted this actor so far."""
+        seen = {**self._restarts.get(name, {}), restarts: now_s}
+        self._restarts[name] = {count: at_s for count, at_s in seen.items() if now_s - at_s <= CRASHES_WITHIN_S}
+
+    def of(self, name: str) -> str | None:
+        """Returns what is wrong with this actor, as the predicate of a sentence; None if nothing is."""
+        counts = self._restarts.get(name, {0: 0.0})
+        if max(counts) - min(counts) >= REPEATS_MIN:
+            return f"keeps exiting: see the log of the actor {name} in Ray's logs on its node"
+        return self._not_created.get(name)
+
+
 class Actors:
     """The members' actors of one group, as they were at the last `look`."""
 
@@ -131,11 +181,15 @@ class Actors:
         self._pairs: dict[MemberId, _Pair] = {}
         self.nodes: list[RayNode] = []
         """Nodes that were alive at the last `look`."""
+        self.crashes = Crashes()
+        # Asking for it costs each start of a process half a second, so only where Ray has lowered the keeper's own.
+        self._priority = normal_priority() if niceness() > 0 else {}
         # Wrap once: Ray treats each wrapper as a new class and exports it to the cluster before its first actor starts.
         self._application: Any = ray.remote(from_pieces(options.application))
 
     def look(self) -> None:
         self.nodes = live_nodes()
+        self.crashes.poll()
         self._pairs = {member_id: self._pair(member_id) for member_id in members_with_actors(self._options.group)}
 
     def _pair(self, member_id: MemberId) -> _Pair:
@@ -148,6 +202,7 @@ class Actors:
             state = None if actor is None else state_of(actor)
             if state is None:
                 return actor, None
+            self.crashes.count(name, state.restarts, time.monotonic())
             machine = addresses.get(state.node_id or "") if state.state == ALIVE else None
             if waits_in_vain(state, self.nodes) or (None not in (beside, machine) and machine != beside):
                 in_vain[actor] = state
@@ -200,6 +255,7 @@ class Actors:
         if any(state.pin.items() <= pin.items() for state in pair.in_vain.values()):
             return
         _end_all(pair.in_vain)
+        peer, server = peer_name(group, member_id), server_name(group, member_id)
         if pair.peer is None:
             peer_options = PeerOptions(
                 group=group,
@@ -210,12 +266,14 @@ class Actors:
                 allow_unsafe_data_dir=options.allow_unsafe_data_dir,
                 open_storage=options.open_storage,
             )
-            actor_options = {**peer_actor_options(peer_name(group, member_id)), **own_variables(), **pin}
+            actor_options = {**peer_actor_options(peer), **own_variables(**self._priority), **pin}
             pair.peer = _created(RAFT_PEER, actor_options, peer_options)
+            self.crashes.created(peer, pair.peer)
         if pair.server is None:
-            actor_options = {**application_actor_options(server_name(group, member_id)), **pin}
+            actor_options = {**application_actor_options(server), **with_variables(self._priority), **pin}
             limits = HostLimits(proposal_bytes_max=options.config.proposal_bytes_max)
             pair.server = _created(self._application, actor_options, group, member_id, options.machine, limits)
+            self.crashes.created(server, pair.server)
 
     def restart_application(self, member_id: MemberId) -> None:
         """Kills the server's process; Ray restarts the actor where its pin allows."""

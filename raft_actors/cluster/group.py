@@ -25,11 +25,16 @@ from raft_actors.client.records import Records
 from raft_actors.client.shared_client import Requester, shared_caller
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.lifecycle import (
+    ASK_TIMEOUT_S,
     Began,
+    Blocked,
     Progress,
+    each_reason_once,
     group_options,
+    keeper_progress,
     may_have_faults,
     member_rows,
+    members_failed,
     members_of,
     start_group,
     tell_nobody,
@@ -37,13 +42,16 @@ from raft_actors.cluster.lifecycle import (
 )
 from raft_actors.cluster.membership import Members
 from raft_actors.cluster.options import MEMBERS_DEFAULT, GroupOptions, RunningOptions, data_root, run_root
+from raft_actors.cluster.placement import members_named
 from raft_actors.cluster.plan import SILENT
 from raft_actors.cluster.recorder import RemoteRecorder, find_recorder, start_recorder
 from raft_actors.cluster.shutdown import stop_group
 from raft_actors.config import RaftConfig
-from raft_actors.connection import find_actor
-from raft_actors.errors import StartTimeout, UnknownGroup
-from raft_actors.names import NAMESPACE, check_group, peer_name, server_name
+from raft_actors.connection import NICENESS_VARIABLE, begin_named, find_actor
+from raft_actors.core.configuration import majority
+from raft_actors.core.types import MemberId
+from raft_actors.errors import StartFailed, StartTimeout, UnknownGroup
+from raft_actors.names import NAMESPACE, check_group, keeper_name, peer_name, server_name
 from raft_actors.recording.recorder import Recorder, RecorderSilent
 from raft_actors.recording.schema import Row
 from raft_actors.storage.interface import OpenStorage
@@ -54,6 +62,8 @@ LOG: Final = logging.getLogger("raft_actors.cluster")
 TIMEOUT_S: Final = 5.0
 WRITE_ATTEMPT_MS: Final = 1000
 POLL_S: Final = 0.05
+DIAGNOSE_S: Final = 0.5
+"""While a start's first write does not commit: the pause between two diagnoses, and the timeout of each."""
 UNREACHABLE: Final = "unreachable"
 """The state shown for a member that reports no state."""
 RECORDER_WAIT_S: Final = 10.0
@@ -292,6 +302,13 @@ class MemberStatus:
     incarnation: int | None = None
     uptime_s: float | None = None
     error: str | None = None
+    """What the member waits for, or what fails in it."""
+    failure: str | None = None
+    """Why the member has failed, or the exception that keeps repeating in its peer or its server. A wait is none."""
+    keeper_failure: str | None = None
+    """The exception that keeps repeating in the group's keeper; the same in every row."""
+    niceness: int | None = None
+    """The higher niceness of its two processes. Above 0, busy processes on its node slow it down."""
     pid: int | None = None
     server_pid: int | None = None
     chain: str | None = None
@@ -312,10 +329,24 @@ class MemberStatus:
 _SAID: Final = frozenset(field.name for field in fields(MemberStatus)) - {"id", "directory_id", "incarnation"}
 
 
-def group_status(name: str) -> tuple[MemberStatus, ...]:
+def group_status(name: str, timeout_s: float = ASK_TIMEOUT_S) -> tuple[MemberStatus, ...]:
     """Asks each member for its status, and the keeper about the rest. Raises `UnknownGroup`, `RayNotInitialised`."""
-    said = [_status_of(row) for row in member_rows(check_group(name))]
-    return with_the_missing(said, waited_for(name))
+    answers = member_rows(check_group(name), timeout_s)
+    progress = keeper_progress(name)
+    rows = with_the_missing([_status_of(row) for row in answers], {} if progress is None else waited_for(progress))
+    if progress is None:
+        return rows
+    serving = {row.member_id for row in answers if row.server is not None and row.server["attached"]}
+    crashes = {member_id: why for member_id, why in progress["crashes"].items() if member_id not in serving}
+    return tuple(
+        replace(
+            row,
+            error=crashes.get(row.id, row.error),
+            failure=crashes.get(row.id, row.failure),
+            keeper_failure=progress["failure"],
+        )
+        for row in rows
+    )
 
 
 def _status_of(row: MemberAnswers) -> MemberStatus:
@@ -323,6 +354,12 @@ def _status_of(row: MemberAnswers) -> MemberStatus:
     server: Mapping[str, Any] = row.server or {}
     said = {column: value for column, value in peer.items() if column in _SAID}
     directory_id = peer.get("directory_id")
+    failure = peer.get("failure") or server.get("failure")
+    said |= {
+        "error": peer.get("error") or failure or server.get("error"),
+        "failure": failure,
+        "niceness": max((each["niceness"] for each in (peer, server) if "niceness" in each), default=None),
+    }
     return MemberStatus(
         id=int(row.member_id),
         directory_id=directory_id.hex() if directory_id else None,
@@ -330,7 +367,7 @@ def _status_of(row: MemberAnswers) -> MemberStatus:
         server_pid=server.get("pid"),
         chain=server.get("chain"),
         server_stall_ms_max=server.get("stall_ms_max"),
-        **{**said, "error": peer.get("error") or server.get("error")},
+        **said,
     )
 
 
@@ -346,12 +383,36 @@ def with_the_missing(said: Sequence[MemberStatus], waited_for: Mapping[int, str]
         else status
         for status in said
     ]
-    knows_most = max(said, key=lambda status: (status.term, status.commit_index or 0), default=None)
-    voters = (knows_most and knows_most.voters) or ()
-    missing = {*voters, *waited_for} - {status.id for status in said}
+    missing = {*_voters(said), *waited_for} - {status.id for status in said}
     why = "none of its actors is there"
     rows = [*said, *(MemberStatus(id=member, error=waited_for.get(member, why)) for member in missing)]
     return tuple(sorted(rows, key=lambda status: status.id))
+
+
+def _voters(rows: Sequence[MemberStatus]) -> Sequence[int]:
+    knows_most = max(rows, key=lambda status: (status.term, status.commit_index or 0), default=None)
+    return (knows_most and knows_most.voters) or ()
+
+
+def blocked_by(group: str, rows: Sequence[MemberStatus]) -> StartFailed | None:
+    """The error of a start if so many voters have failed, or keep failing, that the others are no majority."""
+    voters = _voters(rows) or [row.id for row in rows]
+    failures = {row.id: row.failure for row in rows if row.failure and row.id in voters}
+    if not failures or len(voters) - len(failures) >= majority(len(voters)):
+        return None
+    return members_failed(group, failures, [row.id for row in rows if row.state == "failed"])
+
+
+def low_priority(rows: Sequence[MemberStatus]) -> str | None:
+    """A sentence with the cure if members run at a lower priority than ordinary processes; else None."""
+    low = {MemberId(row.id): row.niceness for row in rows if row.niceness is not None and row.niceness > 0}
+    if not low:
+        return None
+    return (
+        f"the processes of {members_named(list(low))} have niceness {max(low.values())}, so busy processes beside them "
+        f"make every call many times slower: start Ray on their nodes with {NICENESS_VARIABLE}=0 in its environment, "
+        "and without `nice`"
+    )
 
 
 def start_and_write(
@@ -373,10 +434,23 @@ def start_and_write(
     how = start_group(options, given, timeout_s, on_progress)
     on_progress("enough members run; a leader is elected, and a first write committed")
     index = _committed_write(options.group, deadline_s, timeout_s)
+    _warn(options.group, how)
     if options.record_dir is not None:
         start_recorder(options.group, how, options.members, options.record_dir, options.config.to_dict())
     LOG.info("group=%s %s: %s members, log at index %s", options.group, seeded or how, options.members, index)
     return how
+
+
+def _warn(group: str, began: Began) -> None:
+    """Logs what is wrong with a group that has started all the same."""
+    rows = group_status(group, DIAGNOSE_S)
+    sentences = [
+        each_reason_once({row.id: row.failure for row in rows if row.failure}),
+        next((row.keeper_failure for row in rows), None),
+        None if began == "running" else low_priority(rows),
+    ]
+    for sentence in filter(None, sentences):
+        LOG.warning("group=%s %s", group, sentence)
 
 
 def recorder_of(name: str, running: RunningOptions, timeout_s: float) -> RemoteRecorder | None:
@@ -402,23 +476,33 @@ def recorder_of(name: str, running: RunningOptions, timeout_s: float) -> RemoteR
 
 
 def _committed_write(group: str, deadline_s: float, timeout_s: float) -> int:
-    """Commit one entry without commands, and return its index."""
-    batch = raw_batch([])
+    """Commit one entry without commands, and return its index. Raises `StartFailed` or `StartTimeout`."""
+    blocked, diagnose_s = Blocked(), time.monotonic() + DIAGNOSE_S
     while True:
         for member_id in members_of(group):
-            attempt = int.from_bytes(os.urandom(7))  # all starters of a group use the same client id and sequence
-            request = encode_submit(batch, timeout_ms=WRITE_ATTEMPT_MS, attempt=attempt)
-            try:
-                server = ray.get_actor(server_name(group, member_id), namespace=NAMESPACE)
-                answer = ANSWER.decode(ray.get(server.submit.remote(request), timeout=WRITE_ATTEMPT_MS / 500))
-            except (ValueError, RayError):
-                continue
-            if isinstance(answer, Done):
-                return answer.index
+            if (index := _try_to_write(group, member_id)) is not None:
+                return index
+            if time.monotonic() > diagnose_s:
+                begin_named(keeper_name(group), "hasten")  # it sees crashes, and by now checks only every few seconds
+                blocked.raise_if_lasting(blocked_by(group, group_status(group, DIAGNOSE_S)))
+                diagnose_s = time.monotonic() + DIAGNOSE_S
         if time.monotonic() > deadline_s:
+            waiting_for = {status.id: status.error for status in group_status(group) if status.error}
+            why = each_reason_once(waiting_for) or "no member reports a cause"
             raise StartTimeout(
-                f"group {group!r} has members, but committed no write within {timeout_s:.0f} s: see `raft-kv status` "
-                "for what its members wait for",
-                waiting_for={status.id: status.error for status in group_status(group) if status.error},
+                f"group {group!r} has members, but committed no write within {timeout_s:.0f} s ({why}); it keeps "
+                "trying: see `raft-kv doctor`",
+                waiting_for=waiting_for,
             )
         time.sleep(POLL_S)
+
+
+def _try_to_write(group: str, member_id: MemberId) -> int | None:
+    attempt = int.from_bytes(os.urandom(7))  # all starters of a group use the same client id and sequence
+    request = encode_submit(raw_batch([]), timeout_ms=WRITE_ATTEMPT_MS, attempt=attempt)
+    try:
+        server = ray.get_actor(server_name(group, member_id), namespace=NAMESPACE)
+        answer = ANSWER.decode(ray.get(server.submit.remote(request), timeout=WRITE_ATTEMPT_MS / 500))
+    except (ValueError, RayError):
+        return None
+    return answer.index if isinstance(answer, Done) else None

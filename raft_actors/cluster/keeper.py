@@ -12,7 +12,7 @@ done (schedule 6). The rules:
   keeper waits for a missing directory: an empty substitute could form a majority that has forgotten everything.
 - The genesis is computed from the members' answers, never random: either all members are uninitialised, or the keeper
   reuses the exact record that a member already holds.
-- With `must_exist` no new group is made: a keeper that finds no data creates nothing, says where it looked, and ends.
+- A keeper that refuses the start (admission.py) does so before it creates a member, says why, and ends.
 - An empty directory takes a member's place only if the log marks that place vacant (docs/adr/0013).
 - A member whose node came back under another address follows its directory there. Ray would wait for the old address
   for ever; what is only slow, or paused, is not touched (docs/adr/0007).
@@ -25,16 +25,26 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, NoReturn
 
 import ray
 from ray.exceptions import RayError
 
-from raft_actors.cluster import placement, plan
+from raft_actors.cluster import admission, placement, plan
 from raft_actors.cluster.actors import Actors, end_if_in_vain
 from raft_actors.cluster.metrics import MetricsExport
-from raft_actors.cluster.nodes import NodeReport, RayNode, last_entries, live_nodes, pin_in_words, survey
+from raft_actors.cluster.nodes import (
+    PROBE_TIMEOUT_S,
+    NodeReport,
+    RayNode,
+    contents_of,
+    last_entries,
+    live_nodes,
+    pin_in_words,
+    preflight,
+    survey,
+)
 from raft_actors.cluster.options import GroupOptions, RunningOptions, StartProgress
 from raft_actors.cluster.placement import Held
 from raft_actors.cluster.plan import Descriptions
@@ -44,7 +54,9 @@ from raft_actors.connection import answer_of, begin, detached, find_actor
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import MemberId
-from raft_actors.names import faults_name, keeper_name, recorder_name, shell_command
+from raft_actors.errors import RefusedError
+from raft_actors.failures import Failures, describe
+from raft_actors.names import faults_name, keeper_name, peer_name, recorder_name, server_name, shell_command
 from raft_actors.peer.status import PeerState
 from raft_actors.process import end_process, log_to_stderr
 
@@ -68,6 +80,8 @@ RECORDER_S_MAX: Final = 60.0
 STOPPED_S_MAX: Final = 120.0
 """Seconds after which a stopped keeper kills itself; no shutdown takes this long."""
 CHANGE_TIMEOUT_S: Final = 2.0
+SHUTTING_DOWN: Final = "it is being shut down; if that was interrupted, shut it down again"
+CHECKING: Final = "the keeper cannot check the members"
 
 
 class Keeper:
@@ -77,7 +91,8 @@ class Keeper:
         log_to_stderr()
         self._options = options
         self._actors = Actors(options)
-        self._reconciler = Reconciler(options, self._actors)
+        self._failures = Failures(f"group={options.group}")
+        self._reconciler = Reconciler(options, self._actors, self._failures)
         self._configuration: Configuration | None = None
         """The newest configuration that any member had in force at the last check."""
         self._settings: bytes | None = None
@@ -94,9 +109,11 @@ class Keeper:
         self._created = False
         self._trouble: str | None = None
         self._failed: list[MemberId] = []
+        self._stopped: list[MemberId] = []
+        self._crashes: dict[MemberId, str] = {}
         self._looks = 0
         self._placement_risks: list[str] = []
-        self._looked_in: list[str] | None = None
+        self._refusal: RefusedError | None = None
         self._reports: list[NodeReport] = []
         """What the last survey of all nodes saw."""
         self._surveyed = NEVER
@@ -106,7 +123,7 @@ class Keeper:
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="keeper", daemon=True)
         self._thread.start()
-        self._metrics = MetricsExport(options.group)
+        self._metrics = MetricsExport(options.group, self._failures)
         if self._metrics.is_read():
             self._metrics.start()
 
@@ -128,9 +145,12 @@ class Keeper:
             "created": self._created,
             "placement_risks": self._placement_risks,
             "failed": [int(member_id) for member_id in self._failed],
+            "stopped": [int(member_id) for member_id in self._stopped],
+            "crashes": {int(member_id): why for member_id, why in self._crashes.items()},
+            "failure": self._failures.repeated(),
             "looks": self._looks,
-            "looked_in": self._looked_in,
-            "trouble": "it is being shut down; if that was interrupted, shut it down again" if ends else self._trouble,
+            "refusal": None if self._refusal is None else (self._options.request(), self._refusal),
+            "trouble": SHUTTING_DOWN if ends and self._refusal is None else self._trouble,
             "waiting_for": {int(member_id): why for member_id, why in sorted(self._waiting_for.items())},
         }
 
@@ -169,12 +189,17 @@ class Keeper:
             try:
                 self._look()
                 self._trouble = None
+                self._failures.clear(CHECKING)
+            except plan.Undecided as wait:
+                if str(wait) != self._trouble:
+                    LOG.warning("group=%s %s", self._options.group, wait)
+                self._trouble, self._surveyed = str(wait), NEVER
+                self._failures.clear(CHECKING)
             except Exception as failure:  # a failed check is reported and retried
-                trouble = f"{type(failure).__name__}: {failure}"
-                if trouble != self._trouble:
-                    LOG.warning("group=%s %s", self._options.group, trouble)
-                self._trouble = trouble
-                self._surveyed = NEVER
+                self._trouble, self._surveyed = describe(failure), NEVER
+                self._failures.record(CHECKING, failure)
+                if not self._waiting_for and not self._actors.members:  # else a status would have no row to show it in
+                    self._waiting_for = dict.fromkeys(self._places(), plan.NOT_MADE)
             if self._started:
                 self._hasten.wait(min(self._reconciler.pause_s, AWAY_INTERVAL_S if self._is_away else float("inf")))
 
@@ -210,8 +235,15 @@ class Keeper:
             state = None if actor is None else actor.state
             why = plan.why_waited_for(said[member_id], state) if member_id in said else plan.NOT_MADE
             self._wait_for(member_id, why)
-        self._failed = plan.failed_for_good(said, self._configuration, self._options.members)
+        peers, servers = self._crashes_of("peer", peer_name), self._crashes_of("server", server_name)
+        self._crashes = servers | peers
+        self._stopped = [member_id for member_id, each in said.items() if each is not None and each.get("for_good")]
+        self._failed = plan.blocking_failures(said, peers, self._configuration, self._options.members)
         self._looks += 1
+
+    def _crashes_of(self, part: str, name: Callable[[str, MemberId], str]) -> dict[MemberId, str]:
+        crashes = {each: self._actors.crashes.of(name(self._options.group, each)) for each in self._places()}
+        return {member_id: f"its {part} {why}" for member_id, why in crashes.items() if why is not None}
 
     def _make_way(self, said: Descriptions) -> None:
         """Leaves draining nodes: first the members there, then this process if its own node is draining."""
@@ -235,9 +267,8 @@ class Keeper:
             return
         reports = self._survey()
         nodes = [report.node for report in reports]
-        is_empty_everywhere = all(each.empty for report in reports for each in report.found)
-        if self._options.must_exist and is_empty_everywhere and not self._actors.members:
-            self._refuse_to_create()
+        if not self._actors.members and not self._admits(reports):
+            return
         found, several = placement.what_lies_there(reports)
         for member_id, held in several.items():
             if member_id in self._actors.peers:
@@ -261,6 +292,30 @@ class Keeper:
         for member_id in first:
             if not self._actors.are_complete(member_id):
                 self._create(member_id, placement.first_pin(member_id, self._options.placement, reports))
+
+    def _admits(self, reports: list[NodeReport]) -> bool:
+        """Whether the first members may be created now. Raises, and stops this keeper, if they never may."""
+        options = self._options
+        if full := admission.directories_with_data(reports):
+            contents = contents_of(full, options.group, PROBE_TIMEOUT_S) if options.expected else []
+            verdict = admission.judge_data(options, contents, reports)
+            if isinstance(verdict, RefusedError):
+                self._refuse(verdict)
+            for member_id in self._places() if verdict else ():
+                self._wait_for(member_id, verdict)
+            return verdict is None
+        if options.must_exist:
+            self._refuse(admission.nothing_to_resume(options.group, reports))
+        nodes = admission.first_nodes(options, reports)
+        if unfit := preflight(
+            list(nodes.values()),
+            options.data_dir,
+            options.group,
+            allow_unsafe_data_dir=options.allow_unsafe_data_dir,
+            uses_files=options.uses_files,
+        ):
+            self._refuse(admission.unfit_nodes(options.group, nodes, unfit))
+        return True
 
     def _newest_of(self, member_id: MemberId, held: list[Held]) -> Held:
         """Returns the directory with the newest last entry. A wrong choice is harmless: it counts in no quorum, and
@@ -348,19 +403,17 @@ class Keeper:
         has_data = any(
             found.directory_id is not None and not found.empty for report in reports for found in report.found
         )
-        troubles = (report.trouble for report in reports if report.trouble and (report.answered or not has_data))
-        trouble = next(troubles, None)
-        if trouble is not None:
-            raise RuntimeError(trouble)
+        ill = next((report for report in reports if report.trouble and (report.answered or not has_data)), None)
+        if ill is not None:
+            raise (RuntimeError if ill.answered or ill.has_raised else plan.Undecided)(ill.trouble)
         self._reports = reports
         return reports
 
-    def _refuse_to_create(self) -> NoReturn:
-        """Stops and raises because `must_exist` is set and no data was found. The starter that set it, or the next
-        starter of the group, kills this keeper."""
-        self._looked_in = sorted({f"{report.node.address}:{report.place}" for report in self._reports})
+    def _refuse(self, refusal: RefusedError) -> NoReturn:
+        """Stops for good, and raises. The starter that is refused, or the group's next starter, kills this keeper."""
+        self._refusal = refusal
         self._begin_to_stop()
-        raise RuntimeError("no data of the group is on any live node")
+        raise refusal
 
     def _create(self, member_id: MemberId, pin: Mapping[str, Any]) -> None:
         if self._stop.is_set():
@@ -399,7 +452,7 @@ class Keeper:
             return None
         options = self._options
         if options.must_exist:
-            self._refuse_to_create()
+            self._refuse(admission.nothing_to_resume(options.group, self._reports))
         self._created, self._placement_risks = True, placement.placement_risks(said, self._reports)
         LOG.warning("group=%s created, with %s members", options.group, options.members)
         return encode_genesis(plan.new_genesis(options.group, options.settings, said, options.members))

@@ -8,15 +8,17 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 import subprocess
 import sys
 import sysconfig
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from importlib.metadata import packages_distributions
+from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
 import msgpack
@@ -34,7 +36,7 @@ from raft_actors.cluster.actors import (
     peers_were_made_with,
 )
 from raft_actors.cluster.keeper import Keeper, keeper_actor_options
-from raft_actors.cluster.options import GroupOptions, RunningOptions, StartProgress, differences
+from raft_actors.cluster.options import IN_THE_LOG, GroupOptions, RunningOptions, StartProgress, differences
 from raft_actors.cluster.placement import members_named
 from raft_actors.cluster.shutdown import end_keeper
 from raft_actors.connection import (
@@ -47,7 +49,8 @@ from raft_actors.connection import (
     result_of,
 )
 from raft_actors.core.types import MemberId
-from raft_actors.errors import NothingToResume, OptionsDiffer, StartFailed, StartTimeout, UnknownGroup, VersionDiffers
+from raft_actors.errors import ConfigError, OptionsDiffer, StartFailed, StartTimeout, UnknownGroup, VersionDiffers
+from raft_actors.failures import last_line
 from raft_actors.names import NAMESPACE, check_group, faults_name, keeper_name, shell_command
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
@@ -55,8 +58,10 @@ LOG: Final = logging.getLogger("raft_actors.cluster")
 POLL_S: Final = 0.05
 ASK_TIMEOUT_S: Final = 5.0
 KEEPER_TIMEOUT_S: Final = 1.0
-IN_THE_LOG: Final = frozenset({"members", "settings"})
-"""Options that a resumed group takes from its members' logs; they are known only once it has started."""
+BLOCKED_S: Final = 2.0
+"""Seconds for which failures must block a start before it ends: a member may have been restarted a moment ago."""
+REFUSAL_KEPT_S: Final = 5 * POLL_S
+"""Seconds for which a keeper that refuses is left alive, so that concurrent starters read its refusal too."""
 
 
 Began: TypeAlias = Literal["created", "resumed", "running"]
@@ -80,6 +85,7 @@ def start_group(
     """
     require_ray()
     deadline_s = time.monotonic() + timeout_s
+    options = replace(options, expected={option: value for option, value in given.items() if option in IN_THE_LOG})
     on_progress("finding or creating its keeper")
     while True:
         try:
@@ -103,12 +109,17 @@ def _start_or_attach(
     keeper, existed = _keeper(options, deadline_s)
     running = _within(keeper.options.remote(), deadline_s, options.group, made_here=not existed)
     _check_version(options.group, running)
-    if differences({option: value for option, value in given.items() if option not in IN_THE_LOG}, running):
-        _check_options(options.group, given, running)
     first: StartProgress | None = None
-    told = ""
+    told, blocked = "", Blocked()
     while True:
         progress: StartProgress = _within(keeper.progress.remote(), deadline_s, options.group)
+        if progress["refusal"] is not None:
+            request, refusal = progress["refusal"]
+            time.sleep(REFUSAL_KEPT_S)
+            end_keeper(options.group, keeper)
+            raise refusal if request == options.request() else _KeeperEnded(f"it refused another start: {refusal}")
+        if first is None and differences({name: given[name] for name in given.keys() - IN_THE_LOG}, running):
+            _check_options(options.group, given, running)
         first = first or progress
         if progress["started"]:
             running = _within(keeper.options.remote(), deadline_s, options.group)
@@ -119,13 +130,8 @@ def _start_or_attach(
                         LOG.warning("group=%s %s", options.group, risk)
                     return "created"
                 return "running" if existed else "resumed"
-        if progress["looked_in"] is not None:
-            end_keeper(options.group, keeper)
-            if options.must_exist:
-                raise _nothing_to_resume(options.group, progress["looked_in"])
-            raise _KeeperEnded("it was to resume data, and there is none")
-        if progress["failed"] and progress["looks"] > first["looks"] + 1:  # the failure was seen during this call
-            raise _start_failed(options.group, progress)
+        is_fresh = progress["looks"] > first["looks"] + 1  # the keeper has seen the members during this call
+        blocked.raise_if_lasting(_why_blocked(options.group, progress, is_fresh=is_fresh))
         if (now := how_far(progress)) != told:
             told = now
             on_progress(now)
@@ -158,11 +164,20 @@ def _keeper(options: GroupOptions, deadline_s: float) -> tuple[Any, bool]:
     for _ in range(100):
         if (found := find_actor(keeper_name(options.group))) is not None:
             return found, True
+        _require_room_for_a_run(options.record_dir)
         found, was_made = create_keeper(_as_members_run(options, deadline_s), deadline_s - time.monotonic())
         if found is not None:
             return found, not was_made
         time.sleep(POLL_S)
     raise StartTimeout(f"group {options.group!r}: its keeper can neither be created nor found; try again")
+
+
+def _require_room_for_a_run(record_dir: str | None) -> None:
+    """Raises `ConfigError` now; the recorder, which runs on this node, would fail only after the group has started."""
+    if record_dir is not None:
+        existing = next(each for each in (Path(record_dir), *Path(record_dir).parents) if os.path.exists(each))
+        if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
+            raise ConfigError(f"record_dir={record_dir!r} cannot be written: give a directory that this user may write")
 
 
 def _as_members_run(options: GroupOptions, deadline_s: float) -> GroupOptions:
@@ -203,33 +218,61 @@ def _within(ref: Any, deadline_s: float, group: str, *, made_here: bool = False)
 
 
 def how_far(progress: StartProgress) -> str:
-    """Describes in one sentence what a start waits for, grouping members by reason."""
-    by_reason: dict[str, list[MemberId]] = {}
-    for member_id, why in progress["waiting_for"].items():
-        by_reason.setdefault(why, []).append(MemberId(member_id))
-    waits = [f"{'each of ' * (len(members) > 1)}{members_named(members)}: {why}" for why, members in by_reason.items()]
-    if progress["trouble"]:
-        waits.append(progress["trouble"])
-    return "; ".join(waits) or "looking for its members"
+    """Describes in one sentence what a start waits for."""
+    waits = [each_reason_once(progress["waiting_for"]), progress["trouble"]]
+    return "; ".join(filter(None, waits)) or "looking for its members"
 
 
-def _nothing_to_resume(group: str, looked_in: Sequence[str]) -> NothingToResume:
-    return NothingToResume(
-        f"group {group!r} has no data on any live node (looked in {', '.join(looked_in)}): look at the name, data_dir "
-        "and $RAFT_ACTORS_HOME, and whether all disks are mounted and all nodes have joined; to begin an empty one, "
-        "leave must_exist out",
-        looked_in=list(looked_in),
+def each_reason_once(reasons: Mapping[int, str]) -> str:
+    """Lists members by reason. Reasons count as equal if they differ only in the member's own directory or actor."""
+    alike: dict[str, list[MemberId]] = {}
+    for member_id, why in sorted(reasons.items()):
+        alike.setdefault(re.sub(rf"(?<=[/:]){member_id}(?![\w.])", "<member>", why), []).append(MemberId(member_id))
+    return "; ".join(
+        f"each of {members_named(members)}: {why}" if members[1:] else f"member {members[0]}: {reasons[members[0]]}"
+        for why, members in alike.items()
     )
 
 
-def _start_failed(group: str, progress: StartProgress) -> StartFailed:
-    failed, waiting_for = progress["failed"], dict(progress["waiting_for"])
-    reasons = "; ".join(f"member {member_id}: {waiting_for.get(member_id, 'it failed')}" for member_id in failed)
+class Blocked:
+    """Ends a start once failures have blocked it for `BLOCKED_S` without a break."""
+
+    def __init__(self) -> None:
+        self._since_s: float | None = None
+
+    def raise_if_lasting(self, error: StartFailed | None) -> None:
+        """`error`: what blocks the start now; None if nothing does."""
+        if error is None:
+            self._since_s = None
+        elif self._since_s is None:
+            self._since_s = time.monotonic()
+        elif time.monotonic() - self._since_s >= BLOCKED_S:
+            raise error
+
+
+def _why_blocked(group: str, progress: StartProgress, *, is_fresh: bool) -> StartFailed | None:
+    if progress["failure"] and progress["trouble"]:
+        return StartFailed(
+            f"group {group!r} cannot start ({progress['failure']}): it keeps trying, so fix the cause and start it "
+            f"again, or run {shell_command(group, 'shutdown')}",
+            waiting_for=dict(progress["waiting_for"]),
+        )
+    if not progress["failed"] or not is_fresh:
+        return None
+    reasons = progress["waiting_for"] | progress["crashes"]
+    return members_failed(
+        group, {each: reasons.get(each, "it failed") for each in progress["failed"]}, progress["stopped"]
+    )
+
+
+def members_failed(group: str, reasons: Mapping[int, str], stopped: Collection[int]) -> StartFailed:
+    """The error of a start that needs these members. `stopped`: members that do not try again by themselves."""
+    by_hand = " ".join(str(member_id) for member_id in sorted(reasons) if member_id in stopped)
+    then = f"run {shell_command(group, f'restart-member {by_hand}')}" if by_hand else "start it again"
     return StartFailed(
-        f"group {group!r} cannot start without members that failed ({reasons}): fix the cause, then run "
-        + shell_command(group, f"restart-member {' '.join(map(str, failed))}")
-        + f"; to start it with other options, run {shell_command(group, 'shutdown')} first",
-        waiting_for=waiting_for,
+        f"group {group!r} cannot start without members that fail ({each_reason_once(reasons)}): fix the cause, then "
+        f"{then}; to start it with other options or code, run {shell_command(group, 'shutdown')} first",
+        waiting_for=dict(reasons),
     )
 
 
@@ -297,11 +340,14 @@ def member_rows(group: str, timeout_s: float = ASK_TIMEOUT_S) -> list[MemberAnsw
     return ask_members(group, members, timeout_s)
 
 
-def waited_for(group: str) -> dict[int, str]:
-    """The members that the group's keeper waits for, and why; empty where it cannot be asked."""
-    progress = ask(keeper_name(group), "progress", timeout_s=KEEPER_TIMEOUT_S)
-    if progress is None:
-        return {}
+def keeper_progress(group: str) -> StartProgress | None:
+    """What the group's keeper reports of its members and of itself; None where it cannot be asked."""
+    progress: StartProgress | None = ask(keeper_name(group), "progress", timeout_s=KEEPER_TIMEOUT_S)
+    return progress
+
+
+def waited_for(progress: StartProgress) -> dict[int, str]:
+    """The members that the keeper waits for, and why."""
     trouble = f"; {progress['trouble']}" if progress["trouble"] else ""
     return {member_id: why + trouble for member_id, why in progress["waiting_for"].items()}
 
@@ -360,11 +406,6 @@ def could_not_be_made(group: str, why: str) -> StartTimeout:
         "that starts it: install raft-actors, and the module of your state machine, on every node of the cluster, or "
         "say with runtime_env= what its members need"
     )
-
-
-def last_line(failure: object) -> str:
-    """The last line of a failure of Ray's, without the traceback in front."""
-    return str(failure).strip().splitlines()[-1]
 
 
 def _created(group: str, options: bytes, runtime_env: dict[str, Any] | None) -> tuple[Any, bool]:

@@ -13,7 +13,6 @@ with the label `le`. Ray serves metrics only where `ray[default]` is installed.
 from __future__ import annotations
 
 import importlib.util
-import logging
 import threading
 from collections.abc import Iterator
 from itertools import accumulate
@@ -23,9 +22,8 @@ from ray.util.metrics import Counter, Gauge, Metric
 
 from raft_actors.cluster.actors import MemberAnswers, ask_members, members_with_actors
 from raft_actors.core.configuration import majority
+from raft_actors.failures import Failures
 from raft_actors.process import BOUNDS_S
-
-LOG: Final = logging.getLogger("raft_actors.keeper")
 
 PERIOD_S: Final = 5.0
 TIMEOUT_S: Final = 2.0
@@ -112,7 +110,8 @@ def _requests(labels: dict[str, str], times: dict[str, Any]) -> Iterator[Sample]
 class MetricsExport:
     """Periodically reports the members' metrics to Ray, until it is stopped or this process exits."""
 
-    def __init__(self, group: str) -> None:
+    def __init__(self, group: str, failures: Failures) -> None:
+        self._failures = failures
         self._group = group
         self._metrics: dict[str, Metric] = {}
         self._counted: dict[tuple[str, ...], float] = {}
@@ -133,11 +132,9 @@ class MetricsExport:
 
     def _run(self) -> None:
         while not self._stop.wait(PERIOD_S):
-            try:
+            with self._failures.attempt("the keeper cannot export metrics"):
                 for sample in samples(ask_members(self._group, members_with_actors(self._group), TIMEOUT_S)):
                     self.take(*sample)
-            except Exception as failure:  # whatever Ray raises, the next round may succeed
-                LOG.debug("group=%s metrics were left out: %r", self._group, failure)
 
     def take(self, name: str, labels: dict[str, str], value: float) -> None:
         """Sets a gauge, or increments a counter by its growth since the previous sample."""

@@ -14,10 +14,12 @@ import ray
 import ray.util
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raft_actors.connection import answers_of, inherited_environment
+from raft_actors.connection import answers_of, inherited_environment, with_variables
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import RaftActorsError
+from raft_actors.failures import last_line
 from raft_actors.recording.recorder import boot_id
+from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import (
     HOME_VARIABLE,
     Holds,
@@ -30,7 +32,9 @@ from raft_actors.storage.inspection import (
     member_path,
     peek_identity,
     set_aside,
+    try_place,
 )
+from raft_actors.system import require_calls
 
 PROBE_TIMEOUT_S: Final = 20.0
 PIN_AMOUNT: Final = 0.001
@@ -51,6 +55,8 @@ class ActorState:
     """The options that say where it may run, as nodes.py makes them."""
     ran_on: frozenset[str] = frozenset()
     """Ids of the nodes of its earlier processes; empty where this version of Ray does not tell."""
+    restarts: int = 0
+    """How often Ray has started it again."""
 
 
 def state_of(actor: Any) -> ActorState | None:
@@ -68,6 +74,7 @@ def state_of(actor: Any) -> ActorState | None:
             node_id=row.node_id.hex() or None,
             pin={option: value for option, value in pin.items() if value},
             ran_on=frozenset(process.node_id.hex() for process in getattr(row, "previous_incarnations", ())),
+            restarts=row.num_restarts,
         )
     except AttributeError:
         return None
@@ -117,6 +124,8 @@ class NodeReport:
     """Why members cannot run there, in one sentence."""
     answered: bool = True
     """False if the node did not answer, so its directories are unknown."""
+    has_raised: bool = False
+    """Whether the probe failed there. Unlike a slow or draining node, such a node does not get well by itself."""
     place: str | None = None
     """Parent path of the group's directories on this node, whether or not they exist."""
     goes_with: str | None = None
@@ -141,12 +150,12 @@ def live_nodes() -> list[RayNode]:
     return sorted(nodes, key=lambda node: (node.address, node.node_id))
 
 
-def own_variables() -> dict[str, Any]:
+def own_variables(**others: str) -> dict[str, Any]:
     """Returns options that make an actor or task locate data by its own node's environment variables, even if this
-    process's job overrides those variables for everything it creates."""
+    process's job overrides those variables for everything it creates. `others` are set as well."""
     inherited = inherited_environment().get("env_vars") or {}
     own = {name: f"${{{name}}}" for name in (HOME_VARIABLE, "HOME") if name in inherited}  # Ray expands it there
-    return {"runtime_env": {"env_vars": own}} if own else {}
+    return with_variables(own | others)
 
 
 def there(node_id: str) -> dict[str, Any]:
@@ -192,14 +201,14 @@ def survey(nodes: Sequence[RayNode], data_dir: str | None, group: str) -> list[N
         try:
             reports.append(ray.get(ref))
         except ray.exceptions.RayError as failure:
-            reports.append(silent(node, f": {failure}"))
+            reports.append(replace(silent(node, f": {last_line(failure)}"), has_raised=True))
     return reports
 
 
 @TASK
 def _probe(node: RayNode, data_dir: str | None, group: str) -> NodeReport:
     """Runs on the node and lists the group's directories there. Changes nothing."""
-    place = os.path.dirname(member_path(data_dir, group, MemberId(0)))
+    place = _place(data_dir, group)
     seen = NodeReport(node=node, found=(), trouble=None, place=place, goes_with=goes_with(place))
     paths = {member_id: member_path(data_dir, group, member_id) for member_id in member_directories(data_dir, group)}
     if cut_off := tuple(member_id for member_id, path in paths.items() if is_between_two(path)):
@@ -215,6 +224,35 @@ def _probe(node: RayNode, data_dir: str | None, group: str) -> NodeReport:
                 FoundDirectory(member_id=member_id, directory_id=directory_id, path=path, empty=empty, inode=inode)
             )
     return replace(seen, found=tuple(found))
+
+
+def _place(data_dir: str | None, group: str) -> str:
+    return os.path.dirname(member_path(data_dir, group, MemberId(0)))
+
+
+def preflight(
+    nodes: Sequence[RayNode], data_dir: str | None, group: str, *, allow_unsafe_data_dir: bool, uses_files: bool
+) -> dict[str, str]:
+    """Returns why a new member could not run, by the address of each such node. A silent node is left out.
+
+    uses_files: whether members keep their logs in `data_dir`; another storage has needs of its own.
+    """
+    place = (data_dir, group, allow_unsafe_data_dir) if uses_files else None
+    machines = {node.address: node for node in nodes}
+    refs = {address: _preflight.options(**there(node.node_id)).remote(place) for address, node in machines.items()}
+    return {address: why for address, why in answers_of(refs, PROBE_TIMEOUT_S).items() if why is not None}
+
+
+@TASK
+def _preflight(place: tuple[str | None, str, bool] | None) -> str | None:
+    try:
+        require_calls()
+        if place is not None:
+            data_dir, group, allow_unsafe = place
+            try_place(_place(data_dir, group), allow_unsafe_data_dir=allow_unsafe, files=Files())
+    except RaftActorsError as refusal:
+        return str(refusal)
+    return None
 
 
 def _inode_of(path: str) -> str:
@@ -239,16 +277,26 @@ def last_entries(held: Sequence[tuple[RayNode, FoundDirectory]], group: str) -> 
 
 def contents_of(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[Holds | str]:
     """Reads directories that are not in use. Returns each directory's content, or why it could not be read in time."""
-    refs = {at: _look_into.options(**there(node.node_id)).remote(group, found) for at, (node, found) in enumerate(held)}
-    return list(answers_of(refs, timeout_s, f"its directory was not read within {timeout_s:.0f} s").values())
+    by_node: dict[str, list[FoundDirectory]] = {}
+    for node, found in held:  # one task for each node: a worker takes longer to start than a directory to read
+        by_node.setdefault(node.node_id, []).append(found)
+    refs = {node_id: _read_all.options(**there(node_id)).remote(group, each) for node_id, each in by_node.items()}
+    answers, late = answers_of(refs, timeout_s, {}), f"its directory was not read within {timeout_s:.0f} s"
+    return [answers[node.node_id].get(found.path, late) for node, found in held]
 
 
 @TASK
-def _look_into(group: str, found: FoundDirectory) -> Holds | str:
-    try:
-        return look_into(found.path, group=group, member_id=found.member_id)
-    except (RaftActorsError, OSError) as failure:
-        return str(failure)
+def _read_all(group: str, directories: list[FoundDirectory]) -> dict[str, Holds | str]:
+    contents: dict[str, Holds | str] = {}
+    for found in directories:
+        if found.directory_id is None:  # reading it would lock it, and give it an identity
+            contents[found.path] = f"{found.path} is no readable directory of member {found.member_id}"
+            continue
+        try:
+            contents[found.path] = look_into(found.path, group=group, member_id=found.member_id)
+        except (RaftActorsError, OSError) as failure:
+            contents[found.path] = str(failure)
+    return contents
 
 
 @TASK

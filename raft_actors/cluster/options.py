@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, TypedDict
 
 import ray
@@ -21,9 +21,10 @@ from raft_actors.application.machine import MachineSource
 from raft_actors.client.limits import require_room_for_batches
 from raft_actors.config import RaftConfig
 from raft_actors.connection import inherited_environment
-from raft_actors.errors import ConfigError
+from raft_actors.errors import ConfigError, RefusedError
 from raft_actors.storage.inspection import root_without
 from raft_actors.storage.interface import OpenStorage
+from raft_actors.storage.wal import FileStorage
 
 MEMBERS_MAX: Final = 15
 """More voters would slow every write and protect against no realistic failure."""
@@ -31,6 +32,8 @@ MEMBERS_DEFAULT: Final = 3
 REPLACE_AFTER_S_MIN: Final = 5.0
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 """Valid values of a node label; excludes Ray's operators, such as `!a` and `in(a, b)`."""
+IN_THE_LOG: Final = frozenset({"members", "settings"})
+"""Options that a resumed group takes from its members' logs."""
 
 
 class RunningOptions(TypedDict, total=False):
@@ -63,12 +66,19 @@ class StartProgress(TypedDict):
     placement_risks: list[str]
     """A sentence for each loss that a new group would not survive."""
     failed: list[int]
-    """Members without which the group cannot start, and which do not come up by themselves."""
+    """Members without which the group cannot start, and which have failed or keep failing."""
+    stopped: list[int]
+    """Members that stay failed until they are restarted by hand."""
+    crashes: dict[int, str]
+    """By member: why one of its actors cannot be created, or that its process keeps exiting."""
+    failure: str | None
+    """The exceptions that repeat in the keeper itself."""
     looks: int
     """How often the keeper has looked at the members."""
-    looked_in: list[str] | None
-    """The paths searched, if `must_exist` is set and no data was found; this keeper then never creates a group."""
+    refusal: tuple[dict[str, Any], RefusedError] | None
+    """The request (`GroupOptions.request`) that this keeper refuses, and why. Such a keeper creates no member."""
     trouble: str | None
+    """Why the keeper's last check could not be completed."""
     waiting_for: dict[int, str]
     """By member: the reason why the start waits for it."""
 
@@ -102,6 +112,8 @@ class GroupOptions:
     """Whether the start must resume existing data and may not create a new group."""
     runtime_env: dict[str, Any] | None = None
     """Ray's runtime environment of the keeper, and so of all members; None: what is installed on the nodes."""
+    expected: Mapping[str, Any] = field(default_factory=dict)
+    """The values of `IN_THE_LOG` that the starter named; existing data with other values is not resumed."""
     version: str = __version__
 
     def __post_init__(self) -> None:
@@ -136,6 +148,11 @@ class GroupOptions:
             except (ValueError, TypeError) as refusal:
                 raise ConfigError(f"runtime_env={self.runtime_env!r}: Ray does not take it ({refusal})") from refusal
 
+    @property
+    def uses_files(self) -> bool:
+        """Whether members keep their logs in `data_dir`. A pickle copies the method, so its class is compared."""
+        return getattr(self.open_storage, "__self__", None) is FileStorage
+
     def public(self) -> RunningOptions:
         """The options that can be compared and shown: no code."""
         return {
@@ -151,6 +168,10 @@ class GroupOptions:
             "settings": self.settings.hex(),
             "version": self.version,
         }
+
+    def request(self) -> dict[str, Any]:
+        """Everything by which a keeper decides whether it refuses a start."""
+        return {**self.public(), "must_exist": self.must_exist, "expected": dict(self.expected)}
 
 
 def data_root(data_dir: str | None, runtime_env: Mapping[str, Any] | None = None) -> str | None:
@@ -169,8 +190,8 @@ def run_root(record_dir: str | None) -> str | None:
     return None if record_dir is None else os.path.abspath(os.path.expanduser(os.path.expandvars(record_dir)))
 
 
-def differences(given: Mapping[str, Any], options: RunningOptions) -> list[str]:
-    """Returns one line for each explicitly given option that differs in the running group."""
+def differences(given: Mapping[str, Any], options: RunningOptions, found_as: str = "running") -> list[str]:
+    """Returns one line for each explicitly given option that differs in the running group, or in the "stored" one."""
     running: Mapping[str, Any] = options
     lines: list[str] = []
     for name, value in given.items():
@@ -183,5 +204,5 @@ def differences(given: Mapping[str, Any], options: RunningOptions) -> list[str]:
         elif name == "settings" and value != running[name]:
             lines.append("settings: the size and session limits differ from those which the group was created with")
         elif value != running[name]:
-            lines.append(f"{name}: given {value!r}, running {running[name]!r}")
+            lines.append(f"{name}: given {value!r}, {found_as} {running[name]!r}")
     return lines

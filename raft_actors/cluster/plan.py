@@ -58,6 +58,10 @@ PROMOTED_SILENT_MS_MAX: Final = 1000
 """A member that has been silent for longer is not proposed for promotion; the leader would refuse."""
 
 
+class Undecided(RuntimeError):
+    """The keeper cannot decide yet, because a node or a member is still to answer. It is a wait, and no failure."""
+
+
 # -- a new group -----------------------------------------------------------------------------------------------------
 
 
@@ -78,7 +82,8 @@ def of_the_present_cluster(said: Descriptions) -> Descriptions:
         present = _in_most_places(left, said)
         if present is None:
             ids = " and ".join(sorted(records[record].cluster_id.hex() for record in left))
-            raise RuntimeError(
+            is_settled = all(each and each["state"] != PeerState.STARTING.value for each in said.values())
+            raise (RuntimeError if is_settled else Undecided)(
                 f"members hold data of clusters that have nothing to do with each other ({ids}): move the directories "
                 "of all but one away"
             )
@@ -167,26 +172,30 @@ def why_waited_for(description: PeerDescription | None, state: str | None = None
     """Returns why the keeper waits for a member; None if it runs in the group. `state`: its Ray state (nodes.py)."""
     if description is None:
         return STANDS_STILL if state == ALIVE else SILENT
-    if description["error"] is not None:
-        return str(description["error"])
+    if why := description["error"] or description.get("failure"):
+        return why
     if description["state"] in (PeerState.RUNNING.value, PeerState.RECOVERING.value):
         return None
     return f"it is {description['state']}"
 
 
-def failed_for_good(said: Descriptions, configuration: Configuration | None, members: int) -> list[MemberId]:
-    """Members that the group cannot start without, and that do not come up before their cause is mended.
+def blocking_failures(
+    said: Descriptions, crashed: Collection[MemberId], configuration: Configuration | None, members: int
+) -> list[MemberId]:
+    """Members that the group cannot start without, and that have failed or keep failing; empty while it can start.
 
-    Empty while the group can still start. A member may recover by itself if it is slow, away, locked out, on a failing
-    disk, or on a directory other than its configured one. A group needs a majority of its voters; a new group (no
-    `configuration`, and every member that has not failed is empty) needs all `members`.
+    `crashed`: members whose peer cannot even report its failure. A member that is slow, away, or on a directory other
+    than its configured one may still come. A group needs a majority of its voters; a new group (no `configuration`, and
+    every member that has not failed is empty) needs all `members`.
     """
-    failed = {member_id: each for member_id, each in said.items() if each is not None and each.get("for_good")}
+    failed = {*crashed, *(member_id for member_id, each in said.items() if each is not None and each.get("failure"))}
     if configuration is not None:
         voters = configuration.voters()
         needed, places = majority(len(voters)), len(voters)
         missing = [
-            line.member_id for line in voters if line.member_id in failed and not is_stray(line, failed[line.member_id])
+            line.member_id
+            for line in voters
+            if line.member_id in failed and not is_stray(line, said.get(line.member_id))
         ]
     else:
         others = [said.get(MemberId(number)) for number in range(members) if number not in failed]

@@ -33,6 +33,7 @@ from raft_actors.core.effects import ChangeRefused
 from raft_actors.core.entries import Configuration
 from raft_actors.core.events import ChangeRequested
 from raft_actors.core.types import DirectoryId, MemberId
+from raft_actors.failures import Failures
 from raft_actors.peer.membership import Membership
 from raft_actors.peer.status import PeerDescription, PeerState
 
@@ -47,6 +48,7 @@ ON_THE_WAY_S: Final = 1.0
 WISH_S: Final = 10.0
 """Seconds after which a request for a node expires unless it is repeated."""
 CHANGE_TIMEOUT_S: Final = 2.0
+CHANGING: Final = "the keeper cannot change the members"
 REFUSED_WEIGHT: Final = 1000
 """A node on which a member could not come up is the last to be tried again."""
 
@@ -90,7 +92,8 @@ def make_leave(actors: Actors, going: Collection[MemberId], heirs: Sequence[Dire
 class Reconciler:
     """Reconciles the members of one group with its log. `look` is called by the keeper's thread, `wish` by others."""
 
-    def __init__(self, options: GroupOptions, actors: Actors) -> None:
+    def __init__(self, options: GroupOptions, actors: Actors, failures: Failures) -> None:
+        self._failures = failures
         self._options = options
         self._actors = actors
         self._wishes: dict[MemberId, tuple[str, float]] = {}
@@ -143,13 +146,17 @@ class Reconciler:
             for line in view.lines
             if line.directory_id is None
         }
+        has_failed = False
         for step in steps:
             try:
                 self._take(step, view, said)
             except (RayError, OSError) as failure:  # the other steps are independent of this one
-                LOG.warning("group=%s %s: %s", self._options.group, step, failure)
+                has_failed = True
+                self._failures.record(CHANGING, failure)
                 if isinstance(step, plan.Fill):
                     self.notes[step.member_id] = f"{type(failure).__name__}: {failure}"
+        if not has_failed:
+            self._failures.clear(CHANGING)
         self._pace(steps, on_the_way=any(not line.voter for line in view.lines) or not view.committed)
 
     def _pace(self, steps: list[plan.Step], *, on_the_way: bool) -> None:

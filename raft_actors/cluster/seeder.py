@@ -68,8 +68,11 @@ class Seeder:
             "created": False,
             "placement_risks": [],
             "failed": [],
+            "stopped": [],
+            "crashes": {},
+            "failure": None,
             "looks": 0,
-            "looked_in": None,
+            "refusal": None,
             "trouble": trouble,
             "waiting_for": {},
         }

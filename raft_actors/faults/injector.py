@@ -23,7 +23,7 @@ from ray.exceptions import RayError
 
 from raft_actors.client.operation import OperationKind
 from raft_actors.cluster.recorder import count_injector, find_recorder
-from raft_actors.connection import detached, find_actor
+from raft_actors.connection import detached, find_actor, normal_priority, with_variables
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, RaftActorsError
 from raft_actors.faults.fault_log import Fault, FaultLog, Totals
@@ -387,6 +387,7 @@ RayFaultInjector: Any = ray.remote(FaultInjector)
 def injector_actor_options(group: str) -> dict[str, Any]:
     return {
         **detached(faults_name(group), max_restarts=0),  # a restarted injector would have lost its faults
+        **with_variables(normal_priority()),  # a starved injector would begin and end its faults late
         "max_concurrency": 1000,  # all processes wait for news here
         "enable_task_events": False,
     }

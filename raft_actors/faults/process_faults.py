@@ -21,6 +21,7 @@ from raft_actors.cluster.nodes import there
 from raft_actors.connection import find_actor
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, FaultUnanswered, RaftActorsError, TargetGone
+from raft_actors.failures import describe
 from raft_actors.faults.fault_log import Fault, FaultLog
 from raft_actors.faults.node_agent import RayNodeAgent
 from raft_actors.faults.rules import Node, place_of
@@ -328,7 +329,7 @@ class ProcessFaults:
         except ray.exceptions.RayTaskError as failure:
             if isinstance(failure.cause, RaftActorsError):
                 raise failure.cause from None
-            raise
+            raise FaultFailed(f"the machine could not do it: {describe(failure.cause)}") from failure
         except RayError as failure:
             if isinstance(failure, ActorDiedError):  # otherwise the handle keeps the agent and its faults alive
                 self._agents.pop(node_id, None)

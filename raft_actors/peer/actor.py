@@ -28,6 +28,7 @@ from raft_actors.core.effects import TransferEnd, TransferEnded
 from raft_actors.core.events import TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import OperationError, PeerFailed
+from raft_actors.failures import Failures
 from raft_actors.faults.wire import subscribe
 from raft_actors.peer.application_listener import ApplicationListener
 from raft_actors.peer.engine import PENDING_CALLS_MAX
@@ -35,13 +36,14 @@ from raft_actors.peer.environment import PeerOptions, Transport
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.status import PeerDescription, PeerEvent, ProcessRow
 from raft_actors.peer.transport import RayTransport
-from raft_actors.process import end_process, give_memory_back, log_to_stderr, prefer_this_process
+from raft_actors.process import end_process, give_memory_back, log_to_stderr, niceness, prefer_this_process
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import FetchedRecorder, RunClock, boot_id
 from raft_actors.storage.directory import clear_stopped, read_stopped, write_stopped
 from raft_actors.storage.inspection import member_path, peek_identity
 from raft_actors.storage.interface import Storage
+from raft_actors.system import require_calls
 
 LOG: Final = logging.getLogger("raft_actors.peer")
 
@@ -64,19 +66,23 @@ class RayPeer(Peer):
     snapshot_header = ray.method(concurrency_group="snapshots")(Peer.snapshot_header)
     save_snapshot = ray.method(concurrency_group="save")(Peer.save_snapshot)
     ask = ray.method(concurrency_group="ask")(Peer.ask)
+    _member = "?"
+    """The id, for `repr`, which must work at any time."""
 
     def __init__(self, options: PeerOptions) -> None:
         prefer_this_process()
         give_memory_back()
         log_to_stderr()
         self._made_with = options
+        self._member = str(options.member_id)
         self._rows = FetchedRecorder()
-        super().__init__(options, _Node(options, CallRecords(options.member_id, self._rows)))
-        session = ray.get_runtime_context().get_session_name()
-        self._listener = ApplicationListener(listener_address(session, options.group, options.member_id), self.running)
+        retried = Failures(f"group={options.group} member={options.member_id}")
+        super().__init__(options, _Node(options, CallRecords(options.member_id, self._rows), retried), retried=retried)
+        address = listener_address(ray.get_runtime_context().get_session_name(), options.group, options.member_id)
+        self._listener = ApplicationListener(address, self.running, retried)
 
     def __repr__(self) -> str:
-        return f"RaftPeer({self._made_with.member_id})"
+        return f"RaftPeer({self._member})"
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
 
@@ -223,6 +229,7 @@ def _where() -> ProcessRow:
         "pid": os.getpid(),
         "rss_bytes": process.memory_info().rss,
         "cpu_s": cpu.user + cpu.system,
+        "niceness": niceness(),
         "version": __version__,
     }
 
@@ -230,14 +237,16 @@ def _where() -> ProcessRow:
 class _Node:
     """What a peer needs of its node (environment.py)."""
 
-    def __init__(self, options: PeerOptions, records: CallRecords) -> None:
+    def __init__(self, options: PeerOptions, records: CallRecords, retried: Failures) -> None:
         self._records = records
+        self._retried = retried
         self._options = options
         self._opened: DirectoryId | None = None
         """The directory that was opened, if any."""
         self._path = member_path(options.data_dir, options.group, options.member_id)
 
     def open_storage(self) -> Storage:
+        require_calls()
         storage = self._options.open_storage(
             self._path,
             group=self._options.group,
@@ -254,7 +263,7 @@ class _Node:
     def open_transport(self, others: tuple[MemberId, ...], hello: bytes) -> Transport:
         options = self._options
         wire = subscribe(options.group, options.member_id) if options.faults else DIRECT
-        return RayTransport(options.group, others, hello, wire, self._records)
+        return RayTransport(options.group, others, hello, wire, self._records, self._retried)
 
     def stopped_reason(self) -> str | None:
         return read_stopped(self._path) if os.path.isdir(self._path) else None

@@ -22,6 +22,7 @@ from raft_actors.application.ipc_frames import FrameReader, IpcFrame, IpcKind, e
 from raft_actors.application.packing import Malformed
 from raft_actors.application.peer_protocol import decode_slice
 from raft_actors.application.waits import Waits
+from raft_actors.failures import SUCCESSOR_S, Failures
 from raft_actors.peer.environment import ApplyDone
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.runtime import Runtime
@@ -35,6 +36,8 @@ WRITE_TIMEOUT_S: Final = 5.0
 """An application that reads nothing for this long is disconnected; it attaches again when it recovers."""
 CONNECTIONS_MAX: Final = 4
 READ_BYTES: Final = 256 * 1024
+LISTENING: Final = "it cannot listen for its server"
+READING: Final = "it cannot read what its server sends"
 
 
 RunningPeer: TypeAlias = Callable[[], Runtime | peer_protocol.NotReady]
@@ -44,7 +47,8 @@ RunningPeer: TypeAlias = Callable[[], Runtime | peer_protocol.NotReady]
 class ApplicationListener:
     """Listens for as long as the process lives."""
 
-    def __init__(self, address: str, running_peer: RunningPeer) -> None:
+    def __init__(self, address: str, running_peer: RunningPeer, retried: Failures) -> None:
+        self._retried = retried
         self._address = address
         self._running_peer = running_peer
         self._closed = threading.Event()
@@ -62,37 +66,36 @@ class ApplicationListener:
             connection.join(max(0.0, deadline_s - time.monotonic()))
 
     def _listen(self) -> None:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
-            while not self._closed.is_set():
-                try:
+        while not self._closed.is_set():
+            try:
+                with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
                     listener.bind(self._address)
-                    break
-                except OSError:
-                    self._closed.wait(RETRY_S)
-            if self._closed.is_set():
-                return
-            listener.listen(CONNECTIONS_MAX)
-            listener.settimeout(ACCEPT_WAIT_S)
-            while not self._closed.is_set():
-                try:
-                    self._accept(listener.accept()[0])
-                except TimeoutError:
-                    continue
-                except (OSError, RuntimeError):  # out of descriptors or threads; the listener must survive that
-                    self._closed.wait(RETRY_S)
+                    listener.listen(CONNECTIONS_MAX)
+                    listener.settimeout(ACCEPT_WAIT_S)
+                    self._accept_until_closed(listener)
+            except Exception as failure:  # a predecessor holds the address, or descriptors or threads have run out
+                self._retried.record(LISTENING, failure, grace_s=SUCCESSOR_S)
+                self._closed.wait(RETRY_S)
+
+    def _accept_until_closed(self, listener: socket.socket) -> None:
+        while not self._closed.is_set():
+            with contextlib.suppress(TimeoutError):
+                self._accept(listener.accept()[0])
+                self._retried.clear(LISTENING)
 
     def _accept(self, connection: socket.socket) -> None:
         self._connections = [each for each in self._connections if not each.closed]
         if not same_user(connection) or len(self._connections) >= CONNECTIONS_MAX:
             connection.close()
             return
-        self._connections.append(ApplicationConnection(connection, self._running_peer))
+        self._connections.append(ApplicationConnection(connection, self._running_peer, self._retried))
 
 
 class ApplicationConnection:
     """One connection of an application: an `ApplicationLink` (environment.py)."""
 
-    def __init__(self, connection: socket.socket, running_peer: RunningPeer) -> None:
+    def __init__(self, connection: socket.socket, running_peer: RunningPeer, retried: Failures) -> None:
+        self._retried = retried
         self._socket = connection
         self._running_peer = running_peer
         self._calls: Waits[peer_protocol.ApplyAnswer] = Waits()
@@ -155,6 +158,8 @@ class ApplicationConnection:
                     self._take(frame)
         except (OSError, Malformed):
             pass  # whatever it was, this connection is of no use any more
+        except Exception as bug:  # the application connects again, and may meet it again
+            self._retried.record(READING, bug)
         finally:
             self.closed = True
             self._socket.close()

@@ -43,7 +43,9 @@ from raft_actors.errors import (
     PeerFailed,
     StorageError,
     StorageFailed,
+    UnsupportedSystem,
 )
+from raft_actors.failures import SUCCESSOR_S, Failures, describe
 from raft_actors.names import shell_command
 from raft_actors.peer.disk import Writer, close_storage
 from raft_actors.peer.environment import Environment, PeerOptions
@@ -67,17 +69,26 @@ IO_RETRY_S: Final = (1.0, 60.0)
 """First and longest wait after an I/O error while opening."""
 CLOSE_S: Final = 5.0
 """Seconds to wait for the log's final synced mark after a failure."""
+OPENING: Final = "it cannot open its data directory"
 
 
 class Peer:
     """One member's peer. Every method may be called in every state and from any thread."""
 
-    def __init__(self, options: PeerOptions, environment: Environment, *, rng: random.Random | None = None) -> None:
+    def __init__(
+        self,
+        options: PeerOptions,
+        environment: Environment,
+        *,
+        rng: random.Random | None = None,
+        retried: Failures | None = None,
+    ) -> None:
+        """`retried` has the exceptions that the retry loops of this process survive; `describe` reports them."""
         self._options = options
         self._environment = environment
         self._rng = rng or random.Random()
         self.journal = EventJournal(options.group, options.member_id)
-        self._status = PeerStatus(options=options)
+        self._status = PeerStatus(options=options, retried=retried or Failures())
         self._failures: list[str] = []
         self._killed: PeerFailed | None = None
         self._storage: Storage | None = None
@@ -106,6 +117,7 @@ class Peer:
                 return
             except DirectoryLocked as refusal:
                 self._say(str(refusal))
+                self._status.retried.record(OPENING, refusal, grace_s=SUCCESSOR_S)
                 wait_s, lock_wait_s = lock_wait_s, min(lock_wait_s * 2, LOCK_RETRY_S[1])
             except NoDirectory as refusal:
                 self._refuse(refusal)
@@ -113,12 +125,16 @@ class Peer:
             except (StorageFailed, DirectoryNotWritable, OSError) as failure:
                 # Mounted late, or read-only after an error. Retry: the operator who fixes that may not restart us.
                 self._say(f"cannot read or write the data directory, tried again in {io_wait_s:.0f} s: {failure}")
+                self._status.retried.record(OPENING, failure)
                 wait_s, io_wait_s = io_wait_s, min(io_wait_s * 2, IO_RETRY_S[1])
             except StorageError as refusal:
                 self._refuse(refusal)
                 return
+            except UnsupportedSystem as refusal:
+                self._fail(str(refusal), refusal)
+                return
             except Exception as bug:
-                self._fail(f"bring-up: {type(bug).__name__}: {bug}", bug)
+                self._fail(f"bring-up: {describe(bug)}", bug)
                 return
             self._leave.wait(wait_s)
 
@@ -141,6 +157,7 @@ class Peer:
                 return
             self._storage = storage
             self._status.error = None
+            self._status.retried.clear(OPENING)
             self._status.incarnation = storage.recovered.incarnation
             self._status.genesis = storage.recovered.genesis
             if storage.recovered.torn_bytes:

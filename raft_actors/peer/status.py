@@ -23,6 +23,7 @@ from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, Incarnation, MemberId
 from raft_actors.envelopes import Join
+from raft_actors.failures import Failures
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.runtime import Gauges, Runtime
 from raft_actors.recording.recorder import boot_id
@@ -124,6 +125,7 @@ class ProcessRow(TypedDict):
     rss_bytes: int
     cpu_s: float
     """CPU time of its process, user and system."""
+    niceness: int
     version: str
 
 
@@ -136,6 +138,8 @@ class OwnDescription(TypedDict):
     """A value of `PeerState`."""
     error: str | None
     """Why the peer waits or has failed."""
+    failure: str | None
+    """Why the peer has failed, or else the exceptions that repeat in its process."""
     directory_id: DirectoryId | None
     """None until the peer's directory is opened."""
     start_count: int
@@ -190,6 +194,7 @@ class PeerStatus:
     """One peer's lifecycle status. Not thread-safe: the peer guards it with its own lock."""
 
     options: PeerOptions
+    retried: Failures
     state: PeerState = PeerState.STARTING
     error: str | None = None
     """What the peer waits for, or why it failed."""
@@ -210,6 +215,7 @@ class PeerStatus:
             "member_id": self.options.member_id,
             "state": self._state_now(running).value,
             "error": self.error,
+            "failure": self.error if self.state is PeerState.FAILED else self.retried.repeated(),
             "directory_id": self.incarnation.directory_id if self.incarnation else self.unopened,
             "start_count": self.incarnation.start_count if self.incarnation else 0,
             "uptime_s": round(time.monotonic() - self.started_s, 1),

@@ -18,6 +18,7 @@ from ray.exceptions import ActorDiedError, RayError
 from raft_actors.connection import Wire, call_with_bytes, find_actor
 from raft_actors.core.types import MemberId
 from raft_actors.envelopes import headline
+from raft_actors.failures import Failures
 from raft_actors.lookups import Lookups
 from raft_actors.names import peer_name
 from raft_actors.peer.environment import Done, Fetched, SliceLost
@@ -28,6 +29,7 @@ _RAFTS_OWN: Final = frozenset({"append_entries", "request_vote", "install_snapsh
 LOOKUP_RETRY_S: Final = (0.05, 1.0)
 """First and longest wait between lookups of a name that is not there."""
 CLOSE_S: Final = 0.2
+LOOKING_UP: Final = "it cannot look up the other members"
 
 
 def _slice_answered(done: Callable[[Fetched], None], answer: tuple[bytes, Any] | None) -> None:
@@ -50,10 +52,17 @@ class RayTransport:
     """Calls to the other peers of a group: a `Transport` (environment.py)."""
 
     def __init__(
-        self, group: str, others: tuple[MemberId, ...], hello: bytes, wire: Wire, records: CallRecords
+        self,
+        group: str,
+        others: tuple[MemberId, ...],
+        hello: bytes,
+        wire: Wire,
+        records: CallRecords,
+        retried: Failures,
     ) -> None:
         """`hello` is sent once to each of `others`. Closing the transport also closes `wire`."""
         self._records = records
+        self._retried = retried
         self._group = group
         self._wire = wire
         self._hello = hello
@@ -135,14 +144,12 @@ class RayTransport:
         with self._lock:
             missing = sorted(self._missing)
         for member_id in missing:
-            self._resolve(member_id)
+            with self._retried.attempt(LOOKING_UP):  # a failed lookup must not prevent the others
+                self._resolve(member_id)
         return not self._missing
 
     def _resolve(self, member_id: MemberId) -> None:
-        try:
-            handle = find_actor(peer_name(self._group, member_id))
-        except Exception:  # a failed lookup must not prevent the others
-            return
+        handle = find_actor(peer_name(self._group, member_id))
         if handle is None:
             return
         with self._lock:

@@ -24,6 +24,7 @@ from typing import Any, BinaryIO, Final, Self
 
 from raft_actors._version import __version__
 from raft_actors.errors import DaemonFailed, InvalidName
+from raft_actors.process import cpu_count
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import RowBuffer, RunClock, RunExists
 from raft_actors.recording.schema import RUN_FORMAT, Row
@@ -228,7 +229,7 @@ def _opening_meta(name: str, facts: RunFacts, clock: RunClock) -> dict[str, Any]
         "name": name,
         "closed": False,
         **described,
-        "cpu_count": len(os.sched_getaffinity(0)),
+        "cpu_count": cpu_count(),
         "host": socket.gethostname(),
         **asdict(clock),
     }

@@ -8,27 +8,31 @@ from __future__ import annotations
 import os
 import re
 import shutil
-from collections.abc import Mapping
+import tempfile
+from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from raft_actors.core.entries import Configuration
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId
-from raft_actors.errors import StorageError
+from raft_actors.errors import StorageError, UnsupportedSystem
+from raft_actors.failures import describe
 from raft_actors.storage.directory import (
     IDENTITY,
     LOCK,
     SEGMENT_SUFFIX,
     SNAPSHOT_SUFFIX,
+    named_os_errors,
     open_data_directory,
     read_identity,
     read_stopped,
 )
-from raft_actors.storage.files import Files, closed_after
-from raft_actors.storage.protection import is_refused
+from raft_actors.storage.files import CREATE_NEW, Files, closed_after, write_all
+from raft_actors.storage.protection import check_place, is_refused
 from raft_actors.storage.records import SEGMENT_HEADER, SYNCED_MARK, record_kinds
-from raft_actors.storage.recovery import recover
+from raft_actors.storage.recovery import RecoveredLog, recover
 
 HOME_VARIABLE: Final = "RAFT_ACTORS_HOME"
 DATA_DIR_DEFAULT: Final = "~/.raft_actors"
@@ -59,6 +63,39 @@ def root_without(variables: Mapping[str, str], data_dir: str | None) -> str | No
     """Returns the data root with `variables` expanded, for processes that lack them. Each node expands the rest."""
     root = variables.get(HOME_VARIABLE) if data_dir is None else data_dir
     return root and _VARIABLE.sub(lambda found: variables.get(found[1].strip("{}"), found[0]), root)
+
+
+def try_place(path: str, *, allow_unsafe_data_dir: bool, files: Files) -> None:
+    """Checks that members could keep their directories below `path`, which need not exist. Leaves nothing there.
+
+    Raises what opening a directory would (`StorageError`), and `UnsupportedSystem` if the file system or this Python
+    lacks one of the storage's calls. A member makes its first hard link at a restart, which is too late to find out.
+    """
+    with named_os_errors(path):
+        real = files.real_path(path)
+        check_place(files, real, allow_unsafe_data_dir)
+        existing = next(each for each in (Path(real), *Path(real).parents) if each.is_dir())
+        with (
+            tempfile.TemporaryDirectory(dir=existing, prefix=".raft-actors-") as scratch,
+            closed_after(files, files.open_directory(scratch)) as directory,
+            closed_after(files, files.open(directory, LOCK, CREATE_NEW)) as file,
+        ):
+            write_all(files, file, b"\n", 0)
+            needs: dict[str, Callable[[], object]] = {
+                "flock": lambda: files.lock(file),
+                "fdatasync": lambda: files.sync_data(file),
+                "fsync of a directory": lambda: files.sync(directory),
+                "hard links": lambda: files.link(directory, LOCK, IDENTITY),
+                "fstatvfs": lambda: files.room(directory),
+            }
+            for need, attempt in needs.items():
+                try:
+                    attempt()
+                except (AttributeError, OSError) as failure:
+                    raise UnsupportedSystem(
+                        f"members need {need}, which does not work in {existing} ({describe(failure)}): give a "
+                        "data_dir on another file system, or allow it in the container's security profile"
+                    ) from failure
 
 
 def member_directories(data_dir: str | None, group: str) -> list[MemberId]:
@@ -145,6 +182,9 @@ class Holds:
     last: EntryId
     """Id of its last entry."""
     snapshot_index: LogIndex
+    configuration: Configuration | None = None
+    settings: bytes | None = None
+    """The configuration in force, and the settings of the state machine; None without a cluster."""
     stopped: str | None
     """Why its member must not run by itself, if a STOPPED file says so."""
 
@@ -162,8 +202,18 @@ def look_into(path: str, *, group: str, member_id: MemberId) -> Holds:
             cluster=None if log.state.genesis is None else log.state.genesis.cluster_id.hex(),
             last=log.state.last,
             snapshot_index=LogIndex(0) if snapshot is None else snapshot.last.index,
+            configuration=_in_force(log),
+            settings=None if log.state.genesis is None else log.state.genesis.settings,
             stopped=read_stopped(path),
         )
+
+
+def _in_force(log: RecoveredLog) -> Configuration | None:
+    """Returns the newest configuration of the log, else of its snapshot, else of its genesis (dissertation §4.1)."""
+    genesis, snapshot = log.state.genesis, log.snapshots.meta
+    in_the_log = (entry.payload for entry in reversed(log.state.entries) if isinstance(entry.payload, Configuration))
+    base = snapshot or genesis
+    return next(in_the_log, None if base is None else base.configuration)
 
 
 def delete_directory(path: str, *, group: str, member_id: MemberId) -> bool:

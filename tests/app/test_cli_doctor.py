@@ -25,6 +25,7 @@ WELL: dict[str, Any] = {
     "member": 1,
     "state": "running",
     "error": None,
+    "failure": None,
     "data": "/d/1",
     "peer_ms": 1.0,
     "server_ms": 1.0,
@@ -38,6 +39,7 @@ class TestTroubles:
 
     def test_each_thing_that_is_wrong_with_a_member_is_a_sentence(self) -> None:
         assert member_troubles(WELL | {"state": "failed", "error": "damage"}) == ["member 1: it is failed: damage"]
+        assert member_troubles(WELL | {"failure": "its server cannot attach"}) == ["member 1: its server cannot attach"]
         assert "deleted or moved" in member_troubles(WELL | {"data": None})[0]
         assert "server does not answer" in member_troubles(WELL | {"server_ms": None})[0]
         silent = {"state": "unreachable", "error": "its node is gone", "peer_ms": None, "data": None}

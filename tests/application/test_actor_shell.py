@@ -133,6 +133,37 @@ class TestAttaching:
         story(told, factory)
 
 
+class TestFailuresThatRepeat:
+    """Each loop that survives an exception shows it in `status`."""
+
+    @staticmethod
+    def reported(sentence: str) -> None:
+        async def told(pair: Pair) -> None:
+            await until(lambda: sentence in str(pair.actor._failures.repeated()))
+            assert sentence in str((await pair.actor.status())["failure"])
+
+        story(told)
+
+    @staticmethod
+    def planted(*_: object) -> None:
+        raise PermissionError("planted")
+
+    def test_a_socket_that_cannot_be_used(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(actor_module, "SUCCESSOR_S", 0.01)
+        monkeypatch.setattr(actor_module.PeerLink, "connect", self.planted)
+        self.reported("its server cannot reach the socket of its peer: PermissionError: planted")
+
+    def test_a_task_that_should_run_for_ever(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(actor_module, "RUN_AGAIN_S", 0.001)
+        monkeypatch.setattr(actor_module.PeerEnd, "know_others_for_ever", self.planted)
+        self.reported("a task of its server fails: PermissionError: planted")
+
+    def test_a_timer(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(actor_module, "IDLE_S", 0.001)
+        monkeypatch.setattr(actor_module, "freeze_what_lasts", self.planted)
+        self.reported("a task of its server fails: PermissionError: planted")
+
+
 class TestCommands:
     def test_a_batch_is_one_proposal_and_has_one_answer(self) -> None:
         async def told(pair: Pair) -> None:

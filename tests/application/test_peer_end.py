@@ -144,7 +144,7 @@ def test_a_peer_whose_socket_is_open_is_not_polled(
 ) -> None:
     """An idle member pays nothing for the watch."""
     polls: list[object] = []
-    monkeypatch.setattr("psutil.Process.is_running", lambda process: polls.append(process))
+    monkeypatch.setattr("psutil.Process.is_running", lambda process: not polls.append(process))
 
     async def told(end: PeerEnd) -> None:
         socket_closed = asyncio.Event()

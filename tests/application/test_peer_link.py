@@ -78,7 +78,8 @@ def on_a_loop(story: Coroutine[Any, Any, None]) -> None:
 class TestConnecting:
     def test_nobody_listens(self) -> None:
         async def story() -> None:
-            assert await PeerLink.connect(fresh_address(), Application()) is None
+            with pytest.raises(ConnectionRefusedError):
+                await PeerLink.connect(fresh_address(), Application())
 
         on_a_loop(story())
 
@@ -87,7 +88,8 @@ class TestConnecting:
 
         async def story() -> None:
             with FakePeer() as listening:
-                assert await PeerLink.connect(listening.address, Application()) is None
+                with pytest.raises(PermissionError, match="another user listens"):
+                    await PeerLink.connect(listening.address, Application())
                 peer = await listening.accept()
                 assert await peer.ended()
 

@@ -25,7 +25,9 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     (
         "raft_actors.errors",
         "raft_actors.names",
+        "raft_actors.failures",
         "raft_actors.process",
+        "raft_actors.system",
         "raft_actors.config",
         "raft_actors.codec",
         "raft_actors.envelopes",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import logging
 import os
-import secrets
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -415,17 +414,6 @@ class TestDirectoriesThatCannotBeUsed:
         holder.close()
         with kv.start(group_name) as store:  # it was waiting for just that
             store.put("k", 1, if_version=0)
-
-    def test_tmpfs(self, group_name: str) -> None:
-        if not Path("/dev/shm").is_dir():
-            pytest.skip("no tmpfs here")
-        root = Path("/dev/shm") / f"raft-actors-{secrets.token_hex(4)}"
-        with pytest.raises(StartTimeout):
-            kv.start(group_name, members=1, data_dir=str(root), config=CONFIG, start_timeout_s=1)
-        (member,) = eventually(lambda: all_failed(group_name, 1))
-        assert "tmpfs" in str(member.error)
-        assert "allow_unsafe_data_dir=True" in str(member.error)
-        assert not root.exists()
 
 
 def all_failed(group: str, count: int) -> list[MemberStatus]:

@@ -51,6 +51,12 @@ def test_no_two_members_share_a_claim() -> None:
     assert {group["replicas"] for group in GROUPS} == {1}
 
 
+def test_members_run_at_normal_priority() -> None:
+    for group in GROUPS:
+        (container,) = group["template"]["spec"]["containers"]
+        assert {"name": "RAY_worker_niceness", "value": "0"} in container["env"]
+
+
 def test_the_data_lies_on_the_volume() -> None:
     for group in GROUPS:
         (container,) = group["template"]["spec"]["containers"]

@@ -14,10 +14,11 @@ import pytest
 from raft_actors.cluster import keeper
 from raft_actors.cluster.keeper import Keeper
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
-from raft_actors.cluster.plan import ALIVE, failed_for_good, newest_configuration, of_the_present_cluster, record_of
+from raft_actors.cluster.plan import ALIVE, blocking_failures, newest_configuration, of_the_present_cluster, record_of
 from raft_actors.codec import cluster_id_of, decode_genesis, encode_genesis, successor_cluster_id
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import VACANT, DirectoryId, MemberId
+from raft_actors.errors import NothingToResume
 from tests.keeper.options import options_of
 from tests.rig.disks import directory_id
 
@@ -213,10 +214,10 @@ class TestWhatMustExist:
         looking._reports = [
             NodeReport(node=RayNode(node_id="n", address="ten", labels={}), found=(), trouble=None, place="/d")
         ]
-        with pytest.raises(RuntimeError, match="no data"):
+        with pytest.raises(NothingToResume, match="no data"):
             looking.look()
         assert looking.handed == {}
-        assert looking.progress()["looked_in"] == ["ten:/d"]
+        assert looking.progress()["refusal"][1].looked_in == ["ten:/d"]
 
     @pytest.mark.parametrize("holds", [True, False])
     def test_members_are_made_only_where_there_is_data(self, monkeypatch: pytest.MonkeyPatch, holds: bool) -> None:
@@ -226,10 +227,10 @@ class TestWhatMustExist:
         monkeypatch.setattr(looking._actors, "create", lambda member_id, _: made.append(member_id))
         looking.lies_there = {MEMBERS[1]: directory_id(1)}
         looking.holds = holds
-        with contextlib.suppress(RuntimeError):
+        with contextlib.suppress(NothingToResume):
             looking._begin({})
         assert made == ([MEMBERS[1]] if holds else [])
-        assert (looking.progress()["looked_in"] is None) == holds
+        assert (looking.progress()["refusal"] is None) == holds
 
 
 class TestWhoFailed:
@@ -239,25 +240,31 @@ class TestWhoFailed:
 
     @staticmethod
     def failed(number: int, wipes: int = 0, *, for_good: bool = True) -> dict[str, Any]:
-        return {**empty(number, wipes), "state": "failed", "error": "its disk is full of holes", "for_good": for_good}
+        why = "its disk is full of holes"
+        return {**empty(number, wipes), "state": "failed", "error": why, "failure": why, "for_good": for_good}
 
     def test_a_majority_of_the_voters_is_needed(self) -> None:
         said = {MEMBERS[0]: self.failed(0), MEMBERS[1]: holding(1, ALL), MEMBERS[2]: None}
-        assert failed_for_good(said, self.VOTERS, 3) == [], "the third may come"
+        assert blocking_failures(said, (), self.VOTERS, 3) == [], "the third may come"
         said[MEMBERS[2]] = self.failed(2)
-        assert failed_for_good(said, self.VOTERS, 3) == [0, 2]
-        assert failed_for_good(said, None, 3) == [0, 2], "also while nobody knows the group's record"
+        assert blocking_failures(said, (), self.VOTERS, 3) == [0, 2]
+        assert blocking_failures(said, (), None, 3) == [0, 2], "also while nobody knows the group's record"
 
-    def test_who_comes_back_by_itself_has_not_failed(self) -> None:
-        """Its process ends, and starts again; or another directory than the one that counts is in its place."""
-        for other in (self.failed(2, for_good=False), self.failed(2, 1)):
+    def test_who_only_waits_or_is_on_another_directory_has_not_failed(self) -> None:
+        waits = {**empty(2), "state": "starting", "error": "its directory is in use", "failure": None}
+        for other in (waits, self.failed(2, 1)):
             said = {MEMBERS[0]: self.failed(0), MEMBERS[1]: holding(1, ALL), MEMBERS[2]: other}
-            assert failed_for_good(said, self.VOTERS, 3) == []
+            assert blocking_failures(said, (), self.VOTERS, 3) == []
+
+    def test_who_fails_again_and_again_or_cannot_say_so_has_failed(self) -> None:
+        said = {MEMBERS[0]: self.failed(0, for_good=False), MEMBERS[1]: holding(1, ALL)}
+        assert blocking_failures(said, (), self.VOTERS, 3) == []
+        assert blocking_failures(said, [MEMBERS[2]], self.VOTERS, 3) == [0, 2]
 
     def test_a_new_group_needs_all(self) -> None:
         said = {MEMBERS[0]: self.failed(0), MEMBERS[1]: empty(1)}
-        assert failed_for_good(said, None, 3) == [], "the third may hold the group's data"
-        assert failed_for_good({**said, MEMBERS[2]: empty(2)}, None, 3) == [0]
+        assert blocking_failures(said, (), None, 3) == [], "the third may hold the group's data"
+        assert blocking_failures({**said, MEMBERS[2]: empty(2)}, (), None, 3) == [0]
 
     def test_the_keeper_says_so_until_it_sees_them_again(self) -> None:
         looking = HandDriven({number: self.failed(number) for number in MEMBERS})

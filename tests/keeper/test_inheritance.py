@@ -142,11 +142,28 @@ def test_what_looks_for_data_has_its_nodes_variables(monkeypatch: pytest.MonkeyP
 def test_a_peer_keeps_its_data_where_it_is_looked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """The members' environment may have another $HOME, in which `~` would be another place."""
     made: dict[str, dict[str, Any]] = {}
+    monkeypatch.setattr(actors, "niceness", lambda: 0)
     monkeypatch.setattr("raft_actors.cluster.nodes.inherited_environment", lambda: {"env_vars": {"HOME": "/members"}})
     monkeypatch.setattr(actors, "_created", lambda _, options, *__: made.setdefault(options["name"], options))
     actors.Actors(options_of(1)).create(MemberId(0), pin_to_address("a"))
     assert made["raft:g:peer:0"]["runtime_env"] == own_variables()["runtime_env"]
     assert "runtime_env" not in made["raft:g:server:0"]
+
+
+@pytest.mark.parametrize(
+    ("keepers", "named", "asked"), [(15, None, True), (0, None, False), (5, {"RAY_worker_niceness": "5"}, False)]
+)
+def test_members_ask_for_normal_priority_where_ray_would_lower_it(
+    monkeypatch: pytest.MonkeyPatch, keepers: int, named: dict[str, str] | None, asked: bool
+) -> None:
+    """Unless the store's own runtime environment names a niceness, which they inherit."""
+    made: list[dict[str, Any]] = []
+    monkeypatch.setattr(actors, "niceness", lambda: keepers)
+    monkeypatch.setattr(connection, "inherited_environment", lambda: {"env_vars": named})
+    monkeypatch.setattr(actors, "_created", lambda _, options, *__: made.append(options))
+    actors.Actors(options_of(1)).create(MemberId(0), pin_to_address("a"))
+    expected = {"env_vars": {"RAY_worker_niceness": "0"}} if asked else None
+    assert [options.get("runtime_env") for options in made] == [expected] * 2
 
 
 def test_code_that_is_installed_nowhere_is_warned_of(

@@ -11,6 +11,7 @@ from raft_actors.cluster import metrics
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.metrics import METRICS, MetricsExport, samples
 from raft_actors.core.types import MemberId
+from raft_actors.failures import Failures
 
 REQUESTS = {"counts": [0, 2, *[0] * 10, 1], "seconds": 7.5, "operations": 40}
 
@@ -60,7 +61,7 @@ def test_counters_rise_by_what_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
     risen: list[float] = []
     monkeypatch.setattr(Counter, "inc", lambda self, value, tags: risen.append(value))
     monkeypatch.setattr(Gauge, "set", lambda self, value, tags: pytest.fail("a counter"))
-    export = MetricsExport("g")
+    export = MetricsExport("g", Failures())
     for value in (100, 105, 105, 3):  # the last one is of a process that has just begun
         export.take("raft_log_syncs_total", {"member": "0"}, value)
     assert risen == [5, 3]
@@ -77,7 +78,7 @@ def test_a_look_that_fails_is_followed_by_others(monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(metrics, "PERIOD_S", 0.001)
     monkeypatch.setattr(metrics, "members_with_actors", members_with_actors)
-    export = MetricsExport("g")
+    export = MetricsExport("g", Failures())
     export.start()
     export._thread.join(20.0)
     assert looks == ["g"] * 3

@@ -14,6 +14,7 @@ from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.reconciler import Reconciler
 from raft_actors.core.events import AddMember, ChangeRequested, Promote, RemoveMember
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
+from raft_actors.failures import Failures
 from raft_actors.peer.membership import MemberLine, Membership
 from tests.keeper.options import options_of
 from tests.rig.disks import directory_id
@@ -43,7 +44,7 @@ class Played(Actors):
         """Directories that belong to the group, or did."""
         self.fresh = 0
         options = options_of(len(nodes), replace_after_s=REPLACE_AFTER_S)
-        self.reconciler = Reconciler(options, self)
+        self.reconciler = Reconciler(options, self, Failures())
 
     @staticmethod
     def voter(number: int, directory: DirectoryId) -> MemberLine:

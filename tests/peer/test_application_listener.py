@@ -27,6 +27,7 @@ from raft_actors.application.peer_protocol import (
 from raft_actors.application.slices import Slice
 from raft_actors.core.entries import Command, Entry
 from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.failures import Failures
 from raft_actors.peer import application_listener
 from raft_actors.peer.application_listener import ApplicationConnection, ApplicationListener
 from raft_actors.peer.effect_runner import DIRECT_BYTES_MAX
@@ -118,7 +119,7 @@ class House:
     def __init__(self) -> None:
         self.host = Host()
         self.address = fresh_address()
-        self.listener = ApplicationListener(self.address, self.host.running)
+        self.listener = ApplicationListener(self.address, self.host.running, Failures())
         self._clients: list[Client] = []
 
     def connect(self) -> Client:
@@ -288,7 +289,7 @@ class TestEntries:
 
         here, there = socket.socketpair()
         host, client = Host(), Client(there)
-        connection = ApplicationConnection(Silent(fileno=here.detach()), host.running)
+        connection = ApplicationConnection(Silent(fileno=here.detach()), host.running, Failures())
         client.send(IpcKind.READ, 1)
         assert host.asked.get(timeout=LONG_S) == ("reads", 1)
         client.close()
@@ -376,7 +377,7 @@ class TestLife:
             application_listener, "threading", SimpleNamespace(**{**vars(threading), "Event": Impatient})
         )
         host = Host()
-        waiting = ApplicationListener(address, host.running)
+        waiting = ApplicationListener(address, host.running, Failures())
         with closing(waiting):
             assert tried.wait(LONG_S)
             predecessor.close()
@@ -385,11 +386,19 @@ class TestLife:
                 visitor.sendall(encode_frame(IpcKind.READ, 1, b""))
                 assert host.asked.get(timeout=LONG_S) == ("reads", 1)
 
+    def test_a_name_that_stays_taken_is_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(application_listener, "RETRY_S", 0.001)
+        monkeypatch.setattr(application_listener, "SUCCESSOR_S", 0.01)
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as predecessor:
+            predecessor.bind(address := fresh_address())
+            with closing(ApplicationListener(address, Host().running, failures := Failures())):
+                wait_for(lambda: "it cannot listen for its server: OSError" in str(failures.repeated()))
+
     def test_closing_it_while_it_waits_for_the_name_ends_it(self) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as predecessor:
             address = fresh_address()
             predecessor.bind(address)
-            ApplicationListener(address, Host().running).close(LONG_S)
+            ApplicationListener(address, Host().running, Failures()).close(LONG_S)
         assert threads() == []
 
     def test_closing_it_ends_every_connection_and_leaves_no_thread(self, house: House) -> None:

@@ -7,7 +7,7 @@ from typing import get_type_hints
 from raft_actors.peer.status import PeerDescription, PeerRow
 from tests.peer.node import QUICK, Begin, Node, genesis, wait_for_state
 
-WHERE = {"node_id", "node", "pid", "rss_bytes", "cpu_s", "version"}
+WHERE = {"node_id", "node", "pid", "rss_bytes", "cpu_s", "niceness", "version"}
 """Added by the actor."""
 
 

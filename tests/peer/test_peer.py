@@ -111,6 +111,20 @@ class TestBringUp:
         wait_for_state(peer, "uninitialised")
         assert peer.describe()["error"] is None
 
+    @pytest.mark.usefixtures("quick_retries")
+    @pytest.mark.parametrize("refusal", [DirectoryLocked("held by process 4711"), StorageFailed("the disk is full")])
+    def test_a_refusal_that_repeats_is_a_failure_until_the_directory_opens(
+        self, begin: Begin, monkeypatch: pytest.MonkeyPatch, refusal: StorageError
+    ) -> None:
+        monkeypatch.setattr(peer_module, "SUCCESSOR_S", 0.01)
+        node = Node()
+        node.refusing = refusal
+        peer = begin(node)
+        wait_for(lambda: peer.describe()["failure"] == f"it cannot open its data directory: {refusal}")
+        node.refusing = None
+        wait_for_state(peer, "uninitialised")
+        assert peer.describe()["failure"] is None
+
     def test_waits_for_the_lock_grow_to_a_third_second(self, begin: Begin, monkeypatch: pytest.MonkeyPatch) -> None:
         waits = recorded_waits(monkeypatch)
         node = Node()

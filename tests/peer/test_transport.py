@@ -13,6 +13,7 @@ import raft_actors.connection
 from raft_actors.application.slices import SLICE, describe
 from raft_actors.connection import DIRECT, PIECE_BYTES
 from raft_actors.core.types import EntryId, MemberId
+from raft_actors.failures import Failures
 from raft_actors.peer import transport
 from raft_actors.peer.environment import Fetched, SliceLost
 from raft_actors.peer.transport import RayTransport, _slice_answered
@@ -49,7 +50,7 @@ class TestASliceOfAnotherPeer:
         dead = SimpleNamespace(remote=lambda _: SimpleNamespace(future=lambda: ended(ActorDiedError())))
         actor = SimpleNamespace(hello=greeted, read_snapshot=dead)
         monkeypatch.setattr(transport, "find_actor", lambda name: looked_up.put(name) or actor)
-        peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, CallRecords(0, NullRecorder()))
+        peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, CallRecords(0, NullRecorder()), Failures())
         looked_up.get(timeout=20.0)
         told: Queue[Fetched] = Queue()
         while looked_up.empty():  # a handle that is of no use any more is looked up again
@@ -83,7 +84,7 @@ def test_whatever_ray_raises_members_are_found_in_the_end(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(raft_actors.connection, "ray", SimpleNamespace(get_actor=get_actor))
     monkeypatch.setattr(transport, "LOOKUP_RETRY_S", (0.001, 0.001))
-    peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, CallRecords(0, NullRecorder()))
+    peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, CallRecords(0, NullRecorder()), Failures())
     assert greeted.get(timeout=20.0) == b"hello"
     peers.close()
 
@@ -98,7 +99,7 @@ def test_no_argument_is_so_large_that_ray_puts_it_into_its_object_store(monkeypa
 
     actor = SimpleNamespace(hello=SimpleNamespace(remote=remote), append_entries=SimpleNamespace(remote=remote))
     monkeypatch.setattr(transport, "find_actor", lambda name: actor)
-    peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, CallRecords(0, NullRecorder()))
+    peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, CallRecords(0, NullRecorder()), Failures())
     assert sent.get(timeout=20.0) == (b"hello",)
     for size_bytes in (0, 1, PIECE_BYTES, 5 * PIECE_BYTES + 1):
         message = bytes(range(251)) * (size_bytes // 251 + 1)

@@ -1,0 +1,89 @@
+"""Judges a start before its first member exists, so that a refusal starts nothing. Pure.
+
+Never:  inspecting nodes (nodes.py), creating members (keeper.py), failures of members that exist (plan.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from raft_actors.cluster import placement
+from raft_actors.cluster.nodes import NodeReport, RayNode
+from raft_actors.cluster.options import GroupOptions, RunningOptions, differences
+from raft_actors.core.configuration import majority
+from raft_actors.core.types import MemberId
+from raft_actors.errors import NothingToResume, OptionsDiffer, StartFailed
+from raft_actors.storage.inspection import Holds
+
+
+def nothing_to_resume(group: str, reports: Sequence[NodeReport]) -> NothingToResume:
+    """The refusal of `must_exist` where these nodes hold no data."""
+    looked_in = sorted({f"{report.node.address}:{report.place}" for report in reports})
+    return NothingToResume(
+        f"group {group!r} has no data on any live node (looked in {', '.join(looked_in)}): look at the name, data_dir "
+        "and $RAFT_ACTORS_HOME, and whether all disks are mounted and all nodes have joined; to begin an empty one, "
+        "leave must_exist out",
+        looked_in=looked_in,
+    )
+
+
+def first_nodes(options: GroupOptions, reports: Sequence[NodeReport]) -> dict[MemberId, RayNode]:
+    """The node of each member of a new group; a member whose labels no node has yet is left out."""
+    pins = {
+        member_id: placement.first_pin(member_id, options.placement, reports)
+        for member_id in map(MemberId, range(options.members))
+    }
+    return {
+        member_id: report.node
+        for member_id, pin in pins.items()
+        for report in reports
+        if report.answered and placement.takes(report.node, pin)
+    }
+
+
+def unfit_nodes(group: str, nodes: Mapping[MemberId, RayNode], unfit: Mapping[str, str]) -> StartFailed:
+    """The refusal of a new group whose members cannot run on their nodes. `unfit`: the reasons, by node address."""
+    addresses: dict[str, list[str]] = {}
+    for address, why in sorted(unfit.items()):
+        addresses.setdefault(why, []).append(address)
+    reasons = "; ".join(f"on {', '.join(where)}, {why}" for why, where in addresses.items())
+    return StartFailed(
+        f"group {group!r} was not started: {reasons}",
+        waiting_for={int(member_id): unfit[node.address] for member_id, node in nodes.items() if node.address in unfit},
+    )
+
+
+def directories_with_data(reports: Sequence[NodeReport]) -> list[placement.Held]:
+    """Each directory that is not empty, once: the raylets of one machine see the same directories."""
+    held = ((report.node, found) for report in reports for found in report.found if not found.empty)
+    return list({found.inode or found.path: (node, found) for node, found in held}.values())
+
+
+def judge_data(
+    options: GroupOptions, contents: Sequence[Holds | str], reports: Sequence[NodeReport]
+) -> OptionsDiffer | str | None:
+    """Compares the options that the starter named with stopped data. Returns a refusal, a reason to wait, or None.
+
+    A minority of the directories may be stale, as a removed member's is, and could not start the group anyway. So its
+    word refuses nothing. Unreadable data and data of several clusters are left to the members, which say what is wrong.
+    """
+    readable = [each for each in contents if isinstance(each, Holds) and each.cluster is not None]
+    if len({each.cluster for each in readable}) != 1:
+        return None
+    newest = max(readable, key=lambda each: each.last)
+    assert newest.configuration is not None, "a directory of a cluster has a configuration"
+    stored: RunningOptions = {"members": len(newest.configuration.members), "settings": (newest.settings or b"").hex()}
+    lines = differences(options.expected, stored, "stored")
+    if not lines:
+        return None
+    voters = newest.configuration.voters()
+    present = [line for line in voters if placement.where_it_lies(line.directory_id, line.member_id, reports)]
+    if len(present) < majority(len(voters)):
+        return f"the data found so far has other options ({'; '.join(lines)}), and most of it is on no live node"
+    cure = "leave them out to resume it, or give another name or data_dir for a new group"
+    if options.expected.get("members", stored["members"]) != stored["members"]:
+        cure += "; `raft-kv member add` and `raft-kv member remove` change its members while it runs"
+    return OptionsDiffer(
+        f"group {options.group!r} was not started: its data has other options ({'; '.join(lines)}); {cure}",
+        differences=lines,
+    )

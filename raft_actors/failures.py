@@ -1,0 +1,112 @@
+"""The exceptions that a member's or a keeper's retry loops meet again and again.
+
+Never:  what follows from them (cluster/plan.py, cluster/lifecycle.py).
+
+A loop that survives every exception can hide one for ever. So each such loop records its exceptions here, and the
+process reports those that repeat in its answer to `status`. From there they reach `start`, `status` and `doctor`.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from raft_actors.errors import RaftActorsError
+
+LOG: Final = logging.getLogger("raft_actors")
+
+REPEATS_MIN: Final = 3
+"""An activity that has failed less often than this may only have met a restart."""
+FORGET_S: Final = 90.0
+"""Seconds without a further exception after which an activity counts as well. No loop pauses this long."""
+SUCCESSOR_S: Final = 5.0
+"""Grace for a lock or an address that an ending process still holds, or that a starting one has yet to take."""
+
+
+def describe(failure: BaseException) -> str:
+    """Returns the exception in one line. Our own errors are sentences that need no type in front."""
+    text = " ".join(str(failure).split())
+    return text if isinstance(failure, RaftActorsError) else f"{type(failure).__name__}: {text}".removesuffix(": ")
+
+
+def last_line(failure: object) -> str:
+    """The last line of a failure of Ray's, without the traceback in front."""
+    return str(failure).strip().rpartition("\n")[2]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Streak:
+    """One activity's exceptions since its last success."""
+
+    sentence: str
+    count: int
+    first_s: float
+    last_s: float
+    grace_s: float
+
+
+class Failures:
+    """The failing activities of one process. Any thread may call any method.
+
+    An activity is a fixed phrase, such as "its server cannot attach", so their number is bounded.
+    """
+
+    def __init__(self, subject: str = "", clock_s: Callable[[], float] = time.monotonic) -> None:
+        """`subject` begins each log line, as in "group=jobs member=0"."""
+        self._subject = subject
+        self._clock_s = clock_s
+        self._streaks: dict[str, _Streak] = {}
+        self._lock = threading.Lock()
+
+    def record(self, activity: str, failure: BaseException, *, grace_s: float = 0.0) -> None:
+        """Counts one more exception of `activity`, and logs it unless it equals the one before.
+
+        grace_s: the exception is expected for this many seconds, and is neither reported nor given a traceback.
+        """
+        sentence, now_s = f"{activity}: {describe(failure)}", self._clock_s()
+        with self._lock:
+            before = self._streaks.get(activity)
+            if before is not None and now_s - before.last_s > FORGET_S:
+                before = None
+            count, first_s = (1, now_s) if before is None else (before.count + 1, before.first_s)
+            self._streaks[activity] = _Streak(
+                sentence=sentence, count=count, first_s=first_s, last_s=now_s, grace_s=grace_s
+            )
+        if before is None or before.sentence != sentence:
+            is_foreseen = grace_s or isinstance(failure, RaftActorsError)
+            level = logging.INFO if grace_s else logging.WARNING
+            LOG.log(level, "%s %s", self._subject, sentence, exc_info=None if is_foreseen else failure)
+
+    def clear(self, activity: str) -> None:
+        """Notes that `activity` has succeeded."""
+        with self._lock:
+            self._streaks.pop(activity, None)
+
+    @contextmanager
+    def attempt(self, activity: str) -> Iterator[None]:
+        """One attempt at `activity`: records and swallows its exception, or notes its success."""
+        try:
+            yield
+        except Exception as failure:
+            self.record(activity, failure)
+        else:
+            self.clear(activity)
+
+    def repeated(self) -> str | None:
+        """Returns the newest exception of each activity that keeps failing, or None."""
+        now_s = self._clock_s()
+        with self._lock:
+            streaks = list(self._streaks.values())
+        sentences = (
+            streak.sentence
+            for streak in streaks
+            if streak.count >= REPEATS_MIN
+            and streak.last_s - streak.first_s >= streak.grace_s
+            and now_s - streak.last_s <= FORGET_S
+        )
+        return "; ".join(sentences) or None

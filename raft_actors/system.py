@@ -1,0 +1,72 @@
+"""What members need of the operating system and of Python's build, tried once before they rely on it.
+
+Never:  calls that have a fallback (they stay with their caller), the disk (storage/inspection.py).
+
+A build of Python has only the calls that its build machine had, a seccomp profile or a sandbox's kernel refuses others,
+and a FIPS build lacks hashes. docs/OPERATIONS.md lists every such call, with its check or its fallback.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+import select
+import socket
+import sys
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import psutil
+
+from raft_actors.errors import UnsupportedSystem
+from raft_actors.failures import describe
+from raft_actors.process import same_user
+
+
+def require_linux() -> None:
+    """Raises `UnsupportedSystem` on macOS and other systems that Ray runs on."""
+    if sys.platform != "linux":
+        system = "macOS" if sys.platform == "darwin" else sys.platform
+        raise UnsupportedSystem(
+            f"raft-actors needs Linux, and this is {system}: run Ray and your program in a Linux container, for "
+            "example with Docker"
+        )
+
+
+def require_calls() -> None:
+    """Raises `UnsupportedSystem` unless everything that a member has no fallback for works in this process."""
+    require_linux()
+    for need, attempt in _NEEDS.items():
+        try:
+            attempt()
+        except Exception as failure:  # a missing name, a refused call and a disabled hash each raise their own kind
+            raise UnsupportedSystem(
+                f"members need {need}, which this Python, kernel or container lacks ({describe(failure)}): use another "
+                "build of Python, or allow it in the container's security profile"
+            ) from failure
+
+
+def _connect_locally() -> None:
+    """Does what a server does to reach its peer (docs/adr/0008)."""
+    address = f"\0raft-actors-{secrets.token_hex(16)}"
+    with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as caller:
+        listener.bind(address)
+        listener.listen()
+        caller.connect(address)
+        same_user(caller)
+        poll = select.poll()
+        poll.register(caller, select.POLLOUT)
+        poll.poll(0)
+
+
+def _read_own_process() -> None:
+    process = psutil.Process()
+    process.cpu_times()
+    process.memory_info()
+
+
+_NEEDS: Final[Mapping[str, Callable[[], object]]] = {
+    "Unix sockets with abstract names, SO_PEERCRED and poll": _connect_locally,
+    "the hash BLAKE2b": lambda: hashlib.blake2b(digest_size=16, person=b"raft-actors"),
+    "their own entries in /proc": _read_own_process,
+}
