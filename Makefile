@@ -28,7 +28,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination demo test test-without-ray test-worlds test-on-ray test-floor test-libraries verify fix bench bench-full quick-bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos mutants storage-campaign power-cuts clean
+.PHONY: help bench-coordination demo test test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries verify fix bench bench-full quick-bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos mutants storage-campaign power-cuts clean
 
 help: ## say what there is
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
@@ -166,43 +166,11 @@ snapshot-bench: $(STAMP) ## GIB=1: a state sent from node to node beside the ser
 replace: $(STAMP) ## a member killed with its disk removed, on three nodes, replaced unasked under load
 	$(BIN)/python -m tests.bench replace
 
-dist-check: $(STAMP) ## the wheel, made from the sdist, runs a store in an empty environment, beside a user's kv.py
-	@set -eu; box=$$(mktemp -d); trap 'rm -rf "$$box"' EXIT; constraints=$$(realpath $(CONSTRAINTS)); \
-	$(BIN)/python -m build --outdir "$$box/dist" . >"$$box/build.log" 2>&1 || { cat "$$box/build.log"; exit 1; }; \
-	$(BIN)/python -m venv "$$box/venv"; \
-	"$$box/venv/bin/python" -m pip --disable-pip-version-check --quiet install --constraint "$$constraints" "$$box"/dist/*.whl; \
-	cd "$$box"; \
-	mkdir analysis; echo 'raise SystemExit("a module of the user was loaded")' | tee kv.py >analysis/__init__.py; \
-	PYTHONPATH= venv/bin/python -c "$$DIST_CHECK" "$$box"; \
-	venv/bin/raft-kv --help; \
-	echo "dist-check: $$(cd dist && echo *)"
+test-platforms: $(STAMP) ## ONLY=conda-3.14-zip: a first day on several Pythons, from zip, wheel and sdist, not as root
+	$(BIN)/python -m tests.platforms $(ONLY)
 
-define DIST_CHECK
-import sys
-from importlib.metadata import files, version
-from pathlib import Path
-
-import raft_actors
-from raft_actors import analysis, kv
-
-box = Path(sys.argv[1]).resolve()
-installed = {file.parts[0] for file in files("raft-actors") if file.suffix == ".py"}
-assert installed == {"raft_actors"}, f"beside a user's own modules lie {installed}"
-for package in (raft_actors, analysis, kv):
-    assert Path(package.__file__).resolve().is_relative_to(box), f"{package} is not of the empty environment"
-    assert package.__version__ == version("raft-actors"), f"{package} says {package.__version__}"
-assert Path(raft_actors.__file__).with_name("py.typed").is_file(), "it came without py.typed"
-assert "ray" not in sys.modules, "importing the packages loaded Ray"
-
-import ray
-
-ray.init(address="local", num_cpus=1, include_dashboard=False, object_store_memory=100_000_000)
-with kv.start("dist", members=1, data_dir=str(box / "data"), config=kv.Config(allow_unsafe_data_dir=True)) as store:
-    store.put("a", 1)
-    assert store.get("a") == 1
-kv.shutdown("dist")
-endef
-export DIST_CHECK
+dist-check: $(STAMP) ## of those, the zip, the wheel and the sdist: each runs a store beside a user's kv.py
+	$(BIN)/python -m tests.platforms conda-3.14-zip conda-3.13-wheel conda-3.11-sdist
 
 clean: ## what was built and cached; the virtual environment too
 	test ! -e $(VENV)/pyvenv.cfg || rm -rf $(VENV)
