@@ -203,7 +203,8 @@ def _examine_members(found: Findings) -> None:
 def member_troubles(row: dict[str, Any]) -> list[str]:
     troubles = []
     if row["state"] == "unreachable":
-        return [f"member {row['member']}: its peer is unreachable: {row['error']}"]
+        where = f" on node {row['node']}" if row["node"] else ""
+        return [f"member {row['member']}: its peer{where} is unreachable: {row['error']}"]
     if row["state"] != "running":
         troubles.append(f"it is {row['state']}" + (f": {row['error']}" if row["error"] else ""))
     elif row["data"] is None:

@@ -15,8 +15,10 @@ from typing import IO, Any, Final, NamedTuple, Self
 import click
 
 from raft_actors.cluster.actors import MemberAnswers
+from raft_actors.cluster.group import status_of, with_the_missing
 from raft_actors.cluster.lifecycle import member_rows
 from raft_actors.config import MIB
+from raft_actors.core.types import MemberId
 from raft_actors.kv.app.options import Common, command_options
 from raft_actors.kv.app.render import cell, json_text
 from raft_actors.process import BOUNDS_S
@@ -49,7 +51,14 @@ class Look(NamedTuple):
     @classmethod
     def at(cls, group: str) -> Self:
         """Polls all members now. Raises `UnknownGroup`."""
-        return cls(time.monotonic(), member_rows(group))
+        return cls(time.monotonic(), with_absent_voters(member_rows(group)))
+
+
+def with_absent_voters(rows: Sequence[MemberAnswers]) -> list[MemberAnswers]:
+    """Adds a row for each voter without an actor, as `status` does: else two of three would be shown as all."""
+    present = {int(row.member_id): row for row in rows}
+    ids = (MemberId(status.id) for status in with_the_missing(list(map(status_of, rows)), {}))
+    return [present.get(member_id) or MemberAnswers(member_id=member_id, peer=None, server=None) for member_id in ids]
 
 
 def headline(before: Look, now: Look) -> dict[str, Any]:
@@ -84,7 +93,7 @@ def members(before: Look, now: Look) -> list[dict[str, Any]]:
 def _member(row: MemberAnswers, before: Mapping[str, Any] | None, seconds: float, newest: int) -> dict[str, Any]:
     peer: Mapping[str, Any] | None = row.peer
     if peer is None:
-        return {"member": int(row.member_id), "state": "does not answer"}
+        return {"member": int(row.member_id), "node": row.last_node, "state": "does not answer"}
     shown = {"member": int(row.member_id), "node": peer["node"], "state": peer["state"], "role": peer.get("role")}
     if before is not None and before["pid"] == peer["pid"]:
         shown["cpu_%"] = round(100 * (peer["cpu_s"] - before["cpu_s"]) / seconds)

@@ -22,7 +22,7 @@ from ray.exceptions import RayError
 
 from raft_actors.application.actor import ServerRow, application_actor_options
 from raft_actors.application.settings import HostLimits
-from raft_actors.cluster.nodes import ActorState, RayNode, live_nodes, own_variables, state_of
+from raft_actors.cluster.nodes import ActorState, RayNode, live_nodes, own_variables, pin_in_words, state_of
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import waits_in_vain
 from raft_actors.cluster.plan import ALIVE, Descriptions
@@ -97,6 +97,8 @@ class MemberAnswers:
     member_id: MemberId
     peer: PeerRow | None
     server: ServerRow | None
+    last_node: str | None = None
+    """Where a peer that did not answer ran last or is to run, as `node_of` names it."""
 
 
 def ask_members(group: str, members: Iterable[MemberId], timeout_s: float) -> list[MemberAnswers]:
@@ -107,9 +109,25 @@ def ask_members(group: str, members: Iterable[MemberId], timeout_s: float) -> li
             member_id=member_id,
             peer=said[peer_name(group, member_id)],
             server=said[server_name(group, member_id)],
+            last_node=None if said[peer_name(group, member_id)] else _last_node(peer_name(group, member_id)),
         )
         for member_id in members
     ]
+
+
+def node_of(actor: ActorState, addresses: Mapping[str, str]) -> str | None:
+    """Returns the address of the node on which the actor ran last; `addresses` maps node ids, of dead nodes too. If Ray
+    does not know that node, returns the address or the labels that the actor is pinned to."""
+    return addresses.get(actor.node_id or "") or pin_in_words(actor.pin).removeprefix("node:") or None
+
+
+def _last_node(name: str) -> str | None:
+    with contextlib.suppress(RayError):  # the rest of a status is still worth having
+        actor = find_actor(name)
+        state = None if actor is None else state_of(actor)
+        if state is not None:
+            return node_of(state, {row["NodeID"]: row["NodeManagerAddress"] for row in ray.nodes()})
+    return None
 
 
 @dataclass(slots=True, kw_only=True)

@@ -273,6 +273,7 @@ class MemberStatus:
 
     id: int
     node: str | None = None
+    """Address of its node. For an unreachable member: where it ran last, or else the labels that it waits for."""
     state: str = UNREACHABLE
     role: str | None = None
     term: int = 0
@@ -314,11 +315,12 @@ _SAID: Final = frozenset(field.name for field in fields(MemberStatus)) - {"id", 
 
 def group_status(name: str) -> tuple[MemberStatus, ...]:
     """Asks each member for its status, and the keeper about the rest. Raises `UnknownGroup`, `RayNotInitialised`."""
-    said = [_status_of(row) for row in member_rows(check_group(name))]
+    said = [status_of(row) for row in member_rows(check_group(name))]
     return with_the_missing(said, waited_for(name))
 
 
-def _status_of(row: MemberAnswers) -> MemberStatus:
+def status_of(row: MemberAnswers) -> MemberStatus:
+    """Merges the answers of a member's two actors."""
     peer: Mapping[str, Any] = row.peer or {}
     server: Mapping[str, Any] = row.server or {}
     said = {column: value for column, value in peer.items() if column in _SAID}
@@ -330,7 +332,7 @@ def _status_of(row: MemberAnswers) -> MemberStatus:
         server_pid=server.get("pid"),
         chain=server.get("chain"),
         server_stall_ms_max=server.get("stall_ms_max"),
-        **{**said, "error": peer.get("error") or server.get("error")},
+        **{"node": row.last_node, **said, "error": peer.get("error") or server.get("error")},
     )
 
 

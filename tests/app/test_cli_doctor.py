@@ -41,7 +41,9 @@ class TestTroubles:
         assert "deleted or moved" in member_troubles(WELL | {"data": None})[0]
         assert "server does not answer" in member_troubles(WELL | {"server_ms": None})[0]
         silent = {"state": "unreachable", "error": "its node is gone", "peer_ms": None, "data": None}
-        assert member_troubles(WELL | silent) == ["member 1: its peer is unreachable: its node is gone"]
+        for node, where in ((None, ""), ("10.0.0.7", " on node 10.0.0.7")):
+            (trouble,) = member_troubles(WELL | silent | {"node": node})
+            assert trouble == f"member 1: its peer{where} is unreachable: its node is gone"
 
     def test_a_node_with_other_code_or_without_a_place_for_data_is_trouble(self) -> None:
         assert node_troubles(NODE, {}, None) == []

@@ -54,11 +54,21 @@ def test_a_process_that_is_a_new_one_has_no_rates_yet() -> None:
     times = RequestTimes()
     times.add(0.002, 5)
     before = Look(0.0, [answers(0, times, pid=7)])
-    now = Look(1.0, [answers(0, times, pid=8), MemberAnswers(member_id=MemberId(1), peer=None, server=None)])
+    silent = MemberAnswers(member_id=MemberId(1), peer=None, server=None, last_node="10.0.0.7")
+    now = Look(1.0, [answers(0, times, pid=8), silent])
     assert headline(before, now)["writes_per_s"] == 0
     first, second = members(before, now)
     assert "cpu_%" not in first
-    assert second == {"member": 1, "state": "does not answer"}
+    assert second == {"member": 1, "node": "10.0.0.7", "state": "does not answer"}
+
+
+def test_a_voter_without_actors_is_counted_as_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    rows = [answers(member, RequestTimes(), voters=[0, 1, 2]) for member in (0, 2)]
+    monkeypatch.setattr("raft_actors.kv.app.top.member_rows", lambda _: rows)
+    now = Look.at("prod")
+    before = Look(now.at_s - 1, now.rows)
+    assert headline(before, now)["running"] == "2/3"
+    assert [row["state"] for row in members(before, now)] == ["running", "does not answer", "running"]
 
 
 def test_a_terminal_of_80_columns_cuts_no_address_and_no_number() -> None:

@@ -72,6 +72,7 @@ def main(root: Path) -> dict[str, Any]:
         settled(len(DISKS) - 1)
         # First the keeper has to miss the member. Else a busy machine needs longer for that than b may be silent.
         eventually(lambda: said("several machines", address(3)), within_s=SILENCE_S)
+        saw["node of the lost member"] = row_of(NAME, 2).node
         with nodes.silent("b"):
             saw["beside a silent node"] = eventually(lambda: said("was found", address(3)), within_s=SILENCE_S)
         nodes.add("c", address(5))

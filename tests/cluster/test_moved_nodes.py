@@ -32,6 +32,10 @@ def test_of_machines_with_the_same_directory_none_is_chosen_and_all_are_named(sa
     assert all(f"{address}:" in saw["of several copies"] for address in ("127.0.0.2", "127.0.0.3", "127.0.0.5"))
 
 
+def test_a_status_names_the_dead_node_of_a_member(saw: dict[str, Any]) -> None:
+    assert saw["node of the lost member"] == "127.0.0.4"
+
+
 def test_what_may_be_a_copy_of_a_silent_nodes_directory_is_not_started(saw: dict[str, Any]) -> None:
     assert "node 127.0.0.3 did not answer within 20 s" in saw["beside a silent node"]
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from raft_actors.cluster.actors import node_of
 from raft_actors.cluster.group import MemberStatus, with_the_missing
 from raft_actors.cluster.lifecycle import how_far
+from raft_actors.cluster.nodes import ActorState, pin_to_address, pin_to_labels
 
 
 def runs(member: int, *voters: int, term: int = 3, commit: int = 9) -> MemberStatus:
@@ -41,6 +43,17 @@ def test_who_says_nothing_is_never_without_a_reason() -> None:
     silent = MemberStatus(id=1)
     assert [status.error for status in with_the_missing([silent], {1: "its node is gone"})] == ["its node is gone"]
     assert [status.error for status in with_the_missing([silent], {})] == ["it does not answer"]
+
+
+def test_the_node_of_a_silent_member_is_where_it_ran_or_else_what_it_is_pinned_to() -> None:
+    addresses, rack = {"dead": "10.0.0.7"}, pin_to_labels({"rack": "c"})
+    for node_id, pin, named in (
+        ("dead", rack, "10.0.0.7"),
+        ("forgotten", pin_to_address("10.0.0.8"), "10.0.0.8"),
+        (None, rack, "rack=c"),
+        (None, {}, None),
+    ):
+        assert node_of(ActorState(state="RESTARTING", node_id=node_id, pin=pin), addresses) == named
 
 
 def test_a_start_says_what_it_waits_for_members_with_the_same_reason_together() -> None:
