@@ -217,10 +217,6 @@ class _Turn:
 # -- readers -----------------------------------------------------------------------------------------------------------
 
 
-class _Closed(ArgumentInvalid):
-    """The watch was closed while its reader was still using it."""
-
-
 class _Watch:
     """Base class of `Watch` and `AsyncWatch`."""
 
@@ -256,7 +252,9 @@ class _Watch:
         self._silence_s = silence_s
         self._ready: deque[Change] = deque()
         self._has_joined = False
+        self._has_lost_client = False
         self._leave = weakref.finalize(self, self._inbox.leave)
+        """Runs at `close`, at garbage collection, and at the exit of the process."""
 
     def close(self) -> None:
         """Stops the watch, as leaving its `with` block or garbage collection does. An iteration that is waiting in
@@ -264,11 +262,25 @@ class _Watch:
         self._leave()
 
     def _begin(self) -> None:
-        if not self._leave.alive:
-            raise (_Closed if self._has_joined else ArgumentInvalid)("this watch was closed: begin another one")
+        if not (self._leave.alive or self._has_joined):
+            raise ArgumentInvalid("this watch was closed: begin another one")
+        self._require_open()
         if not self._has_joined:
             self._has_joined = True
             self._join()
+
+    def _require_open(self) -> None:
+        """Raises `ClientClosed`. Only the exit of the process closes the watch under a waiter for a lock, an item or a
+        value, because no user has that watch."""
+        if not self._leave.alive:
+            raise ClientClosed(
+                "the client was closed or its process is exiting, so this wait has ended", outcome="not_done"
+            )
+
+    @property
+    def _is_stopped(self) -> bool:
+        """Whether the watch was closed while its client was open. That ends an iteration without an error."""
+        return not (self._leave.alive or self._has_lost_client)
 
     def _join(self) -> None:
         self._inbox.hub.join(self._inbox)
@@ -298,6 +310,7 @@ class _Watch:
             if self._is_of_keys:
                 self._inbox.hub = hub_of(self._calls.shared.get())
                 return
+        self._has_lost_client = True
         self.close()
         raise end
 
@@ -331,8 +344,7 @@ class _Watch:
 
     def _patience_s(self, until_s: float, *, has_items: bool) -> float:
         """How long to wait for the next item. Raises `NoQuorum` if the store is silent, `Timeout` after `until_s`."""
-        if not self._leave.alive:
-            raise _Closed("this watch was closed while a caller waited for its next change")
+        self._require_open()
         if self._place is not None:
             self._place.require(self._place.group)
         now_s = time.monotonic()
@@ -363,8 +375,10 @@ class Watch(_Watch):
         while not self._ready:
             try:
                 self._ready.extend(self.run(self._more(), math.inf))
-            except _Closed:
-                raise StopIteration from None
+            except ClientClosed:
+                if self._is_stopped:
+                    raise StopIteration from None
+                raise
         return self._opened(self._ready.popleft())
 
     def run(self, steps: Steps[T], until_s: float) -> T:
@@ -402,8 +416,10 @@ class AsyncWatch(_Watch):
         while not self._ready:
             try:
                 self._ready.extend(await self.run(self._more(), math.inf))
-            except _Closed:
-                raise StopAsyncIteration from None
+            except ClientClosed:
+                if self._is_stopped:
+                    raise StopAsyncIteration from None
+                raise
         return self._opened(self._ready.popleft())
 
     async def run(self, steps: Steps[T], until_s: float) -> T:
