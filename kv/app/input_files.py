@@ -5,7 +5,8 @@ Never:  the store, files by name, terminals (load.py, backup.py), how a value is
 The format and the caller determine how a file is read; nothing is guessed. CSV has no signature, so its first lines are
 inspected before any is used. A header decides the columns and the delimiter. Without a header each line is a key and a
 value, separated by a comma. If another delimiter fits all these lines too, or the first line looks like a header, the
-caller has to choose.
+caller has to choose. The same holds for blanks around a field, which some writers mean and others do not. What is
+loaded as it stands but may not be meant, such as quotes in text, is counted in `InputFile.warnings`.
 
 A dump's first line identifies it, and its last line shows that it is complete. docs/FORMATS.md describes the format,
 which depends on no other format and so carries data across a change of the others.
@@ -21,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import PurePath
-from typing import BinaryIO, Final, TypeAlias
+from typing import BinaryIO, Final, NamedTuple, TypeAlias
 
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.app.render import json_text, noted, read_json
@@ -45,7 +46,12 @@ FIRST_BYTES_MAX: Final = 1024 * 1024
 """Limits of the lookahead at the start of a file, in lines and in bytes."""
 BLANK: Final = " \t\r\n"
 """White space, spelled out because Python's `strip` and `split` also match no-break spaces and more."""
+BLANKS: Final = ("keep", "strip")
+"""What may be done with blanks and tabs around a CSV field that is not quoted."""
 TEXT_LINE: Final = re.compile(r"[ \t]*([^ \t]+)[ \t]+([^ \t].*)", re.DOTALL)
+QUOTES: Final = ('"', "'")
+SINGLE_QUOTED: Final = re.compile(r"\s*'.*'\s*")
+LONE_RETURN: Final = "a carriage return stands outside of quotes: save the file with line ends of \\n or \\r\\n"
 
 Pairs: TypeAlias = Iterator[tuple[str, object]]
 
@@ -78,6 +84,8 @@ class FileLayout:
     columns: tuple[str, str] | None = None
     """Names of the columns of keys and values in the first line. None: `key` and `value`, if they are there."""
     first_is_data: bool = False
+    blanks: str | None = None
+    """One of `BLANKS`. None: a key or value with such blanks is refused."""
     values_are_json: bool = False
 
 
@@ -112,6 +120,14 @@ class InputFile:
         """The distinct keys read so far: no more than a store has to hold in memory anyway."""
         self.queued_count = 0
         """Items of queues that were read so far."""
+
+    @property
+    def warnings(self) -> list[str]:
+        """One sentence for each kind of thing, read so far, that is loaded in a way that its writer may not expect."""
+        return [
+            f"{self._file_name}:{first}{f' and {count - 1:,} more' if count > 1 else ''}: {warning}"
+            for warning, (first, count) in self._lines.warnings.items()
+        ]
 
     def __iter__(self) -> Iterator[InputItem]:
         """Yields the items; the file can be iterated only once. Raises `BadLine` at the first bad line."""
@@ -153,7 +169,7 @@ def _why(failure: Exception) -> str:
         case RecursionError():
             return "JSON nested too deeply"
         case csv.Error() if "new-line character" in str(failure):
-            return "a carriage return stands outside of quotes: save the file with line ends of \\n or \\r\\n"
+            return LONE_RETURN
         case _:
             return str(failure)
 
@@ -167,6 +183,13 @@ class _Lines:
         self._ahead: deque[bytes] = deque()
         self.number = 0
         self.read_bytes = 0
+        self.warnings: dict[str, tuple[int, int]] = {}
+        """The first line and the number of lines, by warning."""
+
+    def warn(self, warning: str) -> None:
+        """Counts a warning about the current line."""
+        first, count = self.warnings.get(warning, (self.number, 0))
+        self.warnings[warning] = first, count + 1
 
     def __iter__(self) -> Iterator[str]:
         return self
@@ -182,6 +205,8 @@ class _Lines:
         text = data.decode("utf-8-sig" if self.number == 1 else "utf-8")
         if "\0" in text:
             raise ValueError("the line holds a NUL character, as UTF-16 does: save the file as UTF-8")
+        if text.startswith("\ufeff"):
+            self.warn("a byte order mark inside the file, as where two files were joined, is loaded as data")
         return text
 
     def ahead(self) -> list[str]:
@@ -207,15 +232,47 @@ def _read_csv(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
         delimiter = ","
         _require_sure(first, delimiter)
     assert delimiter is not None
-    records = filter(None, csv.reader(lines, delimiter=delimiter, strict=True))
+    records = _records(lines, delimiter, layout.blanks)
     said = f"CSV, separated by {_shown(delimiter)}"
     if names is None:
-        return f"{said}; the first line is data", _csv_pairs(records, 2, 0, 1)
-    next(records)
+        return f"{said}; the first line is data", _csv_pairs(lines, records, None, (0, 1), layout.blanks)
     key, value = layout.columns or COLUMNS
-    return f"{said}; the first line names the columns", _csv_pairs(
-        records, len(names), names.index(key), names.index(value)
-    )
+    if others := [name for name in names if name not in (key, value)]:
+        said += f", without the column{'s' if len(others) > 1 else ''} {', '.join(map(repr, others))}"
+    header = next(records)
+    if len(header) != len(names):  # `_fields` skips blanks before a quote, and the reader of the records does not
+        raise ValueError("a quoted name has a blank before it: pass --blanks strip")
+    pairs = _csv_pairs(lines, records, header, (names.index(key), names.index(value)), layout.blanks)
+    return f"{said}; the first line names the columns", pairs
+
+
+class _Field(NamedTuple):
+    """One field of a CSV record."""
+
+    text: str
+    is_quoted: bool
+
+
+def _records(lines: _Lines, delimiter: str, blanks: str | None) -> Iterator[list[_Field]]:
+    """Yields the records that are not empty. Python's reader does not report quotes, so this finds them in the text."""
+    consumed: list[str] = []
+
+    def remembered() -> Iterator[str]:
+        for line in lines:
+            consumed.append(line)
+            yield line
+
+    for texts in csv.reader(remembered(), delimiter=delimiter, strict=True, skipinitialspace=blanks == "strip"):
+        raw, at, fields = "".join(consumed), 0, []
+        consumed.clear()
+        for text in texts:
+            while blanks == "strip" and raw.startswith(" ", at):
+                at += 1
+            is_quoted = raw.startswith('"', at)
+            at += len(text) + (text.count('"') + 2 if is_quoted else 0) + len(delimiter)
+            fields.append(_Field(text, is_quoted))
+        if fields:
+            yield fields
 
 
 def _header(line: str, layout: FileLayout) -> tuple[str | None, list[str] | None]:
@@ -252,7 +309,7 @@ def _require_sure(first: Sequence[str], delimiter: str) -> None:
 def _fields(lines: Sequence[str], delimiter: str) -> list[list[str]]:
     """Splits lines by a delimiter that may be the wrong one. Returns one empty record if they do not parse."""
     try:
-        return list(csv.reader(lines, delimiter=delimiter))
+        return list(csv.reader(lines, delimiter=delimiter, skipinitialspace=True))
     except csv.Error:
         return [[]]
 
@@ -261,24 +318,54 @@ def _shown(delimiter: str) -> str:
     return "tab" if delimiter == "\t" else f"'{delimiter}'"
 
 
-def _csv_pairs(records: Iterable[list[str]], count: int, key_at: int, value_at: int) -> Pairs:
+def _csv_pairs(
+    lines: _Lines,
+    records: Iterable[list[_Field]],
+    header: list[_Field] | None,
+    columns: tuple[int, int],
+    blanks: str | None,
+) -> Pairs:
+    """Yields each record's key and value; `columns` are their indexes."""
+    count = len(COLUMNS if header is None else header)
     for fields in records:
         if len(fields) != count:
             raise ValueError(f"expected {count} fields, as each line has, and found {len(fields)}")
-        yield fields[key_at], fields[value_at]
+        if fields == header:
+            lines.warn("a repeated header is loaded as a key and its value")
+        key, value = (fields[column] for column in columns)
+        if any(not each.is_quoted and SINGLE_QUOTED.fullmatch(each.text) for each in (key, value)):
+            lines.warn("single quotes are loaded as data: CSV quotes with double ones")
+        yield _text_of(key, blanks), _text_of(value, blanks)
+
+
+def _text_of(field: _Field, blanks: str | None) -> str:
+    """Returns a key or value. Raises ValueError if it has blanks around it and the caller has not chosen."""
+    stripped = field.text.strip(BLANK)
+    if field.is_quoted or blanks == "keep" or stripped == field.text:
+        return field.text
+    if blanks is None:
+        raise ValueError(
+            "a key or value has blanks around it: pass --blanks strip, or --blanks keep to load them, and any quotes "
+            "after them, as data"
+        )
+    if stripped.startswith('"'):
+        raise ValueError("a tab stands before a quoted field: remove it")
+    return stripped
 
 
 # -- JSON lines, dumps, text -----------------------------------------------------------------------------------------
 
 
 def _read_jsonl(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
-    return "JSON lines", (_json_pair(read_json(line)) for line in lines if line.strip(BLANK))
+    return "JSON lines", (_json_pair(read_json(line), lines) for line in lines if line.strip(BLANK))
 
 
-def _json_pair(found: object) -> tuple[str, object]:
+def _json_pair(found: object, lines: _Lines) -> tuple[str, object]:
     if type(found) is dict:
         for what, kind in (("key", str), ("queue", QueueName)):
             if {what, "value"} <= found.keys() <= {what, "version", "value"} and type(found[what]) is str:
+                if "version" in found:
+                    lines.warn("the version is not loaded: the store assigns a new one")
                 return kind(found[what]), found["value"]
     raise ValueError('expected {"key": "...", "value": ...} and nothing else')
 
@@ -297,24 +384,35 @@ def _dump_pairs(lines: _Lines) -> Pairs:
             if any(behind.strip(BLANK) for behind in lines):
                 raise ValueError("there is more data after the end of the dump: load one file at a time")
             return
-        yield _json_pair(found)
+        yield _json_pair(found, lines)
     raise ValueError("the dump is cut off: its last line is missing")
 
 
-def _text_pairs(lines: _Lines) -> Pairs:
+def _text_pairs(lines: _Lines, layout: FileLayout) -> Pairs:
     for line in lines:
         if line.strip(BLANK):
             found = TEXT_LINE.fullmatch(line.removesuffix("\n").removesuffix("\r"))
             if found is None:
                 raise ValueError("expected a key, white space and a value")
-            yield found[1], found[2]
+            key, value = found.groups()
+            if "\r" in found[0]:
+                raise ValueError(LONE_RETURN)
+            if key.startswith("#"):
+                lines.warn("text has no comments: a word that begins with # is loaded as a key")
+            if key.startswith(QUOTES):
+                lines.warn("a key keeps its quote, and ends at the first blank: use CSV for keys with blanks")
+            if value.startswith(QUOTES) and not layout.values_are_json:
+                lines.warn("a value keeps its quotes: --json reads a value in double quotes as a string")
+            if value != value.rstrip(BLANK) and not layout.values_are_json:
+                lines.warn("a value keeps the blanks at its end")
+            yield key, value
 
 
 _READERS: Final[dict[str, Callable[[_Lines, FileLayout], tuple[str, Pairs]]]] = {
     "csv": _read_csv,
     "dump": _read_dump,
     "jsonl": _read_jsonl,
-    "text": lambda lines, _: ("text, a key and its value on each line", _text_pairs(lines)),
+    "text": lambda lines, layout: ("text, a key and its value on each line", _text_pairs(lines, layout)),
 }
 
 

@@ -13,7 +13,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from itertools import islice
 from typing import BinaryIO, Final
 
@@ -21,6 +21,7 @@ import click
 
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.app.input_files import (
+    BLANKS,
     INPUT_FORMATS,
     BadLine,
     FileLayout,
@@ -225,6 +226,11 @@ def _delimiter(_: click.Context, parameter: click.Parameter, value: str | None) 
     help="Names of the key and value columns in the CSV header. [default: key value]",
 )
 @click.option("--no-header", is_flag=True, help="The first line of CSV is data, whatever it says.")
+@click.option(
+    "--blanks",
+    type=click.Choice(BLANKS),
+    help="What to do with blanks around a CSV key or value that is not quoted. [default: refuse the line]",
+)
 @click.option("--json", "is_json", is_flag=True, help="Values in CSV and text are JSON, not strings.")
 @click.option("--dry-run", is_flag=True, help="Read all of FILE, show how it is understood, and write nothing.")
 def load(
@@ -234,6 +240,7 @@ def load(
     delimiter: str | None,
     columns: tuple[str, str] | None,
     no_header: bool,
+    blanks: str | None,
     is_json: bool,
     dry_run: bool,
 ) -> None:
@@ -248,22 +255,24 @@ def load(
     if columns and no_header:
         raise click.UsageError("columns are named by a header: leave out --columns or --no-header")
     chosen = input_format or input_format_of(file)
-    if (delimiter or columns or no_header) and chosen != "csv":
-        raise click.UsageError("--delimiter, --columns and --no-header are for CSV: give --input-format csv")
+    if (delimiter or columns or no_header or blanks) and chosen != "csv":
+        raise click.UsageError("--delimiter, --columns, --no-header and --blanks are for CSV: give --input-format csv")
     layout = FileLayout(
         input_format=chosen,
         delimiter=delimiter,
         columns=columns,
         first_is_data=no_header,
+        blanks=blanks,
         values_are_json=is_json,
     )
     name = "stdin" if file == "-" else file
-    with _opened(file) as source:
+    with _opened(file) as source, ExitStack() as stack:
         try:
             reading = InputFile(source, layout, name)
         except FormatUnknown as refusal:
             raise click.UsageError(str(refusal)) from refusal
         say(f"{name}: {reading.understood}")
+        stack.callback(_warn, reading)  # also after a failure: the lines before it are in the store
         if dry_run:
             items = iter(reading)
             shown = [{"key": item.key, "value": noted(item.value)} for item in islice(items, SHOWN_MAX)]
@@ -273,6 +282,8 @@ def load(
             with common.store() as store, _progress(source, name) as advance:
                 put_all(store, reading, timeout_s=common.timeout or LOAD_TIMEOUT_S, written=advance)
             text = row_text({"file": file, "written": len(reading.keys)}, common.format) + "\n"
+    if dry_run and reading.count + reading.queued_count > SHOWN_MAX:
+        say(f"the first {SHOWN_MAX} are shown")
     if reading.queued_count:
         say(f"items of queues: {reading.queued_count}")
     if reading.count > len(reading.keys):
@@ -280,6 +291,11 @@ def load(
     if dry_run:
         say(f"keys: {len(reading.keys)}; nothing was written")
     click.echo(text, nl=False)
+
+
+def _warn(reading: InputFile) -> None:
+    for warning in reading.warnings:
+        say(warning)
 
 
 def _opened(file: str) -> AbstractContextManager[BinaryIO]:

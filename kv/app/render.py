@@ -42,6 +42,8 @@ REPR: Final = "kv:repr"
 _FLOAT_NAMES: Final = {struct.pack(">d", float(name)): name for name in ("inf", "-inf", "nan")}
 _FLOATS: Final = {name: data for data, name in _FLOAT_NAMES.items()}
 _ENCODER: Final = json.JSONEncoder(ensure_ascii=False)
+_NONZERO: Final = re.compile(r"[-0.]*[1-9]")
+"""Matches a JSON number that has a digit other than 0 before its exponent."""
 _NOT_ASCII_TEXT: Final = re.compile(r"[^ -~\n]")
 
 
@@ -152,7 +154,7 @@ def _object(pairs: list[tuple[str, Any]], *, refused: frozenset[str]) -> Any:
 
 def _finite(text: str) -> float:
     value = float(text)
-    if math.isinf(value):
+    if math.isinf(value) or (value == 0 and _NONZERO.match(text)):
         raise ValueError("a number is beyond what a float holds")
     return value
 

@@ -62,6 +62,8 @@ class TestFormats:
             ("jsonl", '{"key": "a", "value": 1, "value": 2}', 1, "appears twice"),
             ("jsonl", "\n\n{", 3, "not JSON"),
             ("jsonl", "[" * 100_000, 1, "nested too deeply"),
+            ("jsonl", '{"key": "a", "value": [0.0, -0e5]}\n{"key": "a", "value": 1e-400}', 2, "beyond what a float"),
+            ("text", "a 1\rb 2\r", 1, "a carriage return"),
             ("text", "a 1\nalone\n", 2, "a key, white space and a value"),
             ("text", "a 1\nalone \t\n", 2, "a key, white space and a value"),
             ("text", b"a 1\nb \xff\n", 2, "not UTF-8"),
@@ -95,6 +97,61 @@ class TestFormats:
         reading = read("a 1\nb 2\na 3\n", "text")
         assert [item.place for item in reading] == ["in:1", "in:2", "in:3"]
         assert (reading.count, reading.keys) == (3, {"a", "b"})
+
+
+class TestBlanksAroundACsvField:
+    @pytest.mark.parametrize(
+        ("text", "stripped", "kept"),
+        [
+            ('k1, "hello"\n', ("k1", "hello"), ("k1", ' "hello"')),
+            ("k1 ,v\n", ("k1", "v"), ("k1 ", "v")),
+            ('"a""b",\tv\t\r\n', ('a"b', "v"), ('a"b', "\tv\t")),
+            ('"two\nlines",v \n', ("two\nlines", "v"), ("two\nlines", "v ")),
+            ('"key", "value"\n" a ", " b "\n', (" a ", " b "), (" a ", ' " b "')),
+        ],
+    )
+    def test_the_caller_has_to_choose(self, text: str, stripped: tuple[str, str], kept: tuple[str, str]) -> None:
+        with pytest.raises(BadLine, match="pass --blanks strip, or --blanks keep"):
+            pairs(text, "csv")
+        assert pairs(text, "csv", blanks="strip") == [stripped]
+        assert pairs(text, "csv", blanks="keep") == [kept]
+
+    def test_blanks_within_quotes_or_in_other_columns_need_no_choice(self) -> None:
+        assert pairs('note,key,value\n x ," a""","\tb "\n', "csv") == [(' a"', "\tb ")]
+
+    def test_quotes_that_would_stay_or_shift_the_columns_are_refused(self) -> None:
+        with pytest.raises(BadLine, match="a tab stands before a quoted field"):
+            pairs('k1,\t"hello"\n', "csv", delimiter=",", blanks="strip")
+        with pytest.raises(BadLine, match="a quoted name has a blank before it"):
+            pairs('key, "a,b",value\nk, "x,y",v\n', "csv")
+
+
+class TestWhatIsLoadedAsItStands:
+    @pytest.mark.parametrize(
+        ("input_format", "text", "warning"),
+        [
+            ("csv", "key,value\na,1\nkey,value\n", "in:3: a repeated header"),
+            ("csv", "a,1\n\ufeffb,2\n", "in:2: a byte order mark"),
+            ("csv", "a,'x'\n'b',y\nc,'z'\n", "in:1 and 2 more: single quotes"),
+            ("text", 'a 1\nb "x"\n', "in:2: a value keeps its quotes"),
+            ("text", '"New York" 8\n', "in:1: a key keeps its quote"),
+            ("text", "# the prices\n", "in:1: text has no comments"),
+            ("text", "a 1 \n", "in:1: a value keeps the blanks"),
+            ("jsonl", '{"key": "a", "version": 7, "value": 1}', "in:1: the version is not loaded"),
+        ],
+    )
+    def test_gets_one_warning(self, input_format: str, text: str, warning: str) -> None:
+        reading = read(text, input_format)
+        list(reading)
+        (only,) = reading.warnings
+        assert only.startswith(warning)
+
+    def test_json_values_in_text_get_none(self) -> None:
+        reading = read('a "x" \n', "text", values_are_json=True)
+        assert ([item.value for item in reading], reading.warnings) == (["x"], [])
+
+    def test_columns_that_are_left_out_are_named(self) -> None:
+        assert "without the columns 'id', 'note'" in read("id,key,note,value\n", "csv").understood
 
 
 class TestWhatTheFirstLinesOfCsvSay:
