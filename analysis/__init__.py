@@ -27,6 +27,8 @@ if TYPE_CHECKING:
         plot_tail,
         plot_tails,
     )
+    from raft_actors.analysis.history import Call, Op, Outcome
+    from raft_actors.analysis.linearizability import Judgement, Spent, Verdict
     from raft_actors.analysis.load import Run, close_run, concat, detail, frame_from_rows, load_run
     from raft_actors.analysis.metrics import leader_gaps, summary
     from raft_actors.analysis.outages import unavailability
@@ -35,10 +37,18 @@ if TYPE_CHECKING:
     from raft_actors.analysis.report import write_comparison, write_report
     from raft_actors.analysis.series import ecdf, percentiles, phases, rate
     from raft_actors.analysis.timeline import save_timeline
+    from raft_actors.analysis.write_order import OrderVerdict
 
 __all__ = [
+    "Call",
+    "Judgement",
+    "Op",
+    "OrderVerdict",
+    "Outcome",
     "Run",
     "RunVerdict",
+    "Spent",
+    "Verdict",
     "__version__",
     "batch_sizes",
     "check_run",
@@ -74,6 +84,13 @@ __all__ = [
 ]
 
 _MODULES: Final = {
+    "Call": "raft_actors.analysis.history",
+    "Op": "raft_actors.analysis.history",
+    "Outcome": "raft_actors.analysis.history",
+    "Judgement": "raft_actors.analysis.linearizability",
+    "Spent": "raft_actors.analysis.linearizability",
+    "Verdict": "raft_actors.analysis.linearizability",
+    "OrderVerdict": "raft_actors.analysis.write_order",
     "compare": "raft_actors.analysis.comparison",
     "overview": "raft_actors.analysis.figures",
     "plot_lag": "raft_actors.analysis.figures",

@@ -18,28 +18,52 @@ if sys.platform == "win32":
 if TYPE_CHECKING:
     import raft_actors.analysis as analysis
     import raft_actors.kv as kv
+    from raft_actors.application.machine import StateMachine
     from raft_actors.application.peer_protocol import NotLeader, ReadAt, Started
-    from raft_actors.cluster.group import Group, MemberStatus, connect, start
+    from raft_actors.application.settings import SessionLimits
+    from raft_actors.client.operation import Consistency
+    from raft_actors.cluster.backup import Backup
+    from raft_actors.cluster.group import AsyncGroup, Group, MemberStatus, connect, start
+    from raft_actors.cluster.lifecycle import Began, Progress
+    from raft_actors.cluster.membership import MemberRow, Members
+    from raft_actors.cluster.nodes import RayNode
+    from raft_actors.cluster.recovery import Holding, RecoveryPlan
     from raft_actors.config import RaftConfig
+    from raft_actors.core.types import EntryId
     from raft_actors.errors import *
+    from raft_actors.recording.recorder import (
+        NewerRunFormat,
+        NotARun,
+        RecorderSilent,
+        RunDamaged,
+        RunError,
+        RunExists,
+        RunNotClosed,
+    )
+    from raft_actors.storage.interface import OpenStorage
 
 __all__ = [
     "AlreadyMember",
     "AlreadyThere",
     "AlreadyVoter",
+    "AsyncGroup",
+    "Backup",
     "BackupDamaged",
     "BackupFailed",
     "BackupForeign",
     "BackupNewer",
     "BackupOlder",
     "BackupRefused",
+    "Began",
     "CannotRecover",
     "ChangeUnderWay",
     "ClientClosed",
     "ConfigError",
+    "Consistency",
     "DaemonFailed",
     "DirectoryLocked",
     "DirectoryNotWritable",
+    "EntryId",
     "FaultFailed",
     "FaultUnanswered",
     "FaultsIneffective",
@@ -48,32 +72,47 @@ __all__ = [
     "ForkedProcess",
     "Group",
     "HasQuorum",
+    "Holding",
     "InvalidName",
     "LastVoter",
     "LogDamaged",
     "LogFull",
     "MemberLags",
+    "MemberRow",
     "MemberStatus",
     "MemberStopped",
+    "Members",
     "MembershipError",
     "NewerFormat",
+    "NewerRunFormat",
     "NoDirectory",
     "NoLeader",
     "NoQuorum",
     "NoSuchNode",
+    "NotARun",
     "NotLeader",
     "NotMember",
     "NothingToResume",
     "OlderFormat",
+    "OpenStorage",
     "OperationError",
     "OptionsDiffer",
     "Overloaded",
     "PeerFailed",
+    "Progress",
     "RaftActorsError",
     "RaftConfig",
+    "RayNode",
     "RayNotInitialised",
     "ReadAt",
+    "RecorderSilent",
+    "RecoveryPlan",
     "RefusedError",
+    "RunDamaged",
+    "RunError",
+    "RunExists",
+    "RunNotClosed",
+    "SessionLimits",
     "SessionLost",
     "SnapshotDamaged",
     "SnapshotFailed",
@@ -81,6 +120,7 @@ __all__ = [
     "StartFailed",
     "StartTimeout",
     "Started",
+    "StateMachine",
     "StorageError",
     "StorageFailed",
     "TargetGone",
@@ -101,6 +141,27 @@ __all__ = [
 _PACKAGES: Final = ("analysis", "kv")
 
 _MODULES: Final = {
+    "StateMachine": "raft_actors.application.machine",
+    "SessionLimits": "raft_actors.application.settings",
+    "Consistency": "raft_actors.client.operation",
+    "Backup": "raft_actors.cluster.backup",
+    "AsyncGroup": "raft_actors.cluster.group",
+    "Began": "raft_actors.cluster.lifecycle",
+    "Progress": "raft_actors.cluster.lifecycle",
+    "MemberRow": "raft_actors.cluster.membership",
+    "Members": "raft_actors.cluster.membership",
+    "RayNode": "raft_actors.cluster.nodes",
+    "Holding": "raft_actors.cluster.recovery",
+    "RecoveryPlan": "raft_actors.cluster.recovery",
+    "EntryId": "raft_actors.core.types",
+    "NewerRunFormat": "raft_actors.recording.recorder",
+    "NotARun": "raft_actors.recording.recorder",
+    "RecorderSilent": "raft_actors.recording.recorder",
+    "RunDamaged": "raft_actors.recording.recorder",
+    "RunError": "raft_actors.recording.recorder",
+    "RunExists": "raft_actors.recording.recorder",
+    "RunNotClosed": "raft_actors.recording.recorder",
+    "OpenStorage": "raft_actors.storage.interface",
     "Group": "raft_actors.cluster.group",
     "MemberStatus": "raft_actors.cluster.group",
     "NotLeader": "raft_actors.application.peer_protocol",
