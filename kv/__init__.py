@@ -17,12 +17,13 @@ if __name__ == "kv":
 if TYPE_CHECKING:
     from raft_actors.errors import ClientClosed, LogFull, NoQuorum, Overloaded, SessionLost, Timeout
     from raft_actors.kv.backup import plan_recovery, recover, restore_snapshot, save_snapshot
-    from raft_actors.kv.client import Client
+    from raft_actors.kv.client import AsyncClient, Client
     from raft_actors.kv.cluster import Status, connect, membership, shutdown, start, status
+    from raft_actors.kv.commands import ConditionKind
     from raft_actors.kv.conditions import MISSING, Condition, value_of, version_of
     from raft_actors.kv.config import Config, Limits
     from raft_actors.kv.coordination import AsyncCounter, AsyncRateLimiter, Counter, RateLimiter
-    from raft_actors.kv.encoded import Encoded, Versioned
+    from raft_actors.kv.encoded import Encoded, ValueKind, Versioned
     from raft_actors.kv.errors import *
     from raft_actors.kv.errors import KVError
     from raft_actors.kv.lease_commands import QueueItem, QueueState
@@ -52,6 +53,7 @@ __all__ = [
     "ArgumentInvalid",
     "AsyncBarrier",
     "AsyncClaim",
+    "AsyncClient",
     "AsyncCounter",
     "AsyncElection",
     "AsyncLease",
@@ -72,6 +74,7 @@ __all__ = [
     "CommandMalformed",
     "Committed",
     "Condition",
+    "ConditionKind",
     "Config",
     "Conflict",
     "Counter",
@@ -105,18 +108,21 @@ __all__ = [
     "QueueState",
     "RateExceeded",
     "RateLimiter",
+    "ResultTooLarge",
     "Semaphore",
     "SessionLost",
     "SnapshotMalformed",
     "Status",
     "StoreRefusal",
     "Timeout",
+    "TooManyKeys",
     "TooManyLeases",
     "TooManyLimiters",
     "Transaction",
     "TypeMismatch",
     "UseAio",
     "ValueInvalid",
+    "ValueKind",
     "ValueNotNative",
     "ValueOpaque",
     "ValueTooLarge",
@@ -142,12 +148,13 @@ __all__ = [
 _MODULES: Final = {
     "raft_actors.errors": ("ClientClosed", "LogFull", "NoQuorum", "Overloaded", "SessionLost", "Timeout"),
     "raft_actors.kv.backup": ("plan_recovery", "recover", "restore_snapshot", "save_snapshot"),
-    "raft_actors.kv.client": ("Client",),
+    "raft_actors.kv.client": ("AsyncClient", "Client"),
+    "raft_actors.kv.commands": ("ConditionKind",),
     "raft_actors.kv.cluster": ("Status", "connect", "membership", "shutdown", "start", "status"),
     "raft_actors.kv.conditions": ("Condition", "MISSING", "value_of", "version_of"),
     "raft_actors.kv.config": ("Config", "Limits"),
     "raft_actors.kv.coordination": ("AsyncCounter", "AsyncRateLimiter", "Counter", "RateLimiter"),
-    "raft_actors.kv.encoded": ("Encoded", "Versioned"),
+    "raft_actors.kv.encoded": ("Encoded", "ValueKind", "Versioned"),
     "raft_actors.kv.lease_commands": ("QueueItem", "QueueState"),
     "raft_actors.kv.requests": ("LeaseToken",),
     "raft_actors.kv.leases": ("AsyncLease", "Lease"),

@@ -159,14 +159,15 @@ class Client(Coordination):
         fence: LeaseToken | None = None,
         timeout_s: float | None = None,
     ) -> Asked[dict[str, int]]:
-        """Set all keys or none. Returns their new versions."""
+        """Set all keys or none. Returns their new versions. Raises `TooManyKeys` above 10,000 keys."""
         return self._requests.fenced(self._requests.put_many(values, lease), fence), timeout_s
 
     @blocking
     def get_many(
         self, keys: Iterable[str], *, consistency: Consistency = "linearizable", timeout_s: float | None = None
     ) -> Asked[dict[str, Any]]:
-        """Returns the values of these keys at one point in the history. Missing keys are left out."""
+        """Returns the values of these keys at one point in the history. Missing keys are left out. Raises
+        `TooManyKeys` above 10,000 keys."""
         return self._requests.get_many(keys, consistency), timeout_s
 
     @blocking
@@ -175,23 +176,30 @@ class Client(Coordination):
         prefix: str = "",
         *,
         start_after: str | None = None,
-        limit: int = SCAN_LIMIT_DEFAULT,
+        limit: int | None = None,
         consistency: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> Asked[dict[str, Any]]:
-        """Keys with this prefix, ascending, at one point in the history.
+        """All keys with this prefix, or the first `limit` of them, ascending, at one point in the history.
 
-        Returns at most `limit` keys, and fewer if their values do not fit in one answer. `scan_iter` reads all pages.
+        Raises `ResultTooLarge` if they do not fit in one answer: 10,000 keys, 8 MiB by default. `scan_iter` reads any
+        number of keys.
         """
         return self._requests.scan(prefix, start_after, limit, consistency), timeout_s
 
     def scan_iter(
-        self, prefix: str = "", *, limit: int = SCAN_LIMIT_DEFAULT, timeout_s: float | None = None
+        self,
+        prefix: str = "",
+        *,
+        start_after: str | None = None,
+        limit: int = SCAN_LIMIT_DEFAULT,
+        consistency: Consistency = "linearizable",
+        timeout_s: float | None = None,
     ) -> Iterator[tuple[str, Any]]:
-        """All keys with this prefix, ascending, page by page; each page is a later point in the history."""
-        start_after: str | None = None
+        """All keys with this prefix, ascending, in pages of at most `limit` keys. Each page is read at its own point in
+        the history, within `timeout_s`."""
         while True:
-            page = self._calls.wait(self._requests.page(prefix, start_after, limit), timeout_s)
+            page = self._calls.wait(self._requests.page(prefix, start_after, limit, consistency), timeout_s)
             for key, found in page.items.items():
                 yield key, self._requests.decode_one_of(key, found.value)
                 start_after = key
@@ -212,7 +220,8 @@ class Client(Coordination):
 
         Retries the function after a conflict, for `timeout_s` in total; then raises `Conflict`, and nothing is written.
         The function may therefore run several times, and should have no effects outside the transaction. An unknown
-        outcome is not retried. An exception from the function aborts the transaction, and nothing is written.
+        outcome is not retried. An exception from the function aborts the transaction, and nothing is written. A
+        transaction may name 10,000 keys and scan 10,000; the call in it that goes beyond raises `TooManyKeys`.
         """
         return transact(self._calls, function, self._calls.until_s(timeout_s), fence)
 
@@ -235,7 +244,8 @@ class Client(Coordination):
         """Make the changes of `then` if all conditions hold, else those of `otherwise`; all or none.
 
         compare: conditions such as `kv.version_of("a") == 3` and `kv.value_of("b") != "x"` (conditions.py says what
-        holds for a missing key). A change maps a key to its new value, or to `kv.MISSING` to delete the key.
+        holds for a missing key). A change maps a key to its new value, or to `kv.MISSING` to delete the key. Raises
+        `TooManyKeys` above 10,000 keys or conditions.
         """
         return self._requests.fenced(self._requests.commit(compare, then, otherwise, lease), fence), timeout_s
 
@@ -323,12 +333,18 @@ class AsyncClient(AsyncCoordination):
     commit = awaited(Client.commit)
 
     async def scan_iter(
-        self, prefix: str = "", *, limit: int = SCAN_LIMIT_DEFAULT, timeout_s: float | None = None
+        self,
+        prefix: str = "",
+        *,
+        start_after: str | None = None,
+        limit: int = SCAN_LIMIT_DEFAULT,
+        consistency: Consistency = "linearizable",
+        timeout_s: float | None = None,
     ) -> AsyncIterator[tuple[str, Any]]:
-        """All keys with this prefix, ascending, page by page; each page is a later point in the history."""
-        start_after: str | None = None
+        """All keys with this prefix, ascending, in pages of at most `limit` keys. Each page is read at its own point in
+        the history, within `timeout_s`."""
         while True:
-            page = await self._calls.perform(self._requests.page(prefix, start_after, limit), timeout_s)
+            page = await self._calls.perform(self._requests.page(prefix, start_after, limit, consistency), timeout_s)
             async for key, value in self._calls.decoded({key: found.value for key, found in page.items.items()}):
                 yield key, value
                 start_after = key

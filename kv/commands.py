@@ -20,7 +20,10 @@ from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import KIND_BYTES, Encoded, is_encoded, pack, pack_many, unpack, unpack_many
 from raft_actors.kv.errors import HALF_CHARACTER, ArgumentInvalid, CommandMalformed, KeyInvalid
 
+CALL_KEYS_MAX: Final = 10_000
+"""Keys or items in one call, for reads and writes alike. Only clients check it: a log may hold larger commands."""
 SCAN_LIMIT_DEFAULT: Final = 1000
+"""Keys in one page of a reader that goes through all pages."""
 SCAN_LIMIT_MAX: Final = 10_000
 """Keys in one page of a scan, so that one query never holds the machine for long."""
 

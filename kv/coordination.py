@@ -177,12 +177,15 @@ class Coordination:
         return self._leases, name, parties, ttl_s, timeout_s
 
     @blocking
-    def places(self, prefix: str = "", *, timeout_s: float | None = None) -> Asked[list[Place]]:
-        """Lists up to 1,000 holders and waiters of the locks and semaphores with this name prefix, each line in order.
+    def places(
+        self, prefix: str = "", *, limit: int | None = None, timeout_s: float | None = None
+    ) -> Asked[list[Place]]:
+        """Lists the holders and waiters of the locks and semaphores with this name prefix, each line in order.
 
-        With an empty prefix, the leases that are in no line follow.
+        With an empty prefix, the leases that are in no line follow. Raises `ResultTooLarge` if there are more than
+        1,000, unless `limit` (1 to 1,000) asks for the first ones.
         """
-        return self._requests.places(prefix), timeout_s
+        return self._requests.places(prefix, limit), timeout_s
 
     @blocking
     def end_lease(self, lease_id: int, *, timeout_s: float | None = None) -> Asked[bool]:

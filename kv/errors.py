@@ -180,6 +180,16 @@ class ArgumentInvalid(KVError, ValueError):
     """An argument other than key or value makes no sense; nothing was sent."""
 
 
+class TooManyKeys(ArgumentInvalid):
+    """A call or a transaction has more keys or items than one call may have; nothing was done. `count_max` is the
+    bound."""
+
+
+class ResultTooLarge(KVError, ValueError):
+    """What a `scan` or `places` asks for does not fit in one answer. The call raises this instead of returning a
+    part."""
+
+
 class ValueInvalid(KVError, ValueError):
     """The value holds a text with a lone surrogate; nothing was sent."""
 

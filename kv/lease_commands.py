@@ -24,6 +24,8 @@ from raft_actors.kv.results import OK, Place, malformed, refusal_in
 BARRIER: Final = b"\xff"
 """Prefix of a barrier's line. It is invalid UTF-8, so the name cannot collide with a lock's or a semaphore's."""
 PERMITS_MAX: Final = 1_000_000
+PLACES_MAX: Final = 1_000
+"""The most places that a caller gets. An answer has one more if there are more."""
 _GRANT: Final = Struct("<BQ")
 """Op, time to live in ms; then the holder's description."""
 _LEASE: Final = Struct("<BQ")
@@ -185,7 +187,12 @@ class QueueState(NamedTuple):
     dead: int
     """Number of items that have used up their tries. `retry_dead` requeues them."""
     items: list[QueueItem]
-    """The first items, starting with the dead letters."""
+    """The first 1,000 items at most, starting with the dead letters."""
+
+    @property
+    def has_more(self) -> bool:
+        """Whether the queue holds items that `items` does not list."""
+        return len(self.items) < self.waiting + self.claimed + self.dead
 
 
 def checked_maxsize(count_max: int) -> int:

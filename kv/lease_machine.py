@@ -17,12 +17,10 @@ from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import ITEM, Field, Rope
 from raft_actors.kv.errors import ClaimLost, RateExceeded, TooManyLimiters
 from raft_actors.kv.keyspace import Keyspace
-from raft_actors.kv.lease_commands import CLAIM_VALUE_BYTES_MAX, DROP_DEAD, RETRY_DEAD, TIDIED_MAX
+from raft_actors.kv.lease_commands import CLAIM_VALUE_BYTES_MAX, DROP_DEAD, PLACES_MAX, RETRY_DEAD, TIDIED_MAX
 from raft_actors.kv.lease_table import EndedLease, LeaseTable
 from raft_actors.kv.queue_table import QueueTable, is_dead, keys_of
 
-PLACES_MAX: Final = 1_000
-"""Places in one answer."""
 LIMITERS_MAX: Final = 100_000
 NS_PER_MS: Final = 1_000_000
 
@@ -219,7 +217,8 @@ class LeaseMachine:
         return results.encode_standing(lease_id, *self._leases.standing(lease_id))
 
     def _places(self, query: bytes) -> bytes:
-        return results.encode_fields(chain.from_iterable(self._leases.places(query[1:], self.now_ms, PLACES_MAX)))
+        places = self._leases.places(query[1:], self.now_ms, PLACES_MAX + 1)
+        return results.encode_fields(chain.from_iterable(places))
 
     def _queue(self, query: bytes) -> bytes:
         """Returns a queue's counts and its first items, starting with the dead letters."""

@@ -362,7 +362,7 @@ class _Observed:
 
     def __init__(self, line: _Line) -> None:
         self._name = encode_name(plain(line._name))
-        self.line = Line(self._name, partial(line._calls.requests.places, line._name), lambda _: True)
+        self.line = Line(self._name, partial(line._calls.requests.places, line._name, 1), lambda _: True)
         self._told: Leader | None = None
         self._has_told = False
 

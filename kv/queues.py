@@ -32,7 +32,7 @@ from raft_actors.kv.lease_commands import (
 from raft_actors.kv.leases import AsyncLease, Held, Lease, Leases
 from raft_actors.kv.queue_table import QUEUE_NEWS, ROOM_NEWS
 from raft_actors.kv.renewal import clock_s
-from raft_actors.kv.requests import LEASE_TTL_S, LeaseToken
+from raft_actors.kv.requests import LEASE_TTL_S, LeaseToken, check_count
 from raft_actors.kv.values import plain
 from raft_actors.kv.waiting import (
     Answer,
@@ -261,6 +261,7 @@ class _Queue(Handle):
         count = plain(count)
         if type(count) is not int or count < 0:
             raise ArgumentInvalid(f"num_items={count!r:.80} must be a whole number of items to take")
+        check_count(count, "items")
         claims: list[Claim | AsyncClaim] = []
         try:
             while len(claims) < count:
@@ -380,7 +381,7 @@ class Queue(_Queue):
 
     @blocking
     def put_nowait_batch(self, items: Iterable[Any]) -> Steps[None]:
-        """Appends all items or none. Raises `Full`."""
+        """Appends all items or none. Raises `Full`, and `TooManyKeys` above 10,000 items."""
         return self._putting(items, block=False)
 
     @blocking
@@ -400,12 +401,13 @@ class Queue(_Queue):
     @blocking
     def get_nowait_batch(self, num_items: int) -> Steps[list[Any]]:
         """Removes and returns `num_items` items. Raises `Empty`, and takes none, if fewer are waiting. Returns fewer if
-        a claim is lost or the store fails meanwhile; the other items stay in the queue."""
+        a claim is lost or the store fails meanwhile; the other items stay in the queue. Raises `TooManyKeys` above
+        10,000 items."""
         return self._getting_many(num_items)
 
     @blocking
     def state(self) -> Asked[QueueState]:
-        """How many items wait, are claimed, and are dead letters; and the first 1,000 of them."""
+        """How many items wait, are claimed, and are dead letters; and the first 1,000 of them (see `has_more`)."""
         return self._calls.requests.queue(self._name), None
 
     @blocking

@@ -9,19 +9,20 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
 from raft_actors.client.operation import Consistency
 from raft_actors.kv import commands, lease_commands, results
 from raft_actors.kv import history_rows as rows
-from raft_actors.kv.commands import BURST_MAX, FULL_NS_MAX, ConditionKind, Opcode
+from raft_actors.kv.commands import BURST_MAX, CALL_KEYS_MAX, FULL_NS_MAX, SCAN_LIMIT_MAX, ConditionKind, Opcode
 from raft_actors.kv.conditions import MISSING, Condition, Missing
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Encoded, ValueKind, Versioned
-from raft_actors.kv.errors import ArgumentInvalid, NotANumber, ValueUnreadable
+from raft_actors.kv.errors import ArgumentInvalid, NotANumber, ResultTooLarge, TooManyKeys, ValueUnreadable
 from raft_actors.kv.history_rows import Ask
-from raft_actors.kv.lease_commands import ITEMS_SHOWN_MAX, Claimed, QueueState
+from raft_actors.kv.lease_commands import ITEMS_SHOWN_MAX, PLACES_MAX, Claimed, QueueState
 from raft_actors.kv.results import Committed, Page, Place, Standing
 from raft_actors.kv.values import decode, encode, plain
 
@@ -155,10 +156,12 @@ class Requests:
         lease: LeaseToken | None = None,
     ) -> Ask[Committed]:
         """Request for a commit. Its result says whether all conditions held, and gives the new versions."""
-        conditions = map(self._encode_condition, compare if isinstance(compare, Iterable) else (compare,))
+        compared = _bounded(compare if isinstance(compare, Iterable) else (compare,), "conditions")
+        conditions = [self._encode_condition(condition) for condition in compared]
         changes = self._encode_changes(then), self._encode_changes(otherwise)
+        check_count(len(each_once([*(key for _, key, _ in conditions), *changes[0], *changes[1]])), "keys")
         leases = {} if lease is None else dict.fromkeys({**changes[0], **changes[1]}, self.lease_id(lease))
-        return self.commit_encoded(list(conditions), *changes, {}, leases)
+        return self.commit_encoded(conditions, *changes, {}, leases)
 
     def commit_encoded(
         self,
@@ -240,8 +243,21 @@ class Requests:
         data = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
         return Ask("confirm", data, results.decode_standing, is_urgent=True)
 
-    def places(self, prefix: str) -> Ask[list[Place]]:
-        return Ask("places", lease_commands.encode_places_query(plain(prefix)), results.decode_places, "linearizable")
+    def places(self, prefix: str, limit: int | None) -> Ask[list[Place]]:
+        """The first `limit` places; with None all of them, or `ResultTooLarge`."""
+        limit = plain(limit)
+        if limit is not None and not (type(limit) is int and 1 <= limit <= PLACES_MAX):
+            raise ArgumentInvalid(f"limit={limit!r:.80} must be a whole number from 1 to {PLACES_MAX}, or None")
+
+        def listed(result: bytes) -> list[Place]:
+            places = results.decode_places(result)
+            if limit is None and len(places) > PLACES_MAX:
+                raise ResultTooLarge(
+                    f"more than {PLACES_MAX:,} places have this prefix: give a longer prefix, or a limit"
+                )
+            return places[:limit]
+
+        return Ask("places", lease_commands.encode_places_query(plain(prefix)), listed, "linearizable")
 
     def fenced(self, request: Ask[T], fence: LeaseToken | None) -> Ask[T]:
         """Makes the request conditional on `fence` still being held, if a fence is given."""
@@ -258,7 +274,8 @@ class Requests:
         """Request to append all values, or none if the queue would exceed `count_max` items; 0: no bound."""
         if not isinstance(values, Iterable):
             raise ArgumentInvalid(f"a {type(values).__name__} is not a batch of items, such as a list")
-        data = lease_commands.encode_enqueue(queue, map(self.encode, values), count_max, limits=self.limits)
+        encoded = map(self.encode, _bounded(values, "items"))
+        data = lease_commands.encode_enqueue(queue, encoded, count_max, limits=self.limits)
         return Ask("enqueue", data, results.decode_version)
 
     def claim(
@@ -296,7 +313,7 @@ class Requests:
         self, keys: Iterable[str], consistency: Consistency = "linearizable"
     ) -> Ask[dict[str, Versioned[Encoded] | None]]:
         """Version and encoded value of each key; None: it is missing."""
-        keys = tuple(keys)
+        keys = _bounded(keys, "keys")
 
         def decode(result: bytes) -> dict[str, Versioned[Encoded] | None]:
             return dict(zip(keys, results.decode_found_many(result, keys), strict=True))
@@ -312,14 +329,27 @@ class Requests:
         self, prefix: str, start_after: str | None, limit: int, consistency: Consistency = "linearizable"
     ) -> Ask[Page]:
         """One page of a scan as it came, its values not decoded."""
-        prefix, start_after = plain(prefix), plain(start_after)
+        prefix, start_after, consistency = plain(prefix), plain(start_after), _checked(consistency)
         data = commands.encode_scan(prefix, start_after=start_after, limit=plain(limit), limits=self.limits)
         told = partial(rows.page_told, prefix, start_after)
         return Ask("scan", data, results.decode_page, consistency, partial(dict, consistency=consistency), measure=told)
 
-    def scan(self, prefix: str, start_after: str | None, limit: int, consistency: Consistency) -> Ask[dict[str, Any]]:
-        page = self.page(prefix, start_after, limit, _checked(consistency))
-        return self._opened(page, lambda result: results.decode_page(result).items)
+    def scan(
+        self, prefix: str, start_after: str | None, limit: int | None, consistency: Consistency
+    ) -> Ask[dict[str, Any]]:
+        """The first `limit` keys, with None all of them. Raises `ResultTooLarge` if one page does not hold them."""
+
+        def complete(result: bytes) -> dict[str, Versioned[Encoded]]:
+            page = results.decode_page(result)
+            if page.more and len(page.items) != limit:
+                raise ResultTooLarge(
+                    f"only {len(page.items):,} keys of this scan fit in one answer ({SCAN_LIMIT_MAX:,} keys, "
+                    f"{self.limits.batch_bytes_max:,} bytes): read all with scan_iter, or fewer with limit"
+                )
+            return page.items
+
+        page = self.page(prefix, start_after, SCAN_LIMIT_MAX if limit is None else limit, consistency)
+        return self._opened(page, complete)
 
     def _opened(
         self, ask: Ask[Any], decode: Callable[[bytes], Mapping[str, Versioned[Encoded] | None]]
@@ -370,7 +400,24 @@ def each_once(keys: Iterable[Any]) -> tuple[Any, ...]:
 def _items(values: Mapping[str, T]) -> Iterable[tuple[str, T]]:
     if not hasattr(values, "items"):  # a pandas Series has `items`, but is not a Mapping
         raise ArgumentInvalid(f"a {type(values).__name__} is not a mapping of keys to values, such as a dict")
-    return values.items()
+    return _bounded(values.items(), "keys")
+
+
+def check_count(count: int, what: str) -> None:
+    """Raises `TooManyKeys` if one call cannot have `count` of `what` ("keys", "items" or "conditions")."""
+    if count > CALL_KEYS_MAX:
+        raise TooManyKeys(
+            f"one call or transaction takes at most {CALL_KEYS_MAX:,} {what}, and nothing was done: split them over "
+            "several",
+            count_max=CALL_KEYS_MAX,
+        )
+
+
+def _bounded(elements: Iterable[T], what: str) -> tuple[T, ...]:
+    """Returns the elements of one call, or raises `TooManyKeys`. Takes no more of them than it needs to know that."""
+    taken = tuple(islice(elements, CALL_KEYS_MAX + 1))
+    check_count(len(taken), what)
+    return taken
 
 
 def _sum(result: bytes) -> int:

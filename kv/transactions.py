@@ -26,10 +26,10 @@ from typing import Any, Final, NoReturn, Self, TypeVar
 
 from raft_actors.client.operation import Request
 from raft_actors.errors import Timeout
-from raft_actors.kv.commands import SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, ConditionKind, Scanned
+from raft_actors.kv.commands import SCAN_LIMIT_MAX, ConditionKind, Scanned
 from raft_actors.kv.encoded import Encoded, Versioned
-from raft_actors.kv.errors import ArgumentInvalid, Conflict, KVError, UseAio
-from raft_actors.kv.requests import LeaseToken, each_once
+from raft_actors.kv.errors import ArgumentInvalid, Conflict, KVError, TooManyKeys, UseAio
+from raft_actors.kv.requests import LeaseToken, check_count, each_once
 from raft_actors.kv.results import Committed, Page, range_of
 from raft_actors.kv.values import plain
 from raft_actors.kv.waiting import Calls, Steps, awaited, blocking, left_s, run, run_async
@@ -104,6 +104,8 @@ class _Transaction:
         may already have used it."""
         self._looked_at: set[str] = set()
         """Keys that were read by name."""
+        self._named: set[str] = set()
+        """Keys that were read by name or written: those that the commit carries."""
         self._scanned: list[tuple[ConditionKind, str, Scanned]] = []
         self._scanned_count = 0
         self._read_count = 0
@@ -122,7 +124,9 @@ class _Transaction:
         self._require_open()
         key = self._requests.key(key)
         lease_id = 0 if lease is None else self._requests.lease_id(lease)
-        self._changes[key] = self._requests.encode(value)
+        encoded = self._requests.encode(value)
+        self._name((key,))
+        self._changes[key] = encoded
         self._leases.pop(key, None)
         if lease_id:
             self._leases[key] = lease_id
@@ -131,11 +135,18 @@ class _Transaction:
         """Remove the key when the transaction is committed, if it is there."""
         self._require_open()
         key = self._requests.key(key)
+        self._name((key,))
         self._changes[key] = None
         self._leases.pop(key, None)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a transaction stays in its process: give the store to the task, and begin one there")
+
+    def _name(self, keys: Iterable[str]) -> None:
+        """Counts the keys. Raises `TooManyKeys` here and not at the commit, so that the traceback shows the cause."""
+        new = {key for key in keys if key not in self._named}
+        check_count(len(self._named) + len(new), "keys")
+        self._named |= new
 
     def _begin(self) -> None:
         if self._has_begun:
@@ -195,7 +206,9 @@ class _Transaction:
         self._require_open()
         names = each_once(keys)
         if unread := [key for key in names if key not in self._changes and key not in self._found]:
-            self._remember((yield from self._ask(self._requests.look(unread))))
+            request = self._requests.look(unread)
+            self._name(unread)
+            self._remember((yield from self._ask(request)))
             self._looked_at.update(unread)
         present: dict[str, Encoded] = {}
         for key in names:
@@ -211,8 +224,9 @@ class _Transaction:
     def _depend_on_range(self, prefix: str, start_after: str | None, page: Page) -> None:
         count = self._scanned_count + len(page.items)
         if count > SCAN_LIMIT_MAX:
-            raise ArgumentInvalid(
-                f"the transaction depends on {count} scanned keys, {SCAN_LIMIT_MAX} are allowed: scan less in it"
+            raise TooManyKeys(
+                f"a transaction may scan at most {SCAN_LIMIT_MAX:,} keys, and nothing was done: scan less in it",
+                count_max=SCAN_LIMIT_MAX,
             )
         self._scanned.append((ConditionKind.RANGE_IS, prefix, range_of(page, start_after)))
         self._scanned_count = count
@@ -252,13 +266,16 @@ class Transaction(_Transaction):
 
     @blocking
     def scan(
-        self, prefix: str = "", *, start_after: str | None = None, limit: int = SCAN_LIMIT_DEFAULT
+        self, prefix: str = "", *, start_after: str | None = None, limit: int | None = None
     ) -> Steps[dict[str, Any]]:
-        """Like `Client.scan`. A key that another writer adds to the scanned range also causes a conflict."""
+        """All keys with this prefix, or the first `limit` of them, ascending. A key that another writer adds to the
+        scanned range also causes a conflict. Raises `TooManyKeys` once the transaction has scanned more than 10,000."""
         self._require_open()
-        prefix, start_after = plain(prefix), plain(start_after)
-        while True:  # read the next page if the transaction deletes every key of this page
-            page: Page = yield from self._ask(self._requests.page(prefix, start_after, limit))
+        prefix, start_after, limit = plain(prefix), plain(start_after), plain(limit)
+        values: dict[str, Encoded] = {}
+        missing_count = SCAN_LIMIT_MAX if limit is None else limit
+        while True:  # a page is short if its values are large, or if the transaction deletes some of its keys
+            page: Page = yield from self._ask(self._requests.page(prefix, start_after, missing_count))
             until = list(page.items)[-1] if page.more else None
             self._depend_on_range(prefix, start_after, page)
             present = {key: None if (found := self._found[key]) is None else found.value for key in page.items}
@@ -266,11 +283,12 @@ class Transaction(_Transaction):
                 is_behind = start_after is None or key > start_after
                 if key.startswith(prefix) and is_behind and (until is None or key <= until):
                     present[key] = value
-            if any(value is not None for value in present.values()) or not page.more:
-                break
+            values.update((key, value) for key in sorted(present) if (value := present[key]) is not None)
+            if limit is not None:
+                missing_count = limit - len(values)
+            if missing_count <= 0 or not page.more:
+                return self._decoded(dict(islice(values.items(), limit)))
             start_after = until
-        ascending = ((key, value) for key in sorted(present) if (value := present[key]) is not None)
-        return self._decoded(dict(islice(ascending, limit)))
 
     def __enter__(self) -> Self:
         self._begin()

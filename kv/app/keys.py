@@ -6,10 +6,10 @@ Never:  the life of a store (cli.py), how a value is written (render.py), files 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 import click
@@ -28,14 +28,17 @@ from raft_actors.kv.app.render import (
     row_text,
     value_text,
 )
+from raft_actors.kv.client import Client
 from raft_actors.kv.commands import SCAN_LIMIT_MAX
-from raft_actors.kv.lease_commands import BARRIER, QueueItem
-from raft_actors.kv.lease_machine import PLACES_MAX
+from raft_actors.kv.errors import ResultTooLarge
+from raft_actors.kv.lease_commands import BARRIER, PLACES_MAX, QueueItem
 from raft_actors.kv.results import Place
 from raft_actors.kv.values import opened
 from raft_actors.questions import No, Question
 
 MISSING: Final = object()
+PRINTED_KEYS_MAX: Final = 200
+"""Keys that `scan` prints together. Their values are in memory at once, and each may have a MiB."""
 
 
 def _value(word: str, is_json: bool, is_bytes: bool) -> Any:
@@ -167,23 +170,23 @@ def scan(
     stdout = sys.stdout  # pages are printed as they come, and what Ray prints meanwhile is no data
     consistency: Consistency = "stale" if stale else "linearizable"
     with common.store(allow_pickle=allow_pickle) as store:
-        pages = _pages(partial(store.scan, prefix, consistency=consistency), start_after, limit)
+        page_keys = SCAN_LIMIT_MAX if limit is None else min(limit + 1, SCAN_LIMIT_MAX)  # one more shows if more follow
+        pages = _pages(
+            store.scan_iter(prefix, start_after=start_after, limit=page_keys, consistency=consistency), limit
+        )
         rows = ([{"key": key, "value": noted(value)} for key, value in page.items()] for page in pages)
         for text in pages_text(rows, common.format, ("key", "value"), CELL_CHARACTERS_MAX):
             click.echo(text, file=stdout, nl=False)
 
 
-def _pages(read: Callable[..., dict[str, Any]], start_after: str | None, limit: int | None) -> Iterator[dict[str, Any]]:
-    """Yields all pages, or those up to the limit, and then says whether there is more."""
-    left = sys.maxsize if limit is None else limit
-    while page := read(start_after=start_after, limit=min(left, SCAN_LIMIT_MAX)):  # a short page need not be the last
+def _pages(pairs: Iterator[tuple[str, Any]], limit: int | None) -> Iterator[dict[str, Any]]:
+    """Yields all pairs, or the first `limit`, in pages to print, and then says whether there is more."""
+    wanted, last_key = islice(pairs, limit), None
+    while page := dict(islice(wanted, PRINTED_KEYS_MAX)):
         yield page
-        start_after = next(reversed(page))
-        left -= len(page)
-        if not left:
-            if read(start_after=start_after, limit=1):
-                say(f"stopped at {limit} keys; continue with --start-after {start_after!r}")
-            return
+        last_key = next(reversed(page))
+    if next(pairs, None) is not None:
+        say(f"stopped at {limit} keys; continue with --start-after {last_key!r}")
 
 
 @click.command(cls=WordsCommand)
@@ -225,10 +228,18 @@ def locks(common: Common, prefix: str) -> None:
     Without one, also who holds leases for keys. Each row says since when, and from which host, process and label.
     """
     with common.store() as store:
-        rows = [_row(place) for place in store.places(prefix)]
-    if len(rows) == PLACES_MAX:
+        places, has_more = _first_places(store, prefix)
+    if has_more:
         say(f"the first {PLACES_MAX:,} are shown: name a PREFIX to see others")
-    common.show(rows, LOCK_COLUMNS)
+    common.show(list(map(_row, places)), LOCK_COLUMNS)
+
+
+def _first_places(store: Client, prefix: str) -> tuple[list[Place], bool]:
+    """Returns as many places as one answer holds, and whether there are more."""
+    try:
+        return store.places(prefix), False
+    except ResultTooLarge:
+        return store.places(prefix, limit=PLACES_MAX), True
 
 
 @click.command(cls=WordsQuestion)
@@ -241,13 +252,16 @@ def unlock(common: Common, lock: str, lease_id: int | None) -> None:
     For three in the morning: the holder may not know yet, and go on writing, unless its writes carry a fence.
     """
     with common.store() as store:
-        ended = [
-            place
-            for place in store.places(lock)
-            if place.line == lock.encode()
-            and (place.is_in if lease_id is None else place.lease_id == lease_id)
-            and store.end_lease(place.lease_id)
-        ]
+        places, has_more = _first_places(store, lock)
+        line = [place for place in places if place.line == lock.encode()]
+        wanted = [place for place in line if (place.is_in if lease_id is None else place.lease_id == lease_id)]
+        is_cut = has_more and len(line) == len(places)
+        if is_cut and (line[-1].is_in if lease_id is None else not wanted):
+            raise click.ClickException(
+                f"only the first {PLACES_MAX:,} places of {lock!r} can be listed, and nothing was taken: give the --id "
+                "of one that `raft-kv locks` shows"
+            )
+        ended = [place for place in wanted if store.end_lease(place.lease_id)]
     if not ended:
         raise No(f"{lock!r} is not held in store {common.name!r}")
     for place in ended:
@@ -273,6 +287,8 @@ def queue(common: Common, queue: str, retry_dead: bool, drop_dead: bool) -> None
             say(f"{items.drop_dead():,} dead letters of {queue!r} are gone")
         state = items.state()
     say(f"{state.waiting:,} wait, {state.claimed:,} are claimed, {state.dead:,} are dead letters")
+    if state.has_more:
+        say(f"the first {len(state.items):,} are shown")
     for part in pages_text([list(map(_item_row, state.items))], common.format, ITEM_COLUMNS, CELL_CHARACTERS_MAX):
         click.echo(part, nl=False)
 

@@ -15,9 +15,9 @@ from raft_actors import kv
 from raft_actors.kv.app.cli import cli
 from raft_actors.kv.app.options import Common
 from raft_actors.kv.encoded import pack
-from raft_actors.kv.lease_commands import encode_enter, encode_places_query
-from raft_actors.kv.lease_machine import PLACES_MAX
-from raft_actors.kv.results import Place, decode_places
+from raft_actors.kv.lease_commands import PLACES_MAX, encode_enter
+from raft_actors.kv.requests import Requests
+from raft_actors.kv.results import Place
 from raft_actors.kv.values import decode
 from tests.kv.store import Store, to_encoded
 
@@ -29,16 +29,21 @@ class Client(Store):
         page = self.page(key, limit=1).items
         return decode(page[key].value, allow_pickle=False) if key in page else default
 
-    def scan(self, prefix: str = "", *, consistency: str = "linearizable", **options: Any) -> dict[str, Any]:
-        return super().scan(prefix, **options)
+    def scan_iter(
+        self, prefix: str, *, start_after: str | None, limit: int, consistency: str
+    ) -> Iterator[tuple[str, Any]]:
+        while page := self.scan(prefix, start_after=start_after, limit=limit):
+            yield from page.items()
+            start_after = next(reversed(page))
 
     changes: Sequence[kv.Change] = ()
 
     def watch(self, prefix: str, *, since: int | None = None) -> Any:
         return nullcontext(self.changes)
 
-    def places(self, prefix: str) -> list[Place]:
-        return decode_places(self.machine.query(encode_places_query(prefix)))
+    def places(self, prefix: str, *, limit: int | None = None) -> list[Place]:
+        request = Requests(group="test", allow_pickle=False, limits=self.machine.limits).places(prefix, limit)
+        return request.decode(self.machine.query(request.data))
 
     def end_lease(self, lease_id: int) -> bool:
         return self.end(lease_id)
@@ -189,10 +194,24 @@ class TestLoad:
         result = done(*words, stdin="value;key\n1,5;price\n" + "".join(f"{n};{n}\n" for n in range(20)))
         assert json.loads(result.stdout)[0] == {"key": "price", "value": "1,5"}
         assert result.stderr == "stdin: CSV, separated by ';'; the first line names the columns\n" + (
-            "keys: 21; nothing was written\n"
+            "the first 10 are shown\nkeys: 21; nothing was written\n"
         )
         assert run(*words, stdin="a,1\nb\n").exit_code == 1
         assert not len(store.machine)
+
+    def test_blanks_around_a_field_need_a_choice(self, store: Client) -> None:
+        words, line = ["load", "-", "--input-format", "csv"], 'k1, "hello"\n'
+        assert "stdin:1: a key or value has blanks around it" in run(*words, stdin=line).stderr
+        assert not len(store.machine)
+        for blanks, value in (("strip", "hello"), ("keep", ' "hello"')):
+            done(*words, "--blanks", blanks, stdin=line)
+            assert store.get("k1") == value
+
+    @pytest.mark.parametrize("end", ["", "bad\n"])
+    def test_warns_of_what_it_wrote_even_if_it_stops_later(self, store: Client, end: str) -> None:
+        result = run("load", "-", "--input-format", "text", stdin=f'a "x"\n{end}')
+        assert "stdin:1: a value keeps its quotes" in result.stderr
+        assert store.get("a") == '"x"'
 
     def test_what_the_caller_says_has_to_make_sense(self, store: Client) -> None:
         for words in (["--delimiter", ";;"], ["--delimiter", '"'], ["--columns", "a", "b", "--no-header"]):
@@ -229,6 +248,14 @@ class TestLocks:
         shown = done("locks")
         assert "weights" in shown.stdout.splitlines()[1]
         assert "the first 1,000 are shown" in shown.stderr
+
+    def test_a_line_too_long_to_list_loses_its_holder_and_is_not_reported_as_free(self, store: Client) -> None:
+        for process in range(PLACES_MAX + 2):
+            store.enter("weights", pack("host", process, "trainer", 10**15))
+        last_id = store.places("weights", limit=1)[0].lease_id + PLACES_MAX + 1
+        unlisted = run("unlock", "weights", "--id", str(last_id))
+        assert (unlisted.exit_code, "only the first 1,000 places" in unlisted.stderr) == (2, True)
+        assert "process 0 on host" in done("unlock", "weights").stderr
 
 
 class TestWatch:

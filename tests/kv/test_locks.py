@@ -31,7 +31,7 @@ LONG_S = 10.0
 
 def standing(store: kv.Client) -> int:
     """How many stand in any line."""
-    return len(store._calls.wait(store._requests.places(""), None))
+    return len(store._calls.wait(store._requests.places("", None), None))
 
 
 def until(holds: Callable[[], bool]) -> None:
