@@ -128,7 +128,8 @@ class Coordination:
         """Acquires a lease, for keys that should disappear with this process: `store.put(key, value, lease=lease)`.
 
         This process renews the lease until `end()`, the end of a `with` block, or process exit. If the process crashes,
-        freezes or is cut off, the lease expires within 2 s after `ttl_s`, which may be from 5 s to a day.
+        freezes or is cut off, the lease expires `ttl_s` plus 3 % after its last renewal. `ttl_s` may be from 5 s to a
+        day.
         """
         return self._leases.take(ttl_s, timeout_s)
 

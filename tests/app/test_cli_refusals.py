@@ -153,6 +153,12 @@ class TestOptions:
         assert set(cli.commands) == COMMANDS
         assert all(f"\n  {name} " in result.stdout for name in COMMANDS)
 
+    def test_all_commands_but_demo_take_the_common_options(self) -> None:
+        commands = [each for top in cli.commands.values() for each in getattr(top, "commands", {"": top}).values()]
+        common = {"--address", "--name", "--timeout", "--format"}
+        lacking = [each.name for each in commands if common - {word for option in each.params for word in option.opts}]
+        assert lacking == ["demo"]
+
     def test_common_options_stand_before_or_after_the_command_and_after_wins(self) -> None:
         seen: list[Common] = []
 

@@ -70,6 +70,13 @@ class TestAnotherLife:
         assert store.put("a", 3) == NOW_US + 10
 
 
+def test_a_fence_rises_across_a_restore() -> None:
+    """A fence is the id of a lease. The backup does not know of the last holder."""
+    store = created(NOW_US)
+    saved = store.snapshot()
+    assert store.grant() < store_from(saved, NOW_US + SECOND_US).grant()
+
+
 class TestAClockThatIsWrong:
     @pytest.mark.parametrize("now_us", [0, NOW_US, 2**63, 2**70], ids=["1970", "behind", "far ahead", "absurd"])
     def test_a_thousand_restores_stay_exact_and_rise(self, now_us: int) -> None:
