@@ -283,6 +283,7 @@ class MemberStatus:
 
     id: int
     node: str | None = None
+    """Address of its node. For an unreachable member: where it ran last, or else the labels that it waits for."""
     state: str = UNREACHABLE
     role: str | None = None
     term: int = 0
@@ -333,7 +334,7 @@ def group_status(name: str, timeout_s: float = ASK_TIMEOUT_S) -> tuple[MemberSta
     """Asks each member for its status, and the keeper about the rest. Raises `UnknownGroup`, `RayNotInitialised`."""
     answers = member_rows(check_group(name), timeout_s)
     progress = keeper_progress(name)
-    rows = with_the_missing([_status_of(row) for row in answers], {} if progress is None else waited_for(progress))
+    rows = with_the_missing([status_of(row) for row in answers], {} if progress is None else waited_for(progress))
     if progress is None:
         return rows
     serving = {row.member_id for row in answers if row.server is not None and row.server["attached"]}
@@ -349,7 +350,8 @@ def group_status(name: str, timeout_s: float = ASK_TIMEOUT_S) -> tuple[MemberSta
     )
 
 
-def _status_of(row: MemberAnswers) -> MemberStatus:
+def status_of(row: MemberAnswers) -> MemberStatus:
+    """Merges the answers of a member's two actors."""
     peer: Mapping[str, Any] = row.peer or {}
     server: Mapping[str, Any] = row.server or {}
     said = {column: value for column, value in peer.items() if column in _SAID}
@@ -367,7 +369,7 @@ def _status_of(row: MemberAnswers) -> MemberStatus:
         server_pid=server.get("pid"),
         chain=server.get("chain"),
         server_stall_ms_max=server.get("stall_ms_max"),
-        **said,
+        **{"node": row.last_node, **said},
     )
 
 
