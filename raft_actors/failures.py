@@ -62,6 +62,8 @@ class Failures:
         self._clock_s = clock_s
         self._streaks: dict[str, _Streak] = {}
         self._lock = threading.Lock()
+        self.count = 0
+        """Exceptions so far. It tells a failure that goes on from one whose cause was fixed a moment ago."""
 
     def record(self, activity: str, failure: BaseException, *, grace_s: float = 0.0) -> None:
         """Counts one more exception of `activity`, and logs it unless it equals the one before.
@@ -70,6 +72,7 @@ class Failures:
         """
         sentence, now_s = f"{activity}: {describe(failure)}", self._clock_s()
         with self._lock:
+            self.count += 1
             before = self._streaks.get(activity)
             if before is not None and now_s - before.last_s > FORGET_S:
                 before = None
@@ -84,8 +87,9 @@ class Failures:
 
     def clear(self, activity: str) -> None:
         """Notes that `activity` has succeeded."""
-        with self._lock:
-            self._streaks.pop(activity, None)
+        if activity in self._streaks:
+            with self._lock:
+                self._streaks.pop(activity, None)
 
     @contextmanager
     def attempt(self, activity: str) -> Iterator[None]:
@@ -97,11 +101,11 @@ class Failures:
         else:
             self.clear(activity)
 
-    def repeated(self) -> str | None:
-        """Returns the newest exception of each activity that keeps failing, or None."""
+    def repeated(self, only: str | None = None) -> str | None:
+        """Returns the newest exception of each activity that keeps failing, or of `only` this one; else None."""
         now_s = self._clock_s()
         with self._lock:
-            streaks = list(self._streaks.values())
+            streaks = [streak for activity, streak in self._streaks.items() if only in (None, activity)]
         sentences = (
             streak.sentence
             for streak in streaks

@@ -43,7 +43,7 @@ from raft_actors.application.snapshot_transfer import SnapshotTransfer
 from raft_actors.application.waits import Waits
 from raft_actors.connection import detached
 from raft_actors.core.types import LogIndex, MemberId
-from raft_actors.failures import SUCCESSOR_S, Failures, describe
+from raft_actors.failures import FORGET_S, SUCCESSOR_S, Failures, describe
 from raft_actors.process import (
     FreedMemory,
     RequestTimes,
@@ -69,8 +69,8 @@ ATTACH_RETRY_S: Final = (0.05, 1.0)
 BEGIN_AGAIN_S: Final = 1.0
 BEGIN_TIMES: Final = 600
 """Interval and limit for retrying `run` on an application that has not started."""
-RESTORE_RETRY_S: Final = (0.1, 60.0)
-"""First and longest wait between attempts to restore a snapshot."""
+RESTORE_RETRY_S: Final = (0.1, 4.0)
+"""First and longest wait between attempts to restore a snapshot, unless the attempt itself took longer."""
 EXPIRE_S: Final = 0.05
 """How late the deadline of a caller may be noticed."""
 IDLE_S: Final = 0.5
@@ -104,6 +104,7 @@ class ServerRow(TypedDict):
     error: str | None
     failure: str | None
     """The exceptions that repeat in this process."""
+    failure_count: int
     niceness: int
     malformed: int
     """Messages that could not be decoded."""
@@ -270,11 +271,13 @@ class ApplicationActor:
             self._host = None
         collect_all()  # free the old state and any failed restore: two states at a time are enough
         self._error = f"it reads the peer's snapshot of index {restore.index}"
+        began_s = time.monotonic()
         try:
             host = await self._snapshots.restore(restore, partial(self._new_host, restore.settings))
         except Exception as failure:  # the file is gone, damaged or unreadable: the peer will name another
             self._record(RESTORING, failure)
-            await asyncio.sleep(self._restore_wait_s)  # each attempt reads the whole state
+            took_s = time.monotonic() - began_s  # each attempt may read the whole state
+            await asyncio.sleep(max(self._restore_wait_s, min(took_s, FORGET_S / 2)))
             self._restore_wait_s = min(2 * self._restore_wait_s, RESTORE_RETRY_S[1])
             return False
         self._restore_wait_s = RESTORE_RETRY_S[0]
@@ -416,10 +419,12 @@ class ApplicationActor:
 
     async def _answer(self, answer: Awaitable[bytes]) -> bytes:
         try:
-            return await answer
+            data = await answer
         except Exception as bug:  # a client takes it for a lost call, and tries again
             self._failures.record(ANSWERING, bug)
             raise
+        self._failures.clear(ANSWERING)
+        return data
 
     async def _submit(self, data: bytes) -> bytes:
         try:
@@ -495,6 +500,7 @@ class ApplicationActor:
             "waiting": host.waiting_count if host is not None else 0,
             "error": self._error,
             "failure": self._failures.repeated(),
+            "failure_count": self._failures.count,
             "niceness": niceness(),
             "malformed": self._malformed_count,
             "stall_ms_max": round(self._stalls.ms_max, 1),

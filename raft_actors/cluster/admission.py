@@ -11,7 +11,7 @@ from raft_actors.cluster import placement
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions, RunningOptions, differences
 from raft_actors.core.configuration import majority
-from raft_actors.core.types import MemberId
+from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import NothingToResume, OptionsDiffer, StartFailed
 from raft_actors.storage.inspection import Holds
 
@@ -59,15 +59,14 @@ def directories_with_data(reports: Sequence[NodeReport]) -> list[placement.Held]
     return list({found.inode or found.path: (node, found) for node, found in held}.values())
 
 
-def judge_data(
-    options: GroupOptions, contents: Sequence[Holds | str], reports: Sequence[NodeReport]
-) -> OptionsDiffer | str | None:
+def judge_data(options: GroupOptions, contents: Mapping[DirectoryId | None, Holds | str]) -> OptionsDiffer | str | None:
     """Compares the options that the starter named with stopped data. Returns a refusal, a reason to wait, or None.
 
+    `contents`: by id, what each directory on a live node holds, or why it could not be read.
     A minority of the directories may be stale, as a removed member's is, and could not start the group anyway. So its
     word refuses nothing. Unreadable data and data of several clusters are left to the members, which say what is wrong.
     """
-    readable = [each for each in contents if isinstance(each, Holds) and each.cluster is not None]
+    readable = [each for each in contents.values() if isinstance(each, Holds) and each.cluster is not None]
     if len({each.cluster for each in readable}) != 1:
         return None
     newest = max(readable, key=lambda each: each.last)
@@ -76,10 +75,11 @@ def judge_data(
     lines = differences(options.expected, stored, "stored")
     if not lines:
         return None
-    voters = newest.configuration.voters()
-    present = [line for line in voters if placement.where_it_lies(line.directory_id, line.member_id, reports)]
-    if len(present) < majority(len(voters)):
+    voters = [contents.get(line.directory_id) for line in newest.configuration.voters()]
+    if sum(each is not None for each in voters) < majority(len(voters)):
         return f"the data found so far has other options ({'; '.join(lines)}), and most of it is on no live node"
+    if sum(isinstance(each, Holds) for each in voters) < majority(len(voters)):
+        return None
     cure = "leave them out to resume it, or give another name or data_dir for a new group"
     if options.expected.get("members", stored["members"]) != stored["members"]:
         cure += "; `raft-kv member add` and `raft-kv member remove` change its members while it runs"

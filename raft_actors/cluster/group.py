@@ -306,6 +306,8 @@ class MemberStatus:
     """What the member waits for, or what fails in it."""
     failure: str | None = None
     """Why the member has failed, or the exception that keeps repeating in its peer or its server. A wait is none."""
+    failure_count: int = 0
+    """Exceptions behind `failure` so far; 0 if the member has stopped trying, or cannot count them."""
     keeper_failure: str | None = None
     """The exception that keeps repeating in the group's keeper; the same in every row."""
     niceness: int | None = None
@@ -344,6 +346,7 @@ def group_status(name: str, timeout_s: float = ASK_TIMEOUT_S) -> tuple[MemberSta
             row,
             error=crashes.get(row.id, row.error),
             failure=crashes.get(row.id, row.failure),
+            failure_count=0 if row.id in crashes else row.failure_count,
             keeper_failure=progress["failure"],
         )
         for row in rows
@@ -356,10 +359,12 @@ def status_of(row: MemberAnswers) -> MemberStatus:
     server: Mapping[str, Any] = row.server or {}
     said = {column: value for column, value in peer.items() if column in _SAID}
     directory_id = peer.get("directory_id")
-    failure = peer.get("failure") or server.get("failure")
+    failing = peer if peer.get("failure") else server
+    failure = failing.get("failure")
     said |= {
         "error": peer.get("error") or failure or server.get("error"),
         "failure": failure,
+        "failure_count": failing["failure_count"] if failure and peer.get("state") != "failed" else 0,
         "niceness": max((each["niceness"] for each in (peer, server) if "niceness" in each), default=None),
     }
     return MemberStatus(
@@ -486,7 +491,8 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float) -> int:
                 return index
             if time.monotonic() > diagnose_s:
                 begin_named(keeper_name(group), "hasten")  # it sees crashes, and by now checks only every few seconds
-                blocked.raise_if_lasting(blocked_by(group, group_status(group, DIAGNOSE_S)))
+                rows = group_status(group, DIAGNOSE_S)
+                blocked.raise_if_lasting(blocked_by(group, rows), sum(row.failure_count for row in rows) or diagnose_s)
                 diagnose_s = time.monotonic() + DIAGNOSE_S
         if time.monotonic() > deadline_s:
             waiting_for = {status.id: status.error for status in group_status(group) if status.error}

@@ -111,6 +111,8 @@ class Keeper:
         self._failed: list[MemberId] = []
         self._stopped: list[MemberId] = []
         self._crashes: dict[MemberId, str] = {}
+        self._failure_count = 0
+        """Exceptions that the members in `_failed` have counted."""
         self._looks = 0
         self._placement_risks: list[str] = []
         self._refusal: RefusedError | None = None
@@ -148,6 +150,8 @@ class Keeper:
             "stopped": [int(member_id) for member_id in self._stopped],
             "crashes": {int(member_id): why for member_id, why in self._crashes.items()},
             "failure": self._failures.repeated(),
+            "stuck": None if ends else self._failures.repeated(only=CHECKING),
+            "failure_count": self._failures.count + self._failure_count,
             "looks": self._looks,
             "refusal": None if self._refusal is None else (self._options.request(), self._refusal),
             "trouble": SHUTTING_DOWN if ends and self._refusal is None else self._trouble,
@@ -239,6 +243,7 @@ class Keeper:
         self._crashes = servers | peers
         self._stopped = [member_id for member_id, each in said.items() if each is not None and each.get("for_good")]
         self._failed = plan.blocking_failures(said, peers, self._configuration, self._options.members)
+        self._failure_count = sum(each.get("failure_count", 0) for each in map(said.get, self._failed) if each)
         self._looks += 1
 
     def _crashes_of(self, part: str, name: Callable[[str, MemberId], str]) -> dict[MemberId, str]:
@@ -297,8 +302,10 @@ class Keeper:
         """Whether the first members may be created now. Raises, and stops this keeper, if they never may."""
         options = self._options
         if full := admission.directories_with_data(reports):
-            contents = contents_of(full, options.group, PROBE_TIMEOUT_S) if options.expected else []
-            verdict = admission.judge_data(options, contents, reports)
+            if not options.expected or ray.get_runtime_context().was_current_actor_reconstructed:
+                return True  # the members may have changed since this keeper's start was admitted
+            contents = zip(full, contents_of(full, options.group, PROBE_TIMEOUT_S), strict=True)
+            verdict = admission.judge_data(options, {found.directory_id: holds for (_, found), holds in contents})
             if isinstance(verdict, RefusedError):
                 self._refuse(verdict)
             for member_id in self._places() if verdict else ():
@@ -451,7 +458,9 @@ class Keeper:
         if (lost and self._was_just_surveyed(plan.LOST)) or self._gave_way(said) or lost:
             return None
         options = self._options
-        if options.must_exist:
+        if options.must_exist:  # what was taken for data was an empty folder, such as a new volume
+            for member_id in said:
+                self._actors.end(member_id)
             self._refuse(admission.nothing_to_resume(options.group, self._reports))
         self._created, self._placement_risks = True, placement.placement_risks(said, self._reports)
         LOG.warning("group=%s created, with %s members", options.group, options.members)

@@ -118,7 +118,8 @@ def _start_or_attach(
             time.sleep(REFUSAL_KEPT_S)
             end_keeper(options.group, keeper)
             raise refusal if request == options.request() else _KeeperEnded(f"it refused another start: {refusal}")
-        if first is None and differences({name: given[name] for name in given.keys() - IN_THE_LOG}, running):
+        may_refuse = progress["looks"] <= 1 and not progress["trouble"]  # then nothing runs, with whatever options
+        if not may_refuse and differences({name: given[name] for name in given.keys() - IN_THE_LOG}, running):
             _check_options(options.group, given, running)
         first = first or progress
         if progress["started"]:
@@ -130,8 +131,10 @@ def _start_or_attach(
                         LOG.warning("group=%s %s", options.group, risk)
                     return "created"
                 return "running" if existed else "resumed"
-        is_fresh = progress["looks"] > first["looks"] + 1  # the keeper has seen the members during this call
-        blocked.raise_if_lasting(_why_blocked(options.group, progress, is_fresh=is_fresh))
+        retries = progress["stuck"] or set(progress["failed"]) - {*progress["stopped"], *progress["crashes"]}
+        blocked.raise_if_lasting(
+            _why_blocked(options.group, progress), progress["failure_count" if retries else "looks"]
+        )
         if (now := how_far(progress)) != told:
             told = now
             on_progress(now)
@@ -235,29 +238,34 @@ def each_reason_once(reasons: Mapping[int, str]) -> str:
 
 
 class Blocked:
-    """Ends a start once failures have blocked it for `BLOCKED_S` without a break."""
+    """Ends a start that failures have blocked for `BLOCKED_S` without a break, as soon as they happen once more.
+
+    A failure stays on record until the next attempt has succeeded. So the record alone may be of a cause that is fixed.
+    """
 
     def __init__(self) -> None:
         self._since_s: float | None = None
+        self._evidence: float | None = None
 
-    def raise_if_lasting(self, error: StartFailed | None) -> None:
-        """`error`: what blocks the start now; None if nothing does."""
+    def raise_if_lasting(self, error: StartFailed | None, evidence: float) -> None:
+        """error: what blocks the start now, if anything. evidence: changes whenever the failure is seen to go on."""
+        before, self._evidence = self._evidence, evidence
         if error is None:
             self._since_s = None
         elif self._since_s is None:
             self._since_s = time.monotonic()
-        elif time.monotonic() - self._since_s >= BLOCKED_S:
+        elif time.monotonic() - self._since_s >= BLOCKED_S and evidence != before:
             raise error
 
 
-def _why_blocked(group: str, progress: StartProgress, *, is_fresh: bool) -> StartFailed | None:
-    if progress["failure"] and progress["trouble"]:
+def _why_blocked(group: str, progress: StartProgress) -> StartFailed | None:
+    if progress["stuck"]:
         return StartFailed(
-            f"group {group!r} cannot start ({progress['failure']}): it keeps trying, so fix the cause and start it "
+            f"group {group!r} cannot start ({progress['stuck']}): it keeps trying, so fix the cause and start it "
             f"again, or run {shell_command(group, 'shutdown')}",
             waiting_for=dict(progress["waiting_for"]),
         )
-    if not progress["failed"] or not is_fresh:
+    if not progress["failed"]:
         return None
     reasons = progress["waiting_for"] | progress["crashes"]
     return members_failed(

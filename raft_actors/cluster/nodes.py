@@ -282,6 +282,9 @@ def contents_of(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, time
         by_node.setdefault(node.node_id, []).append(found)
     refs = {node_id: _read_all.options(**there(node_id)).remote(group, each) for node_id, each in by_node.items()}
     answers, late = answers_of(refs, timeout_s, {}), f"its directory was not read within {timeout_s:.0f} s"
+    for node_id, ref in refs.items():
+        if not answers[node_id]:
+            ray.cancel(ref, force=True)  # it holds a directory's lock, which a member may need next
     return [answers[node.node_id].get(found.path, late) for node, found in held]
 
 

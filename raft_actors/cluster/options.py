@@ -73,6 +73,10 @@ class StartProgress(TypedDict):
     """By member: why one of its actors cannot be created, or that its process keeps exiting."""
     failure: str | None
     """The exceptions that repeat in the keeper itself."""
+    stuck: str | None
+    """Of those, the one that keeps it from creating members."""
+    failure_count: int
+    """Exceptions of the keeper and of the `failed` members so far."""
     looks: int
     """How often the keeper has looked at the members."""
     refusal: tuple[dict[str, Any], RefusedError] | None

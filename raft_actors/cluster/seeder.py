@@ -71,6 +71,8 @@ class Seeder:
             "stopped": [],
             "crashes": {},
             "failure": None,
+            "stuck": None,
+            "failure_count": 0,
             "looks": 0,
             "refusal": None,
             "trouble": trouble,

@@ -9,7 +9,7 @@ Never:  Raft (core), threads of a running peer (runtime.py), what a peer says of
 
 The constructor stores its arguments and starts a thread; it cannot fail, because an actor whose constructor raises on
 a restart is dead for good and its name is gone. A write that fails ends the process: what is on the disk is not known
-any more, only a fresh recovery can tell; then bring-up waits 1, 2, 4 ... 60 s between its attempts.
+any more, only a fresh recovery can tell; then bring-up waits 1, 2, then 4 s between its attempts.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ from raft_actors.storage.interface import Storage
 
 LOCK_RETRY_S: Final = (0.05, 0.3)
 """First and longest wait between attempts to lock the directory: a zombie of a dead raylet holds it for seconds."""
-IO_RETRY_S: Final = (1.0, 60.0)
-"""First and longest wait after an I/O error while opening."""
+IO_RETRY_S: Final = (1.0, 4.0)
+"""First and longest wait after an I/O error while opening. A start right after a repair waits for the next attempt."""
 CLOSE_S: Final = 5.0
 """Seconds to wait for the log's final synced mark after a failure."""
 OPENING: Final = "it cannot open its data directory"

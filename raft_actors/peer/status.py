@@ -140,6 +140,8 @@ class OwnDescription(TypedDict):
     """Why the peer waits or has failed."""
     failure: str | None
     """Why the peer has failed, or else the exceptions that repeat in its process."""
+    failure_count: int
+    """Exceptions that the retry loops of its process have met."""
     directory_id: DirectoryId | None
     """None until the peer's directory is opened."""
     start_count: int
@@ -216,6 +218,7 @@ class PeerStatus:
             "state": self._state_now(running).value,
             "error": self.error,
             "failure": self.error if self.state is PeerState.FAILED else self.retried.repeated(),
+            "failure_count": self.retried.count,
             "directory_id": self.incarnation.directory_id if self.incarnation else self.unopened,
             "start_count": self.incarnation.start_count if self.incarnation else 0,
             "uptime_s": round(time.monotonic() - self.started_s, 1),

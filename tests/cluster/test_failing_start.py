@@ -18,6 +18,7 @@ from raft_actors.cluster import group as group_module
 from raft_actors.errors import ConfigError, OptionsDiffer, StartFailed
 from raft_actors.kv.app.doctor import examine
 from raft_actors.kv.config import Limits
+from raft_actors.storage.wal import FileStorage
 from tests.cluster.test_cli import Shell
 from tests.cluster.world import FAST, Tally, actors_of, eventually
 
@@ -70,7 +71,6 @@ FAULTS: dict[str, tuple[dict[str, Any], str]] = {
     "answering": ({"application": CannotAnswer}, "its server cannot answer clients: ValueError: planted"),
     "constructor": ({"application": CannotBeCreated}, "its server cannot be created: ValueError: planted"),
     "exits": ({"machine": Exits}, "its server keeps exiting"),
-    "disk": ({"open_storage": broken_disk}, "planted"),
     "keeper": ({"placement": (BreaksTheKeeper(),)}, "the keeper cannot check the members: ValueError: planted"),
 }
 
@@ -91,6 +91,22 @@ def test_an_exception_that_repeats_reaches_start_status_and_doctor(
     assert sentence in " ".join(examine(group_name).troubles)
 
 
+def test_a_start_right_after_the_repair_succeeds(group_name: str, data_dir: str, tmp_path: Path) -> None:
+    """The member's last exception is still on record, for it waits between its attempts."""
+    repaired = tmp_path / "repaired"
+
+    def disk(*arguments: Any, **options: Any) -> Any:
+        return (FileStorage.open if repaired.exists() else broken_disk)(*arguments, **options)
+
+    options: dict[str, Any] = {"members": 1, "data_dir": data_dir, "config": FAST, "start_timeout_s": NEVER_S}
+    with pytest.raises(StartFailed, match=r"planted.*then start it again"):
+        raft_actors.start(group_name, Tally, storage=disk, **options)
+    assert "planted" in Shell(group_name).run("status").output
+    assert "planted" in " ".join(examine(group_name).troubles)
+    repaired.touch()
+    raft_actors.start(group_name, Tally, storage=disk, **options).close()
+
+
 class TestARefusalStartsNothing:
     @staticmethod
     def refused(start: Callable[[], object], kind: type[Exception], group: str) -> str:
@@ -107,8 +123,12 @@ class TestARefusalStartsNothing:
             sentence = self.refused(lambda root=root: kv.start(group_name, data_dir=root), StartFailed, group_name)
             assert (sentence.count(root), reason in sentence) == (1, True), sentence
         assert not Path("/dev/shm/raft-actors").exists()
-        with kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG) as store:
-            assert store.began == "created"
+        with ThreadPoolExecutor(1) as other:
+            refused = other.submit(kv.start, group_name, data_dir="/dev/shm/raft-actors")
+            eventually(lambda: actors_of(group_name) or refused.done())
+            with kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG) as store:
+                assert store.began == "created"
+        assert isinstance(refused.exception(), StartFailed | OptionsDiffer)
 
     def test_a_record_dir(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
         (tmp_path / "file").touch()

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from raft_actors.cluster import admission
-from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
+from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import OptionsDiffer
@@ -27,16 +27,13 @@ def holds(members: int, index: int = 9, cluster: str = "c") -> Holds:
     )
 
 
-def node(address: str, *members: int, **labels: str) -> NodeReport:
-    found = tuple(
-        FoundDirectory(member_id=MemberId(each), directory_id=directory_id(each), empty=False, path=f"/{each}")
-        for each in members
-    )
-    return NodeReport(node=RayNode(node_id=address, address=address, labels=labels), found=found, trouble=None)
+def node(address: str, **labels: str) -> NodeReport:
+    return NodeReport(node=RayNode(node_id=address, address=address, labels=labels), found=(), trouble=None)
 
 
 def judged(expected: dict[str, Any], contents: list[Holds | str], *members: int) -> object:
-    return admission.judge_data(options_of(3, expected=expected), contents, [node("a", *members)])
+    found = dict(zip(map(directory_id, members), contents, strict=True))
+    return admission.judge_data(options_of(3, expected=expected), found)
 
 
 class TestStoppedData:
@@ -62,6 +59,7 @@ class TestStoppedData:
 
     def test_that_cannot_be_read_or_is_of_two_clusters_is_left_to_the_members(self) -> None:
         assert judged({"members": 1}, ["it is damaged"] * 3, 0, 1, 2) is None
+        assert judged({"members": 4}, ["it is in use", "it is in use", holds(3)], 0, 1, 2) is None
         assert judged({"members": 1}, [holds(3), holds(3), holds(3, cluster="d")], 0, 1, 2) is None
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -216,7 +217,7 @@ class TestWhatMustExist:
         ]
         with pytest.raises(NothingToResume, match="no data"):
             looking.look()
-        assert looking.handed == {}
+        assert (looking.handed, looking.ended) == ({}, [*MEMBERS])
         assert looking.progress()["refusal"][1].looked_in == ["ten:/d"]
 
     @pytest.mark.parametrize("holds", [True, False])
@@ -231,6 +232,18 @@ class TestWhatMustExist:
             looking._begin({})
         assert made == ([MEMBERS[1]] if holds else [])
         assert (looking.progress()["refusal"] is None) == holds
+
+
+def test_a_restarted_keeper_does_not_hold_its_group_to_the_members_of_its_start(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Members were added since, and all actors are gone."""
+    monkeypatch.setattr("ray.get_runtime_context", lambda: SimpleNamespace(was_current_actor_reconstructed=True))
+    looking = HandDriven(dict.fromkeys(MEMBERS))
+    looking._options = replace(looking._options, expected={"members": 2})
+    looking.lies_there = {number: directory_id(number) for number in MEMBERS}
+    monkeypatch.setattr(keeper, "contents_of", lambda *_: pytest.fail("the data is judged again"))
+    assert looking._admits(looking._survey())
 
 
 class TestWhoFailed:

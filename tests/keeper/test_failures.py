@@ -38,6 +38,7 @@ class TestFailures:
         with failures.attempt("it cannot write"):
             pass
         assert failures.repeated() is not None, "another activity's success mends nothing"
+        assert (failures.repeated(only="it cannot write"), failures.count) == (None, REPEATS_MIN)
         with failures.attempt("it cannot read"):
             pass
         assert failures.repeated() is None
@@ -90,13 +91,14 @@ class TestAStart:
         assert "(each of members 0 and 2: broken): fix the cause, then start it again" in str(error)
         assert "restart-member 0 2" in str(blocked_by("g", self.rows("broken", None, "broken", state="failed")))
 
-    def test_ends_only_if_it_stays_blocked(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_ends_only_if_it_stays_blocked_by_a_failure_that_goes_on(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """A disk that was repaired has its last exception on record until the next attempt."""
         monkeypatch.setattr(lifecycle, "BLOCKED_S", 0.0)
-        blocked = Blocked()
-        for error in (StartFailed("first"), None, StartFailed("second")):
-            blocked.raise_if_lasting(error)
-        with pytest.raises(StartFailed, match="third"):
-            blocked.raise_if_lasting(StartFailed("third"))
+        blocked, error = Blocked(), StartFailed("broken")
+        for blocks, count in ((error, 3), (None, 4), (error, 5), (error, 5), (error, 5)):
+            blocked.raise_if_lasting(blocks, count)
+        with pytest.raises(StartFailed):
+            blocked.raise_if_lasting(error, 6)
 
     def test_gives_one_reason_once_though_each_member_names_its_own_directory(self) -> None:
         reasons = {0: "/d/g/0 is on tmpfs", 1: "/d/g/1 is on tmpfs", 2: "/d/g/2/LOCK is a link, see 2"}

@@ -132,14 +132,14 @@ class TestBringUp:
         wait_for_state(begin(node), "uninitialised")
         assert waits == [0.05, 0.1, 0.2, 0.3, 0.3, 0.3, 0.3]
 
-    def test_waits_after_io_errors_grow_from_one_second_to_a_minute(
+    def test_waits_after_io_errors_grow_from_one_second_to_four(
         self, begin: Begin, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         waits = recorded_waits(monkeypatch)
         node = Node()
         node.refusals = [StorageFailed("the disk is full"), OSError("input/output error")] * 4
         wait_for_state(begin(node), "uninitialised")
-        assert waits == [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0, 60.0]
+        assert waits == [1.0, 2.0, *[4.0] * 6]
         assert node.end_reasons == []
 
     @pytest.mark.usefixtures("quick_retries")
