@@ -66,7 +66,7 @@ def test_a_volume_that_is_opened_to_a_group_between_two_starts(
     assert "a symbolic link stands in the place of a file" in str(refusal.value)
     command = f"restart-member {' '.join(str(member) for member in range(2))}"
     assert f"run `raft-kv --name {group_name} {command}`" in str(refusal.value)
-    assert f"with other options, run `raft-kv --name {group_name} shutdown` first" in str(refusal.value)
+    assert f"with other options or code, run `raft-kv --name {group_name} shutdown` first" in str(refusal.value)
     for member in "01":
         (root / member / "LOCK").unlink()
     assert [row["id"] for row in Shell(group_name).rows(*command.split())] == [0, 1]
