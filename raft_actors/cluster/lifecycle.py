@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 import sysconfig
+import tempfile
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -179,8 +180,12 @@ def _require_room_for_a_run(record_dir: str | None) -> None:
     """Raises `ConfigError` now; the recorder, which runs on this node, would fail only after the group has started."""
     if record_dir is not None:
         existing = next(each for each in (Path(record_dir), *Path(record_dir).parents) if os.path.exists(each))
-        if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
-            raise ConfigError(f"record_dir={record_dir!r} cannot be written: give a directory that this user may write")
+        try:
+            tempfile.TemporaryFile(dir=existing).close()
+        except OSError as refusal:
+            raise ConfigError(
+                f"record_dir={record_dir!r} cannot be written ({refusal.strerror}): give a directory of this user"
+            ) from refusal
 
 
 def _as_members_run(options: GroupOptions, deadline_s: float) -> GroupOptions:

@@ -210,7 +210,11 @@ class TestARun:
             kv.shutdown(group_name)
         assert list(analysis.load_run(directory).faults["fault_id"]) == ["f1", "f2.1"]
 
-    def test_where_nothing_can_be_written_that_is_told(self, group_name: str, data_dir: str) -> None:
+    def test_where_nothing_can_be_written_that_is_told(
+        self, group_name: str, data_dir: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Though it could be written a moment before, when the start checked it."""
+        monkeypatch.setattr("raft_actors.cluster.lifecycle._require_room_for_a_run", lambda _: None)
         with pytest.raises(RecorderSilent, match="check that the directory is writable"):
             kv.start(group_name, members=1, data_dir=data_dir, config=kv.Config(raft=FAST), record_dir="/proc/nowhere")
         kv.shutdown(group_name)
