@@ -28,7 +28,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination demo test test-without-ray test-worlds test-on-ray test-floor test-libraries verify fix bench bench-full quick-bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos mutants storage-campaign power-cuts clean
+.PHONY: help bench-coordination demo test test-without-ray test-worlds test-on-ray test-floor test-libraries verify fix bench bench-full quick-bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts clean
 
 help: ## say what there is
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
@@ -133,6 +133,9 @@ chaos: $(STAMP) ## MINUTES=60: one fault after the other on real actors, each hi
 
 netns-chaos: $(STAMP) ## MINUTES=20: partitions between hosts that are network namespaces (root, iproute2, nftables)
 	$(BIN)/python -m tests.netns chaos $(if $(filter-out file default,$(origin MINUTES)),--chaos $(MINUTES))
+
+netns-head: $(STAMP) ## Ray's head is killed, frozen and cut off, on such hosts; about 12 minutes
+	$(BIN)/python -m tests.netns head
 
 mutants: $(STAMP) ## ONLY='a* f16*' SEEDS=20000: bugs put into copies of the code; each has to be caught
 	$(BIN)/python -m tests.mutants run --workers $$(nproc) $(if $(SEEDS),--seeds $(SEEDS)) $(foreach name,$(ONLY),'$(name)')

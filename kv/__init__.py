@@ -15,7 +15,7 @@ if __name__ == "kv":
     raise ImportError("Write `from raft_actors import kv`: this would be a second copy, with classes of its own.")
 
 if TYPE_CHECKING:
-    from raft_actors.errors import ClientClosed, LogFull, NoQuorum, Overloaded, SessionLost, Timeout
+    from raft_actors.errors import ClientClosed, HeadUnreachable, LogFull, NoQuorum, Overloaded, SessionLost, Timeout
     from raft_actors.kv.backup import plan_recovery, recover, restore_snapshot, save_snapshot
     from raft_actors.kv.client import Client
     from raft_actors.kv.cluster import Status, connect, membership, shutdown, start, status
@@ -80,6 +80,7 @@ __all__ = [
     "Empty",
     "Encoded",
     "Full",
+    "HeadUnreachable",
     "Holder",
     "KVError",
     "KeyInvalid",
@@ -140,7 +141,15 @@ __all__ = [
 ]
 
 _MODULES: Final = {
-    "raft_actors.errors": ("ClientClosed", "LogFull", "NoQuorum", "Overloaded", "SessionLost", "Timeout"),
+    "raft_actors.errors": (
+        "ClientClosed",
+        "HeadUnreachable",
+        "LogFull",
+        "NoQuorum",
+        "Overloaded",
+        "SessionLost",
+        "Timeout",
+    ),
     "raft_actors.kv.backup": ("plan_recovery", "recover", "restore_snapshot", "save_snapshot"),
     "raft_actors.kv.client": ("Client",),
     "raft_actors.kv.cluster": ("Status", "connect", "membership", "shutdown", "start", "status"),

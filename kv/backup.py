@@ -23,8 +23,10 @@ from raft_actors.cluster.options import GroupOptions, RunningOptions, data_root
 from raft_actors.cluster.recovery import RecoveryPlan, carry_out
 from raft_actors.cluster.recovery import plan_recovery as plan_of
 from raft_actors.config import RaftConfig
+from raft_actors.connection import head_timeout
 from raft_actors.core.types import MemberId
 from raft_actors.errors import BackupForeign, BackupNewer, CannotRecover, ConfigError, UnknownGroup, VersionDiffers
+from raft_actors.head import note_change
 from raft_actors.kv.client import Client
 from raft_actors.kv.cluster import A_STORE, connect, store_options
 from raft_actors.kv.config import Config, Limits, decode_settings
@@ -56,9 +58,10 @@ def save_snapshot(
 
     The file gets its name only once it is complete on disk. `begun` receives the member whose state is saved,
     `progress` the number of newly written bytes. Raises `AlreadyThere` if the file exists (force=True replaces it),
-    `UnknownGroup`, `NoQuorum`, `BackupFailed`, `RayNotInitialised`.
+    `UnknownGroup`, `NoQuorum`, `BackupFailed`, `RayNotInitialised`, `HeadUnreachable`.
     """
-    return save_group(name, path, replace=force, timeout_s=timeout_s, begun=begun, told_bytes=progress)
+    with head_timeout(timeout_s):
+        return save_group(name, path, replace=force, timeout_s=timeout_s, begun=begun, told_bytes=progress)
 
 
 def restore_snapshot(
@@ -86,10 +89,10 @@ def restore_snapshot(
 
     Raises `BackupRefused` (`BackupDamaged`: truncated or altered; `BackupForeign`, `BackupNewer`), `AlreadyThere` if a
     store of that name runs or has data on a live node, `ConfigError`, `CannotRecover`; then nothing changed. Raises the
-    errors of `kv.start` if the store is restored but does not start.
+    errors of `kv.start` if the store is restored but does not start, and `HeadUnreachable`.
     """
     check_group(name)
-    with closing(BackupReader(path)) as reader:
+    with head_timeout(silence_s=start_timeout_s), closing(BackupReader(path)) as reader:
         wanted = _as_in_the_file(config, reader)
         verified(reader.verify())
         options = store_options(
@@ -111,8 +114,10 @@ def _started(options: GroupOptions, allow_pickle: bool, timeout_s: float, seeded
     If the directory's node has gone meanwhile, the start fails instead of creating an empty store.
     """
     there = replace(options, must_exist=True)
-    start_and_write(there, {"data_dir": options.data_dir}, timeout_s, seeded=seeded)
-    return connect(options.group, allow_pickle=allow_pickle, connect_timeout_s=timeout_s)
+    with head_timeout(timeout_s):
+        note_change()  # the directory is seeded
+        start_and_write(there, {"data_dir": options.data_dir}, timeout_s, seeded=seeded)
+        return connect(options.group, allow_pickle=allow_pickle, connect_timeout_s=timeout_s)
 
 
 def _as_in_the_file(config: Config | None, reader: BackupReader) -> Config:
@@ -131,11 +136,12 @@ def _as_in_the_file(config: Config | None, reader: BackupReader) -> Config:
 # -- recover ----------------------------------------------------------------------------------------------------------
 
 
+@head_timeout()
 def plan_recovery(name: str, member: int, *, data_dir: str | None = None) -> RecoveryPlan:
     """Reports the state that `recover` would start from, what the other reachable members hold, and what may be lost.
 
     Changes nothing. data_dir: used only if no part of the store is running. Raises `HasQuorum`, `CannotRecover`,
-    `RayNotInitialised`.
+    `RayNotInitialised`, `HeadUnreachable`.
     """
     running = _running(name)
     return plan_of(name, MemberId(member), running["data_dir"] if running else data_root(data_dir))
@@ -164,12 +170,13 @@ def recover(
             "recover founds a new cluster from one member, and what only the others hold is lost: say "
             "force_new_cluster=True (--force-new-cluster) if they are gone for good"
         )
-    running = _running(plan.group)
-    if running:
-        options = _options_of_running(plan.group, running)
-    else:
-        options = store_options(plan.group, config or Config(), members=1, data_dir=data_dir)
-    genesis = carry_out(plan, options)
+    with head_timeout(silence_s=start_timeout_s):
+        running = _running(plan.group)
+        if running:
+            options = _options_of_running(plan.group, running)
+        else:
+            options = store_options(plan.group, config or Config(), members=1, data_dir=data_dir)
+        genesis = carry_out(plan, options)
     count = len(genesis.configuration.members)
     placement = options.placement if options.placement is not None and len(options.placement) == count else None
     options = replace(options, members=count, placement=placement, settings=genesis.settings)

@@ -20,6 +20,7 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient, shared_caller
 from raft_actors.cluster.lifecycle import Began
 from raft_actors.cluster.recorder import find_recorder
+from raft_actors.connection import head_timeout
 from raft_actors.errors import UnknownGroup
 from raft_actors.kv.commands import SCAN_LIMIT_DEFAULT, encode_name
 from raft_actors.kv.conditions import Condition
@@ -255,7 +256,7 @@ class Client(Coordination):
 
     @property
     def servers(self) -> list[Any]:
-        """The servers' actor handles, in the order of members. Raises `UnknownGroup` when none is found in time."""
+        """The servers' actor handles, in the order of members. Raises `UnknownGroup`, `HeadUnreachable`."""
         handles = self._calls.shared.get().servers.handles(self._connect_timeout_s)
         if not handles:
             raise UnknownGroup(
@@ -295,7 +296,8 @@ class Client(Coordination):
 
 def _rebuild(group: str, options: dict[str, Any], records: bool) -> Client:
     """Unpickles a client. The copy records if the original did: a run that lacks its rows would be misjudged."""
-    return Client(group, **options, record=find_recorder(group) if records else None)
+    with head_timeout(options["connect_timeout_s"]):
+        return Client(group, **options, record=find_recorder(group) if records else None)
 
 
 class AsyncClient(AsyncCoordination):

@@ -16,6 +16,7 @@ from raft_actors.cluster.lifecycle import Progress, group_options, may_have_faul
 from raft_actors.cluster.membership import Members
 from raft_actors.cluster.options import MEMBERS_DEFAULT, GroupOptions, data_root, run_root
 from raft_actors.cluster.shutdown import stop_group
+from raft_actors.connection import head_timeout
 from raft_actors.kv.actor import KVServer
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, decode_settings
@@ -91,7 +92,8 @@ def start(
 
     The client's `began` is "created", "resumed" (data existed) or "running". Failures that a new store would not
     survive are logged as warnings. Also raises `RayNotInitialised`, `InvalidName`, `ConfigError`, `VersionDiffers`,
-    `StartTimeout` (says which member waits for what), and `StartFailed` as soon as too many members have failed.
+    `StartTimeout` (says which member waits for what), `StartFailed` as soon as too many members have failed, and
+    `HeadUnreachable`.
     """
     check_group(name)
     options = store_options(
@@ -118,8 +120,9 @@ def start(
         "settings": None if config is None or config.settings() == Config().settings() else config,
         "allow_unsafe_data_dir": config,
     }
-    began = start_and_write(options, said, start_timeout_s, on_progress)
-    client = connect(name, allow_pickle=allow_pickle, connect_timeout_s=start_timeout_s)
+    with head_timeout(start_timeout_s):
+        began = start_and_write(options, said, start_timeout_s, on_progress)
+        client = connect(name, allow_pickle=allow_pickle, connect_timeout_s=start_timeout_s)
     client.began = began
     return client
 
@@ -135,22 +138,23 @@ def connect(
     """A client of the running store `name`, from any driver, task or actor.
 
     timeout_s: the default timeout of an operation. label: this client's name in a recorded run and to a fault injector.
-    Raises `UnknownGroup`, `RayNotInitialised`, and `RecorderSilent` if a recorded run would miss this client's
-    operations.
+    Raises `UnknownGroup`, `RayNotInitialised`, `HeadUnreachable`, and `RecorderSilent` if a recorded run would miss
+    this client's operations.
     """
     check_group(name)
-    running = group_options(name, connect_timeout_s)
-    settings = bytes.fromhex(running.get("settings") or "")
-    return Client(
-        name,
-        timeout_s=timeout_s,
-        connect_timeout_s=connect_timeout_s,
-        allow_pickle=allow_pickle,
-        limits=decode_settings(application_settings.decode_settings(settings).machine) if settings else None,
-        label=label,
-        faults=may_have_faults(name, running),
-        record=recorder_of(name, running, connect_timeout_s),
-    )
+    with head_timeout(connect_timeout_s):
+        running = group_options(name, connect_timeout_s)
+        settings = bytes.fromhex(running.get("settings") or "")
+        return Client(
+            name,
+            timeout_s=timeout_s,
+            connect_timeout_s=connect_timeout_s,
+            allow_pickle=allow_pickle,
+            limits=decode_settings(application_settings.decode_settings(settings).machine) if settings else None,
+            label=label,
+            faults=may_have_faults(name, running),
+            record=recorder_of(name, running, connect_timeout_s),
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,14 +185,14 @@ class Status:
 
 
 def status(name: str = "default") -> Status:
-    """Asks every member for its status. Raises `UnknownGroup`, `RayNotInitialised`."""
+    """Asks every member for its status. Raises `UnknownGroup`, `RayNotInitialised`, `HeadUnreachable`."""
     return Status(name=name, members=group_status(name))
 
 
 def membership(name: str = "default") -> Members:
     """The members of the running store, for changing them: `kv.membership().replace(2)`.
 
-    Raises `InvalidName`, `RayNotInitialised`; its calls raise `MembershipError`s.
+    Raises `InvalidName`, `RayNotInitialised`; its calls raise `MembershipError`s and `HeadUnreachable`.
     """
     return Members(name)
 
@@ -197,5 +201,6 @@ def shutdown(name: str = "default", *, delete_data: bool = False) -> None:
     """Stops every member and the keeper cleanly. The data stays, unless `delete_data` is set.
 
     Raises `UnknownGroup`, and `PeerFailed` with the failures that members had recorded; they are stopped regardless.
+    After `HeadUnreachable` with the outcome "unknown" the store may be partly stopped: call again.
     """
     stop_group(name, delete_data=delete_data)

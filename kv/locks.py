@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeAlias, TypeVar
 from weakref import ReferenceType, ref
 
-from raft_actors.errors import LogFull, NoQuorum, Overloaded, SessionLost, Timeout
+from raft_actors.errors import HeadUnreachable, LogFull, NoQuorum, Overloaded, SessionLost, Timeout
 from raft_actors.kv.commands import encode_name
 from raft_actors.kv.errors import ArgumentInvalid, Cancelled, LeaseEnded, UseAio
 from raft_actors.kv.lease_commands import BARRIER
@@ -33,7 +33,7 @@ from raft_actors.kv.values import plain
 from raft_actors.kv.waiting import Answer, Handle, Late, Steps, awaited, blocking, gives_back, pause, run_async
 from raft_actors.kv.watch import AsyncWatch, Line, Watch
 
-OUTAGES: Final = (LogFull, NoQuorum, Overloaded, SessionLost, Timeout)
+OUTAGES: Final = (HeadUnreachable, LogFull, NoQuorum, Overloaded, SessionLost, Timeout)
 """Errors after which a caller without a timeout retries."""
 PAUSE_S: Final = 1.0
 """Seconds to wait before a retry after such an error."""
@@ -212,7 +212,7 @@ class _Line(Handle):
                 raise Cancelled(f"the attempt to get into {self._name!r} was cancelled, and nothing is held") from None
             return
         if isinstance(failure, Late | Timeout):
-            raise self._late(seconds, entering) from None
+            raise self._calls.shared.explained(self._late(seconds, entering)) from None
         raise failure
 
     def _late(self, seconds: float, entering: Future[Standing]) -> Timeout:

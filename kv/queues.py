@@ -201,11 +201,12 @@ class _Queue(Handle):
         try:
             claim = yield from self._trying(kind, done, ttl_s, until_s)
         except Late:
-            raise Timeout(
+            late = Timeout(
                 "the store has not answered in time, and any item that it delivers later is given back at once: see "
                 "`raft-kv status`",
                 outcome="unknown",
-            ) from None
+            )
+            raise self._calls.shared.explained(late) from None
         if claim is not None or not waits:
             return claim
         with self._news(QUEUE_NEWS) as news:

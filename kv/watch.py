@@ -337,15 +337,16 @@ class _Watch:
             self._place.require(self._place.group)
         now_s = time.monotonic()
         if now_s >= until_s:
-            raise Timeout(
-                "the awaited change did not happen in time: wait again, or raise timeout_s", outcome="not_done"
+            raise self._calls.shared.explained(
+                Timeout("the awaited change did not happen in time: wait again, or raise timeout_s", outcome="not_done")
             )
         silent_s = self._inbox.hub.silent_s
         if silent_s > self._silence_s and not has_items:
-            raise NoQuorum(
+            silence = NoQuorum(
                 f"the store has been silent for {silent_s:.0f} s, so changes may be missing: see `raft-kv status`, and "
                 "watch again with since= the version of the last change"
             )
+            raise self._calls.shared.explained(silence)
         return min(LOOK_S, until_s - now_s)
 
 

@@ -48,6 +48,7 @@ __all__ = [
     "ForkedProcess",
     "Group",
     "HasQuorum",
+    "HeadUnreachable",
     "InvalidName",
     "LastVoter",
     "LogDamaged",

@@ -1,6 +1,7 @@
 """This process's connection to Ray: its state, actor lookup by name, calls with timeouts, and the wire.
 
-Never:  the called actor and the purpose (peer/transport.py, client/ray_servers.py), faults (faults/wire.py).
+Never:  the called actor and the purpose (peer/transport.py, client/ray_servers.py), faults (faults/wire.py), how a
+        wait for Ray's head is bounded (head.py).
 
 `Wire` is the seam where a group started with `faults=True` drops, delays and holds calls. All other groups use
 `DIRECT`, which cannot inject faults.
@@ -10,20 +11,23 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager
+from functools import lru_cache
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import ray
 import ray.util
 from ray import WORKER_MODE
 from ray._private import worker
-from ray.exceptions import RayError
+from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 from ray.util.client import ray as ray_client
 
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ForkedProcess, RayNotInitialised
+from raft_actors.errors import ForkedProcess, HeadUnreachable, Outcome, RayNotInitialised
 from raft_actors.faults.rules import Node
+from raft_actors.head import SILENCE_S_MIN, Head, ask_head, scope, slices
 from raft_actors.names import NAMESPACE, member_of
 
 K = TypeVar("K")
@@ -102,23 +106,55 @@ def refuse_in_a_fork() -> None:
         )
 
 
+@lru_cache(maxsize=1)
+def _head_of(name: str) -> Head:
+    """Each connection has its own: a probe of the last one may hang on."""
+    return Head(ray.util.list_named_actors, lambda: connection() == name)
+
+
+@contextmanager
+def head_timeout(timeout_s: float | None = None, *, silence_s: float | None = None) -> Iterator[None]:
+    """Wraps or decorates a public call. Its waits then raise `HeadUnreachable` if Ray's head is silent (head.py).
+
+    timeout_s: the call's timeout. silence_s: the silence that ends a call which may take any time. With neither, the
+    limits of the enclosing call hold, or else `head.SILENCE_S`.
+    """
+    if (name := connection()) is None:  # the call refuses by itself
+        yield
+        return
+    with scope(_head_of(name), timeout_s, silence_s):
+        yield
+
+
+def head_failure(outcome: Outcome) -> HeadUnreachable | None:
+    """Returns the error to raise if a wait of this process has found the head silent, and it still is. Never blocks."""
+    name = connection()
+    if name is None or _head_of(name).silent_s < SILENCE_S_MIN:
+        return None
+    return _head_of(name).error(outcome)
+
+
 def find_actor(name: str) -> Any:
     """Returns the handle of our actor with this name, or None if there is none. Raises `RayError` if the lookup fails,
     and `ForkedProcess`."""
     refuse_in_a_fork()
     try:
-        return ray.get_actor(name, namespace=NAMESPACE)
+        return ask_head(lambda: ray.get_actor(name, namespace=NAMESPACE))
     except (ValueError, AssertionError):  # Ray asserts if the creator was killed before Ray had the class
         return None
+
+
+def actor_names() -> list[str]:
+    """Returns the names of all our live or restarting actors. Raises what `find_actor` does."""
+    refuse_in_a_fork()
+    rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
+    return [row["name"] for row in rows if row["namespace"] == NAMESPACE]
 
 
 def members_with(group: str, *parts: str) -> set[MemberId]:
     """Returns the members that have a live or restarting actor among `parts` ("peer", "server"). Raises `RayError` if
     the lookup fails, and `ForkedProcess`."""
-    refuse_in_a_fork()
-    rows = ray.util.list_named_actors(all_namespaces=True)
-    names = [row["name"] for row in rows if row["namespace"] == NAMESPACE]
-    found = {member_of(name, group, part) for name in names for part in parts}
+    found = {member_of(name, group, part) for name in actor_names() for part in parts}
     return {member_id for member_id in found if member_id is not None}
 
 
@@ -128,9 +164,11 @@ def create_or_find(name: str, create: Callable[[], Any]) -> tuple[Any, bool]:
     Ray raises `ValueError` for a taken name, but also for many other reasons. The name counts as taken only if the
     actor is then found. Otherwise the exception from `create` propagates.
     """
+    if (found := find_actor(name)) is not None:  # a head that is lost already gets no request that it could run later
+        return found, False
     for attempts_left in reversed(range(CREATE_ATTEMPTS)):
         try:
-            return create(), True
+            return ask_head(create, once=True), True
         except ValueError:
             found = find_actor(name)
             if found is not None:
@@ -180,14 +218,36 @@ def begin(actor: Any, method: str, *arguments: Any) -> Any:
         return None
 
 
+def get(ref: Any, timeout_s: float) -> Any:
+    """Like `ray.get`. Raises `HeadUnreachable`, too: only the head can report that an actor has started or died."""
+    for slice_s in slices(timeout_s):
+        try:
+            return ray.get(ref, timeout=slice_s)
+        except RayTaskError:  # it also has the class of its cause
+            raise
+        except GetTimeoutError:
+            continue
+    raise GetTimeoutError(f"no answer within {timeout_s:g} s")
+
+
+def wait_for_all(refs: Sequence[Any], timeout_s: float) -> list[Any]:
+    """Waits until these calls have ended or the time is up; returns those that ended. Raises `HeadUnreachable`."""
+    ready: list[Any] = []
+    for slice_s in slices(timeout_s) if refs else ():
+        ready = ray.wait(list(refs), num_returns=len(refs), timeout=slice_s)[0]
+        if len(ready) == len(refs):
+            break
+    return ready
+
+
 def result_of(ref: Any, timeout_s: float) -> Any:
-    """Like `ray.get`, for clients' calls, but without Ray's one-time warning about blocking an async actor's loop.
+    """Like `get`, for clients' calls, but without Ray's one-time warning about blocking an async actor's loop.
     Users that connect in `__init__`, as they should, would get a false warning and miss a later real one. A Ray future
     would not warn either, but never completes while Ray unpickles a client for a task."""
     has_warned = getattr(worker, "blocking_get_inside_async_warned", True)  # private to Ray
     worker.blocking_get_inside_async_warned = True
     try:
-        return ray.get(ref, timeout=timeout_s)
+        return get(ref, timeout_s)
     finally:
         worker.blocking_get_inside_async_warned = has_warned
 
@@ -197,16 +257,14 @@ def answer_of(ref: Any, timeout_s: float, otherwise: Any = None) -> Any:
     if ref is None:
         return otherwise
     try:
-        return ray.get(ref, timeout=timeout_s)
+        return get(ref, timeout_s)
     except RayError:
         return otherwise
 
 
 def answers_of(refs: Mapping[K, Any], timeout_s: float, otherwise: Any = None) -> dict[K, Any]:
     """Like `answer_of`, for concurrent calls that share one timeout."""
-    begun = [ref for ref in refs.values() if ref is not None]
-    if begun:
-        ray.wait(begun, num_returns=len(begun), timeout=timeout_s)
+    wait_for_all([ref for ref in refs.values() if ref is not None], timeout_s)
     return {key: answer_of(ref, ANSWERED_S, otherwise) for key, ref in refs.items()}
 
 

@@ -309,6 +309,10 @@ class NoQuorum(OperationError):
     """No leader could be found within `timeout_s`, and nothing was sent that could still happen."""
 
 
+class HeadUnreachable(OperationError):
+    """The call needs Ray's head, which is dead, frozen or cut off. Clients that are connected work without it."""
+
+
 class Overloaded(OperationError):
     """Too many operations are already waiting; try again later."""
 

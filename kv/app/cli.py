@@ -11,20 +11,22 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import click
-import ray
-from ray.exceptions import RayError
+from ray.exceptions import RayActorError, RayError
 
 from raft_actors import kv
 from raft_actors._version import __version__
 from raft_actors.cluster.group import MemberStatus
 from raft_actors.cluster.lifecycle import groups, members_of
 from raft_actors.cluster.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
+from raft_actors.connection import find_actor, get
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError, UnknownGroup
+from raft_actors.head import note_change
 from raft_actors.kv.app import keys
 from raft_actors.kv.app.backup import dump, recover, snapshot
 from raft_actors.kv.app.bench import bench
@@ -42,9 +44,10 @@ from raft_actors.kv.app.options import (
     start_arguments,
     start_options,
 )
+from raft_actors.kv.app.ray_connection import exiting_promptly
 from raft_actors.kv.app.render import document_text, rows_text
 from raft_actors.kv.app.top import top
-from raft_actors.names import NAMESPACE, peer_name
+from raft_actors.names import peer_name
 from raft_actors.questions import NO, No, Question, Questions, telling
 
 RESTART_TIMEOUT_S: Final = 30.0
@@ -98,7 +101,8 @@ def main() -> None:
     logger = logging.getLogger("raft_actors")
     logger.addHandler(logging.StreamHandler())
     logger.setLevel(logging.INFO)
-    cli(prog_name="raft-kv")
+    with exiting_promptly():
+        cli(prog_name="raft-kv")
 
 
 for command in (bench, demo, dump, load, recover, snapshot, top, *keys.COMMANDS):
@@ -184,13 +188,12 @@ def restart_member(common: Common, member_ids: Sequence[int]) -> None:
 def _restart(common: Common, member_id: int) -> MemberStatus:
     """Ends the member's process, which Ray restarts. Returns the member's previous status."""
     before = _member(common.name, member_id)
-    try:
-        peer = ray.get_actor(peer_name(common.name, MemberId(member_id)), namespace=NAMESPACE)
-        ray.get(peer.restart.remote(), timeout=common.timeout_s)
-    except ray.exceptions.RayActorError:
-        pass  # the process ended, as intended
-    except ValueError:
-        raise click.ClickException(f"member {member_id} has no actor now: the keeper is about to make it") from None
+    peer = find_actor(peer_name(common.name, MemberId(member_id)))
+    if peer is None:
+        raise click.ClickException(f"member {member_id} has no actor now: the keeper is about to make it")
+    note_change()
+    with suppress(RayActorError):  # the process ended, as intended
+        get(peer.restart.remote(), common.timeout_s)
     return before
 
 

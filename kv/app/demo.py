@@ -29,6 +29,7 @@ from raft_actors import analysis, kv
 from raft_actors.analysis.history import Call, Op, Outcome
 from raft_actors.analysis.linearizability import Judgement
 from raft_actors.cluster.recorder import find_recorder
+from raft_actors.connection import find_actor
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.app.demo_setup import (
     DemoClient,
@@ -45,7 +46,7 @@ from raft_actors.kv.app.demo_setup import (
 )
 from raft_actors.kv.app.options import say
 from raft_actors.kv.app.top import live_screen, screen
-from raft_actors.names import NAMESPACE, recorder_name
+from raft_actors.names import recorder_name
 from raft_actors.questions import Question
 
 # -- the display while it lasts ---------------------------------------------------------------------------------------
@@ -159,7 +160,7 @@ def run_demo(
 
         with start(record_dir) as store:
             _load(store, words)
-            recorder: Any = ray.get_actor(recorder_name(name), namespace=NAMESPACE)
+            recorder = find_actor(recorder_name(name))
             run_path: str = ray.get(recorder.directory.remote(), timeout=ASK_S)
             workers = [
                 DemoClient(

@@ -24,11 +24,12 @@ from raft_actors._version import __version__
 from raft_actors.cluster.group import group_status
 from raft_actors.cluster.lifecycle import group_options
 from raft_actors.cluster.metrics import MetricsExport
-from raft_actors.cluster.nodes import NodeReport, RayNode, live_nodes, survey, there
+from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
+from raft_actors.connection import find_actor, get, wait_for_all
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownGroup
 from raft_actors.kv.app.ray_connection import sends_token, token_source
-from raft_actors.names import NAMESPACE, peer_name, server_name, shell_command
+from raft_actors.names import peer_name, server_name, shell_command
 from raft_actors.storage.inspection import member_path
 
 LIBRARIES: Final = ("ray", "msgpack")
@@ -113,15 +114,13 @@ def _examine_group(found: Findings) -> None:
 
 
 def _examine_nodes(found: Findings, reports: Sequence[NodeReport]) -> None:
-    look = ray.remote(look_here)
+    task = TASK(look_here)
     refs = {
-        report.node.node_id: look.options(num_cpus=0, max_retries=0, **there(report.node.node_id)).remote(
-            found.data_dir
-        )
+        report.node.node_id: run_on(report.node, task, found.data_dir)
         for report in reports
         if report.trouble is None  # else our code may not even load there
     }
-    ray.wait(list(refs.values()), num_returns=len(refs), timeout=LOOK_TIMEOUT_S) if refs else None
+    wait_for_all(list(refs.values()), LOOK_TIMEOUT_S)
     for report in reports:
         row: dict[str, Any] = {"node": report.node.address, "node_id": report.node.node_id}
         trouble = report.trouble
@@ -217,9 +216,10 @@ def member_troubles(row: dict[str, Any]) -> list[str]:
 def _round_trip_ms(name: str, method: str) -> float | None:
     """Median of a few calls, after a first one that makes the connection; None without an answer."""
     try:
-        call = getattr(ray.get_actor(name, namespace=NAMESPACE), method)
-        times = [_ms(lambda: ray.get(call.remote(), timeout=CALL_TIMEOUT_S)) for _ in range(1 + CALL_COUNT)]
-    except (ValueError, RayError):
+        if (actor := find_actor(name)) is None:
+            return None
+        times = [_ms(lambda: get(getattr(actor, method).remote(), CALL_TIMEOUT_S)) for _ in range(1 + CALL_COUNT)]
+    except RayError:
         return None
     return round(statistics.median(times[1:]), 2)
 

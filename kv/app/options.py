@@ -10,7 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stdout
 from dataclasses import dataclass
 from difflib import get_close_matches
 from itertools import takewhile
@@ -21,7 +21,8 @@ import ray
 
 from raft_actors import kv
 from raft_actors.cluster.options import MEMBERS_MAX
-from raft_actors.kv.app.ray_connection import connect_to_ray
+from raft_actors.connection import head_timeout
+from raft_actors.kv.app.ray_connection import connect_to_ray, disconnect_from_ray
 from raft_actors.kv.app.render import FORMATS, rows_text
 from raft_actors.names import check_group
 
@@ -57,15 +58,12 @@ class Common:
         Redirects stdout to stderr meanwhile, because Ray prints warnings to a driver's stdout. Print data afterwards.
         """
         check_group(self.name)
-        with redirect_stdout(sys.stderr):
-            if ray.is_initialized():
+        with redirect_stdout(sys.stderr), ExitStack() as stack:
+            if not ray.is_initialized():
+                connect_to_ray(self.address, self.timeout)
+                stack.callback(disconnect_from_ray)
+            with head_timeout(silence_s=self.timeout_s):
                 yield
-                return
-            connect_to_ray(self.address)
-            try:
-                yield
-            finally:
-                ray.shutdown()
 
     @contextmanager
     def store(self, *, allow_pickle: bool = False) -> Iterator[kv.Client]:

@@ -13,7 +13,7 @@ import socket
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -28,6 +28,9 @@ from ray._raylet import (  # type: ignore[attr-defined] # they are there; their 
 )
 from ray.exceptions import AuthenticationError, RayError
 
+from raft_actors.connection import actor_names, head_timeout
+from raft_actors.errors import HeadUnreachable
+from raft_actors.head import SILENCE_S_MIN
 from raft_actors.names import NAMESPACE
 
 PROBE_S: Final = 5.0
@@ -46,11 +49,12 @@ class NoRay(click.ClickException):
     """No Ray cluster can be reached; says where it was looked for and what to do."""
 
 
-def connect_to_ray(address: str) -> None:
+def connect_to_ray(address: str, timeout_s: float | None = None) -> None:
     """Join the cluster at `address`, or at $RAY_ADDRESS or the one on this machine when it is "auto".
 
-    Raises `NoRay`: nothing is ever started here.
+    timeout_s: how long the head may take to answer, `PROBE_S` by default. Raises `NoRay`: nothing is ever started here.
     """
+    probe_s = PROBE_S if timeout_s is None else max(timeout_s, SILENCE_S_MIN)
     from_environment = os.environ.get("RAY_ADDRESS", "") if address == "auto" else ""
     named = from_environment or address
     said = f"{named!r}" + (" ($RAY_ADDRESS)" if from_environment else "")
@@ -61,15 +65,37 @@ def connect_to_ray(address: str) -> None:
         )
     found = named
     if named == "auto":
-        found = _on_this_machine()
+        found = _on_this_machine(probe_s)
         said = f"{found!r} (on this machine)"
-    _greet(found, said)
-    _ask(found, said, ray_sends=named == "auto")
+    _greet(found, said, probe_s)
+    _ask(found, said, probe_s, ray_sends=named == "auto")
     logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)  # else it tells how to do without a token
     try:
         ray.init(address=named, namespace=NAMESPACE, log_to_driver=False, logging_level=logging.WARNING)
     except (OSError, RuntimeError, ValueError, RayError) as failure:
         raise NoRay(f"the Ray at {said} does not take this process: {_cause(failure)}") from failure
+
+
+def disconnect_from_ray() -> None:
+    """Leaves the cluster. If its head is silent, leaves that to `exiting_promptly`."""
+    with suppress(HeadUnreachable):
+        with head_timeout(silence_s=SILENCE_S_MIN):
+            actor_names()
+        ray.shutdown()
+
+
+@contextmanager
+def exiting_promptly() -> Iterator[None]:
+    """Wraps the program. If it exits while still connected, skips Ray's exit handler, which would wait for the head."""
+    try:
+        yield
+    except SystemExit as end:
+        if not ray.is_initialized():
+            raise
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            with suppress(OSError):
+                stream.flush()
+        os._exit(end.code if isinstance(end.code, int) else 1)
 
 
 def token_source(environment: Mapping[str, str], home: Path) -> str | Path | None:
@@ -92,25 +118,33 @@ def sends_token(environment: Mapping[str, str]) -> bool:
 # -- what is asked first ---------------------------------------------------------------------------------------------
 
 
-def _on_this_machine() -> str:
+def _on_this_machine(probe_s: float) -> str:
     """Returns the local Ray's address. Raises `NoRay` if none runs, even if an earlier Ray left its address behind."""
     try:
         found = str(canonicalize_bootstrap_address("auto"))
-        socket.create_connection(_host_and_port(found), timeout=PROBE_S).close()
     except (OSError, ValueError) as failure:
         raise NoRay(f"no Ray runs on this machine: {START_ONE}") from failure
+    try:
+        socket.create_connection(_host_and_port(found), timeout=probe_s).close()
+    except (OSError, ValueError) as failure:
+        raise NoRay(f"no Ray runs on this machine, or its head at {found!r} is lost: {START_ONE}") from failure
     return found
 
 
-def _greet(address: str, said: str) -> None:
+def _greet(address: str, said: str, probe_s: float) -> None:
     """Raises `NoRay` unless the address speaks gRPC, with the same TLS setting as this process."""
     tls = os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
     try:
-        with socket.create_connection(_host_and_port(address), timeout=PROBE_S) as connection:
+        with socket.create_connection(_host_and_port(address), timeout=probe_s) as connection:
             plain = _greets_plainly(connection)
+    except TimeoutError as failure:
+        raise NoRay(
+            f"Ray's head at {said} has not answered for {probe_s:g} s: check that address, the head node and the "
+            "network to it"
+        ) from failure
     except (OSError, ValueError) as failure:
         instead = ", or `unset RAY_ADDRESS`" if "$RAY_ADDRESS" in said else ""
-        raise NoRay(f"no Ray answers at {said} ({_cause(failure)}): {START_ONE}{instead}") from failure
+        raise NoRay(f"no Ray head answers at {said} ({_cause(failure)}): {START_ONE}{instead}") from failure
     if plain and tls:
         raise NoRay(f"the Ray at {said} does not use TLS, but this process does: `unset RAY_USE_TLS`")
     if not plain and not tls:
@@ -121,17 +155,19 @@ def _greet(address: str, said: str) -> None:
 
 
 def _greets_plainly(connection: socket.socket) -> bool:
-    """Whether HTTP/2 without TLS is spoken at the other end."""
+    """Whether HTTP/2 without TLS is spoken at the other end. Raises `TimeoutError` if it is silent."""
     try:
         connection.sendall(HTTP2_PREFACE)
         with connection.makefile("rb") as answers:
             frame = answers.read(FRAME_HEADER_BYTES)
+    except TimeoutError:  # the kernel accepts connections for a frozen process
+        raise
     except OSError:  # the server expects another protocol, or hung up
         return False
     return len(frame) == FRAME_HEADER_BYTES and frame[3] == SETTINGS
 
 
-def _ask(address: str, said: str, *, ray_sends: bool) -> None:
+def _ask(address: str, said: str, probe_s: float, *, ray_sends: bool) -> None:
     """Raises `NoRay` unless the head at `address` accepts this process with its current token, or lack of one.
 
     ray_sends: `ray.init` will send a token that it finds, without being told to.
@@ -145,7 +181,7 @@ def _ask(address: str, said: str, *, ray_sends: bool) -> None:
         )
     try:
         with _ray_is_silent():
-            nodes = GcsClient(address=address).get_all_node_info(timeout=PROBE_S).values()
+            nodes = GcsClient(address=address).get_all_node_info(timeout=probe_s).values()
     except AuthenticationError as refusal:
         if ray_sends and not sends and source is not None and "RAY_AUTH_MODE" not in os.environ:
             return

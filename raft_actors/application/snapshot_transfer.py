@@ -34,6 +34,7 @@ from raft_actors.application.slices import (
 )
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import SnapshotFailed, SnapshotGone
+from raft_actors.head import check_head
 from raft_actors.names import NAMESPACE, peer_name
 
 Bytes: TypeAlias = "bytes | list[Any]"
@@ -102,6 +103,7 @@ def _fetch(peer: Any, request: SliceRequest) -> tuple[Slice, memoryview] | None:
     try:
         answer = ray.get(peer.read_snapshot.remote(SLICE_REQUEST.encode(request)), timeout=GET_TIMEOUT_S)
     except RayError:
+        check_head()  # for a backup: the peer may be lost with the head
         return None
     if answer is None:
         raise SnapshotGone(f"the peer's snapshot of index {request.index} is gone; it names a newer one")

@@ -32,10 +32,13 @@ from raft_actors.connection import (
     connection,
     find_actor,
     has_left_ray,
+    head_timeout,
     members_with,
     require_ray,
 )
 from raft_actors.core.types import MemberId
+from raft_actors.errors import HeadUnreachable
+from raft_actors.head import check_head
 from raft_actors.lookups import REFRESH_S, Lookups
 from raft_actors.names import check_group, server_name
 from raft_actors.recording.calls import CallRecords
@@ -155,16 +158,19 @@ class RayServers:
 
         They are looked up afresh: a replaced member has a new actor, and only a call reveals a stale handle.
         """
-        with self._changed:
-            self._follow_connection()
-            self._changed.wait_for(lambda: self._looked and self._has_all(), timeout_s)
-            members = self._members
-        return [handle for member_id in members if (handle := self._handle_now(member_id)) is not None]
+        with head_timeout(timeout_s):
+            with self._changed:
+                self._follow_connection()
+                self._changed.wait_for(lambda: self._looked and self._has_all(), timeout_s)
+                members = self._members
+            if not members:
+                check_head()
+            return [handle for member_id in members if (handle := self._handle_now(member_id)) is not None]
 
     def _handle_now(self, member_id: MemberId) -> Any:
         try:
             return find_actor(server_name(self._group, member_id))
-        except RayError:  # Ray's head is down; the cached handle may still work
+        except (RayError, HeadUnreachable):  # the cached handle may still work
             server = self._servers.get(member_id)
             return None if server is None else server.handle
 
@@ -250,6 +256,7 @@ class RayServers:
             self._end(done, None)
         self.look_again()
 
+    @head_timeout(silence_s=math.inf)  # it probes the head meanwhile, so that operations can name it
     def _look_up(self) -> bool:
         """Returns whether all servers are known now."""
         present = connection()

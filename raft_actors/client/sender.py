@@ -30,8 +30,9 @@ from raft_actors.client.futures import Callbacks, DecodedFuture, Deliveries
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import EndedOperations, Operation, OperationKind, OperationReport, Result
 from raft_actors.client.server_link import is_link_thread
+from raft_actors.connection import head_failure
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ClientClosed, ConfigError, OperationError
+from raft_actors.errors import ClientClosed, ConfigError, NoQuorum, OperationError
 from raft_actors.peer.environment import Clock, MonotonicClock
 
 
@@ -296,6 +297,10 @@ class GroupClient:
         if self.closed:
             self._refuse_the_rest()
 
+    def explained(self, failure: OperationError) -> OperationError:
+        """Returns `HeadUnreachable` if Ray's head keeps this client from finding any server, else `failure`."""
+        return (None if self.servers.members() else head_failure(failure.outcome)) or failure
+
     def close(self, timeout_s: float = CLOSE_S) -> None:
         """End unfinished operations as `ClientClosed` and stop both threads, waiting at most `timeout_s` seconds."""
         until_ms = self._clock.now_ms() + round(timeout_s * 1000)
@@ -441,7 +446,8 @@ class GroupClient:
         self._telling = []
 
     def _tell(self, results: Mapping[Operation, Result], report: OperationReport = NO_REPORT) -> None:
-        for operation, result in results.items():
+        for operation, ended in results.items():
+            result = self.explained(ended) if type(ended) is NoQuorum else ended
             if operation.observe is not None:
                 try:
                     operation.observe(result, report)

@@ -21,7 +21,7 @@ from raft_actors.client.operation import Request
 from raft_actors.client.ray_servers import RayServers
 from raft_actors.client.records import Records, client_name
 from raft_actors.client.sender import GroupClient, Observe, check_timeout
-from raft_actors.errors import ClientClosed
+from raft_actors.errors import ClientClosed, OperationError
 from raft_actors.faults.wire import subscribe
 from raft_actors.recording.calls import CallRecords
 
@@ -76,6 +76,11 @@ class SharedClient:
             entry.users += 1
             self._held = _process, entry.caller
             return entry.caller
+
+    def explained(self, failure: OperationError) -> OperationError:
+        """Like `GroupClient.explained`, for a wait that ends before its operations do."""
+        present = self._present()
+        return failure if present is None else present.explained(failure)
 
     def _present(self) -> GroupClient | None:
         held = self._held

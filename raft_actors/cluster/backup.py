@@ -16,7 +16,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-import ray
 from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 
 from raft_actors.application.packing import Malformed
@@ -29,12 +28,13 @@ from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import takes
 from raft_actors.cluster.recovery import confirmed_membership
 from raft_actors.cluster.seeder import seeder_of, told
-from raft_actors.connection import answers_of, begin, find_actor, require_ray
+from raft_actors.connection import answers_of, begin, find_actor, get, require_ray
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.errors import (
     AlreadyThere,
     BackupFailed,
     CannotRecover,
+    HeadUnreachable,
     NoQuorum,
     OperationError,
     RaftActorsError,
@@ -126,6 +126,8 @@ def _snapshot_behind(group: str, index: LogIndex, deadline_s: float) -> tuple[Me
         for row in _able(group, index, leader_too=time.monotonic() >= leaders_turn_s):
             try:
                 header = _snapshot_of(group, row.member_id, deadline_s)
+            except HeadUnreachable:
+                raise
             except (OperationError, RayError, ValueError) as failure:
                 last = failure
                 continue
@@ -158,14 +160,14 @@ def _snapshot_of(group: str, member: MemberId, deadline_s: float) -> SnapshotHea
     while True:
         left_s = max(LOOK_S, min(SAVE_CALL_S, deadline_s - time.monotonic()))
         try:
-            ray.get(peer.save_snapshot.remote(left_s), timeout=left_s + ASK_TIMEOUT_S)
+            get(peer.save_snapshot.remote(left_s), left_s + ASK_TIMEOUT_S)
         except (RayTaskError, GetTimeoutError) as failure:
             cause = failure.cause if isinstance(failure, RayTaskError) else None
             unknown = not isinstance(cause, OperationError) or cause.outcome == "unknown"
             if not unknown or time.monotonic() >= deadline_s:
                 raise
         else:
-            record = ray.get(peer.snapshot_header.remote(), timeout=ASK_TIMEOUT_S)
+            record = get(peer.snapshot_header.remote(), ASK_TIMEOUT_S)
             return None if record is None else header_of(record)
 
 

@@ -12,7 +12,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final
 
-import ray
 from ray.exceptions import RayError
 
 from raft_actors.application.actor import ApplicationActor
@@ -41,9 +40,9 @@ from raft_actors.cluster.plan import SILENT
 from raft_actors.cluster.recorder import RemoteRecorder, find_recorder, start_recorder
 from raft_actors.cluster.shutdown import stop_group
 from raft_actors.config import RaftConfig
-from raft_actors.connection import find_actor
+from raft_actors.connection import find_actor, get, head_timeout
 from raft_actors.errors import StartTimeout, UnknownGroup
-from raft_actors.names import NAMESPACE, check_group, peer_name, server_name
+from raft_actors.names import check_group, peer_name, server_name
 from raft_actors.recording.recorder import Recorder, RecorderSilent
 from raft_actors.recording.schema import Row
 from raft_actors.storage.interface import OpenStorage
@@ -113,8 +112,9 @@ def start(
         "faults": faults or None,
         "runtime_env": runtime_env,
     }
-    began = start_and_write(options, said, start_timeout_s, on_progress)
-    group = connect(name)
+    with head_timeout(start_timeout_s):
+        began = start_and_write(options, said, start_timeout_s, on_progress)
+        group = connect(name)
     group.began = began
     return group
 
@@ -124,17 +124,18 @@ def connect(
 ) -> Group:
     """Connects to the running group `name`. `label` names this client in recorded runs and to a fault injector.
 
-    Raises `UnknownGroup`, `RayNotInitialised`, `RecorderSilent`.
+    Raises `UnknownGroup`, `RayNotInitialised`, `HeadUnreachable`, `RecorderSilent`.
     """
     check_group(name)
-    running = group_options(name, connect_timeout_s)
-    return Group(
-        name,
-        timeout_s=timeout_s,
-        label=label,
-        faults=may_have_faults(name, running),
-        record=recorder_of(name, running, connect_timeout_s),
-    )
+    with head_timeout(connect_timeout_s):
+        running = group_options(name, connect_timeout_s)
+        return Group(
+            name,
+            timeout_s=timeout_s,
+            label=label,
+            faults=may_have_faults(name, running),
+            record=recorder_of(name, running, connect_timeout_s),
+        )
 
 
 class Group:
@@ -254,11 +255,13 @@ class _Query(Request[bytes]):
         return {"value_size": len(result)}
 
 
+@head_timeout()
 def _connected(name: str, timeout_s: float, label: str | None, faults: bool, records: bool) -> Group:
     """Unpickles a `Group`. The copy records its operations if the original did."""
     return Group(name, timeout_s=timeout_s, label=label, faults=faults, record=find_recorder(name) if records else None)
 
 
+@head_timeout()
 def _handles(group: str, naming: Any) -> list[Any]:
     members = members_of(group)
     if not members:
@@ -312,6 +315,7 @@ class MemberStatus:
 _SAID: Final = frozenset(field.name for field in fields(MemberStatus)) - {"id", "directory_id", "incarnation"}
 
 
+@head_timeout()
 def group_status(name: str) -> tuple[MemberStatus, ...]:
     """Asks each member for its status, and the keeper about the rest. Raises `UnknownGroup`, `RayNotInitialised`."""
     said = [_status_of(row) for row in member_rows(check_group(name))]
@@ -409,8 +413,9 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float) -> int:
             attempt = int.from_bytes(os.urandom(7))  # all starters of a group use the same client id and sequence
             request = encode_submit(batch, timeout_ms=WRITE_ATTEMPT_MS, attempt=attempt)
             try:
-                server = ray.get_actor(server_name(group, member_id), namespace=NAMESPACE)
-                answer = ANSWER.decode(ray.get(server.submit.remote(request), timeout=WRITE_ATTEMPT_MS / 500))
+                if (server := find_actor(server_name(group, member_id))) is None:
+                    continue
+                answer = ANSWER.decode(get(server.submit.remote(request), WRITE_ATTEMPT_MS / 500))
             except (ValueError, RayError):
                 continue
             if isinstance(answer, Done):

@@ -38,9 +38,12 @@ from raft_actors.cluster.options import GroupOptions, RunningOptions, StartProgr
 from raft_actors.cluster.placement import members_named
 from raft_actors.cluster.shutdown import end_keeper
 from raft_actors.connection import (
+    actor_names,
     ask,
     create_or_find,
     find_actor,
+    get,
+    head_timeout,
     in_pieces,
     inherited_environment,
     require_ray,
@@ -48,6 +51,7 @@ from raft_actors.connection import (
 )
 from raft_actors.core.types import MemberId
 from raft_actors.errors import NothingToResume, OptionsDiffer, StartFailed, StartTimeout, UnknownGroup, VersionDiffers
+from raft_actors.head import check_head, note_change
 from raft_actors.names import NAMESPACE, check_group, faults_name, keeper_name, shell_command
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
@@ -188,8 +192,9 @@ def _as_members_run(options: GroupOptions, deadline_s: float) -> GroupOptions:
 
 
 def _within(ref: Any, deadline_s: float, group: str, *, made_here: bool = False) -> Any:
+    check_head()  # the keeper may answer, and wait for the head itself
     try:
-        return ray.get(ref, timeout=max(0.5, deadline_s - time.monotonic()))
+        return get(ref, max(0.5, deadline_s - time.monotonic()))
     except ray.exceptions.GetTimeoutError:
         raise StartTimeout(
             f"group {group!r}: Ray has not started its keeper in time; see `ray status` for what is missing"
@@ -278,15 +283,11 @@ def _check_version(group: str, running: RunningOptions) -> None:
         )
 
 
+@head_timeout()
 def groups() -> list[str]:
     """Names of all groups that run on this Ray cluster."""
     require_ray()
-    names = ray.util.list_named_actors(all_namespaces=True)
-    return sorted(
-        row["name"].split(":")[1]
-        for row in names
-        if row["namespace"] == NAMESPACE and row["name"].startswith("raft:") and row["name"].endswith(":keeper")
-    )
+    return sorted(name.split(":")[1] for name in actor_names() if name.startswith("raft:") and name.endswith(":keeper"))
 
 
 def member_rows(group: str, timeout_s: float = ASK_TIMEOUT_S) -> list[MemberAnswers]:
@@ -333,6 +334,7 @@ def create_keeper(options: GroupOptions, timeout_s: float) -> tuple[Any, bool]:
     if not inherited_environment():
         warn_of_loose_code(options.machine)
         return _created(*arguments)
+    note_change()
     was_made = _in_a_process_of_its_own(arguments, max(timeout_s, PROCESS_S_MIN))
     return find_actor(keeper_name(options.group)), was_made
 

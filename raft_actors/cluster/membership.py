@@ -9,12 +9,13 @@ only if the change is missing. The keeper does the work on the nodes; these call
 
 from __future__ import annotations
 
+import inspect
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
-from functools import partial
-from typing import Any, Final, NoReturn
+from functools import partial, wraps
+from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast
 
 import ray
 
@@ -23,7 +24,7 @@ from raft_actors.cluster.actors import members_with_actors, peers_of
 from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.options import MEMBERS_MAX
 from raft_actors.cluster.placement import names
-from raft_actors.connection import answer_of, ask, begin, find_actor, require_ray
+from raft_actors.connection import answer_of, ask, begin, find_actor, head_timeout, require_ray
 from raft_actors.core.configuration import majority
 from raft_actors.core.effects import Answer, ChangeRefusal, ChangeRefused, ChangeStarted, TransferEnd, TransferEnded
 from raft_actors.core.entries import Member
@@ -52,8 +53,12 @@ from raft_actors.errors import (
     TransferFailed,
     UnknownGroup,
 )
+from raft_actors.head import note_change
 from raft_actors.names import check_group, keeper_name, peer_name
 from raft_actors.peer.membership import MemberLine, Membership
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 PASSING: Final = frozenset(
     {
@@ -129,19 +134,33 @@ def ask_membership(peers: Mapping[MemberId, Any], timeout_s: float = ASK_TIMEOUT
     return None
 
 
+def _within_timeout(method: Callable[P, T]) -> Callable[P, T]:
+    """Makes a method keep its `timeout_s` while Ray's head is silent."""
+    default_s = inspect.signature(method).parameters["timeout_s"].default
+
+    @wraps(method)
+    def bounded(*arguments: P.args, **options: P.kwargs) -> T:
+        with head_timeout(cast(float, options.get("timeout_s", default_s))):
+            return method(*arguments, **options)
+
+    return bounded
+
+
 class Members:
-    """The members of one group, by its name. Every call takes `timeout_s`, and raises `MembershipError`s."""
+    """The members of one group. Every call takes `timeout_s`, and raises `MembershipError`s and `HeadUnreachable`."""
 
     def __init__(self, group: str) -> None:
         """Raises `InvalidName`, `RayNotInitialised`."""
         self._group = check_group(group)
         require_ray()
 
+    @_within_timeout
     def list(self, *, timeout_s: float = TIMEOUT_S) -> list[MemberRow]:
         """All places, confirmed by the leader. Raises `NoLeader`."""
         view = self._view(time.monotonic() + timeout_s)
         return [_row(view, line) for line in view.lines]
 
+    @_within_timeout
     def add(
         self,
         member_id: int | None = None,
@@ -179,6 +198,7 @@ class Members:
         self._fill(MemberId(wanted[0]), node, deadline_s, on_progress)
         return wanted[0]
 
+    @_within_timeout
     def wait_for_all(self, *, timeout_s: float = FILL_TIMEOUT_S, on_progress: Progress | None = None) -> None:
         """Waits until every place has a voter; the keeper fills the places after a restore or a recovery.
 
@@ -189,6 +209,7 @@ class Members:
             told = None if on_progress is None else partial(_tell_of, on_progress, line.member_id)
             self._fill(line.member_id, None, deadline_s, told)
 
+    @_within_timeout
     def remove(self, member_id: int, *, timeout_s: float = TIMEOUT_S) -> None:
         """Removes a member. Its actors are stopped, and its data stays on disk.
 
@@ -202,6 +223,7 @@ class Members:
         while line.member_id in members_with_actors(self._group) and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
 
+    @_within_timeout
     def promote(self, member_id: int, *, timeout_s: float = TIMEOUT_S) -> None:
         """Makes a member a voter now. The keeper does so automatically once the member has caught up.
 
@@ -222,6 +244,7 @@ class Members:
 
         self._change(change, deadline_s)
 
+    @_within_timeout
     def replace(
         self,
         member_id: int,
@@ -253,6 +276,7 @@ class Members:
             self._change(change, change_s)
         self._fill(line.member_id, node, deadline_s, on_progress)
 
+    @_within_timeout
     def move_leader(self, to: int | None = None, *, timeout_s: float = TIMEOUT_S) -> int:
         """Transfers leadership (dissertation §3.10) to `to`, or to the most up-to-date voter. Returns the new leader.
 
@@ -330,6 +354,7 @@ class Members:
 
     def _ask_leader(self, view: Membership, question: Callable[..., Question]) -> Answer | NotLeader | None:
         """Returns the leader's answer, or None if the outcome is unknown."""
+        note_change()
         answer: Answer | NotLeader | None = ask(
             peer_name(self._group, view.leader),
             "ask",
@@ -419,6 +444,7 @@ class Members:
             keeper = find_actor(keeper_name(self._group))
             trouble = None
             if keeper is not None and line.directory_id is None:
+                note_change()
                 trouble = answer_of(begin(keeper, "fill", int(member_id), node), ASK_TIMEOUT_S)
             sentence = self._how_far(line, keeper, trouble)
             if sentence != said and on_progress is not None:

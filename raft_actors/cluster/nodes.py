@@ -14,9 +14,10 @@ import ray
 import ray.util
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raft_actors.connection import answers_of, inherited_environment
+from raft_actors.connection import answers_of, inherited_environment, wait_for_all
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import RaftActorsError
+from raft_actors.head import ask_head
 from raft_actors.recording.recorder import boot_id
 from raft_actors.storage.inspection import (
     HOME_VARIABLE,
@@ -57,7 +58,7 @@ def state_of(actor: Any) -> ActorState | None:
     """The state of the actor with this handle; None where this version of Ray does not tell."""
     try:
         rows = ray._private.state
-        data = rows.state._connect_and_get_accessor().get_actor_info(actor._actor_id)
+        data = ask_head(lambda: rows.state._connect_and_get_accessor().get_actor_info(actor._actor_id))
         if data is None:
             return None
         row = rows.gcs_pb2.ActorTableData.FromString(data)
@@ -76,7 +77,7 @@ def state_of(actor: Any) -> ActorState | None:
 def draining_nodes() -> frozenset[str]:
     """Ids of nodes that Ray is about to end; empty where this version of Ray does not tell."""
     try:
-        return frozenset(ray._private.state.state.get_draining_nodes())
+        return frozenset(ask_head(ray._private.state.state.get_draining_nodes))
     except AttributeError:
         return frozenset()
 
@@ -135,7 +136,7 @@ def live_nodes() -> list[RayNode]:
             labels=dict(row.get("Labels") or {}),
             draining=row["NodeID"] in draining,
         )
-        for row in ray.nodes()
+        for row in ask_head(ray.nodes)
         if row["Alive"]
     ]
     return sorted(nodes, key=lambda node: (node.address, node.node_id))
@@ -153,6 +154,15 @@ def there(node_id: str) -> dict[str, Any]:
     """Returns options for a task that looks for data on the node with this id. Do not use them for members, whose node
     may return under a new id."""
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node_id=node_id, soft=False), **own_variables()}
+
+
+def run_on(node: RayNode, task: Any, *arguments: Any, once: bool = False) -> Any:
+    """Begins a task on this node and returns its reference. The first call of a task stores its code on the head.
+
+    once: the task changes something. Raises `HeadUnreachable`.
+    """
+    options = there(node.node_id)
+    return ask_head(lambda: task.options(**options).remote(*arguments), once=once)
 
 
 def pin_to_address(address: str) -> dict[str, Any]:
@@ -182,8 +192,8 @@ def survey(nodes: Sequence[RayNode], data_dir: str | None, group: str) -> list[N
 
     reports = [silent(node, " is being drained") for node in nodes if node.draining]
     nodes = [node for node in nodes if not node.draining]
-    refs = [_probe.options(**there(node.node_id)).remote(node, data_dir, group) for node in nodes]
-    ready = ray.wait(refs, num_returns=len(refs), timeout=PROBE_TIMEOUT_S)[0] if refs else []
+    refs = [run_on(node, _probe, node, data_dir, group) for node in nodes]
+    ready = wait_for_all(refs, PROBE_TIMEOUT_S)
     for node, ref in zip(nodes, refs, strict=True):
         if ref not in ready:
             ray.cancel(ref, force=True)
@@ -227,7 +237,7 @@ def set_aside_on(node: RayNode, group: str, found: FoundDirectory) -> str | None
 
     Raises `RayError` when the node does not answer in time.
     """
-    task = _set_aside.options(**there(node.node_id)).remote(group, found)
+    task = run_on(node, _set_aside, group, found, once=True)
     aside: str | None = ray.get(task, timeout=PROBE_TIMEOUT_S)
     return aside
 
@@ -239,7 +249,7 @@ def last_entries(held: Sequence[tuple[RayNode, FoundDirectory]], group: str) -> 
 
 def contents_of(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[Holds | str]:
     """Reads directories that are not in use. Returns each directory's content, or why it could not be read in time."""
-    refs = {at: _look_into.options(**there(node.node_id)).remote(group, found) for at, (node, found) in enumerate(held)}
+    refs = {at: run_on(node, _look_into, group, found) for at, (node, found) in enumerate(held)}
     return list(answers_of(refs, timeout_s, f"its directory was not read within {timeout_s:.0f} s").values())
 
 

@@ -35,9 +35,11 @@ from raft_actors.connection import (
     create_or_find,
     detached,
     find_actor,
+    get,
     result_of,
 )
 from raft_actors.core.types import MemberId
+from raft_actors.head import ask_head, note_change
 from raft_actors.names import recorder_name
 from raft_actors.peer.status import PeerEvent, PeerRow
 from raft_actors.recording.columns import Lines
@@ -80,7 +82,7 @@ class RunRecorder:
         facts = RunFacts(
             cluster_size=members,
             began=began,
-            nodes=tuple(sorted({row["NodeManagerAddress"] for row in ray.nodes() if row["Alive"]})),
+            nodes=tuple(sorted({row["NodeManagerAddress"] for row in ask_head(ray.nodes) if row["Alive"]})),
             fsync="fdatasync per write group",
             config=config,
             versions={"ray": ray.__version__, "python": platform.python_version()},
@@ -385,7 +387,7 @@ def start_recorder(group: str, began: str, members: int, record_dir: str, config
     if not was_made:
         return
     try:
-        ray.get(actor.clock.remote(), timeout=START_TIMEOUT_S)
+        get(actor.clock.remote(), START_TIMEOUT_S)
     except RayError as failure:
         raise RecorderSilent(
             f"group {group!r} runs, and is not recorded: its recorder did not begin in {record_dir!r} "
@@ -431,11 +433,12 @@ def stop_recorder(group: str, timeout_s: float = 15.0) -> str | None:
     actor = find_actor(recorder_name(group))
     if actor is None:
         return None
+    note_change()
     for recorder in list(_HERE):
         if recorder.group == group:
             recorder.close()
     try:
-        directory: str = ray.get(actor.close.remote(), timeout=timeout_s)
+        directory: str = get(actor.close.remote(), timeout_s)
     except ActorDiedError as failure:
         if "ray.kill" not in str(failure):  # if another process ran the kill below, it reports the run's outcome
             raise

@@ -21,7 +21,7 @@ from raft_actors.application.batches import join_batches, raw_batch
 from raft_actors.cluster.nodes import own_variables
 from raft_actors.cluster.options import GroupOptions, RunningOptions, StartProgress
 from raft_actors.cluster.shutdown import NAME_WAIT_S, end_keeper
-from raft_actors.connection import IN_NO_GROUP, create_or_find
+from raft_actors.connection import IN_NO_GROUP, create_or_find, get
 from raft_actors.core.entries import Command, Genesis
 from raft_actors.core.types import MemberId, Term
 from raft_actors.errors import AlreadyThere, CannotRecover, DirectoryLocked, RaftActorsError, StorageFailed
@@ -189,7 +189,7 @@ def seeder_of(options: GroupOptions, member_id: MemberId, where: dict[str, Any],
 def told(call: Callable[[], Any], timeout_s: float, what: str) -> Any:
     """The answer of a seeder. Raises its refusals as they are, and `CannotRecover` if it dies or does not answer."""
     try:
-        return ray.get(call(), timeout=timeout_s)
+        return get(call(), timeout_s)
     except RayTaskError as failure:
         if isinstance(failure.cause, RaftActorsError):
             raise failure.cause from None

@@ -16,12 +16,22 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 
 from raft_actors.client.shared_client import end_clients
 from raft_actors.cluster.actors import members_with_actors, peers_of, peers_were_made_with
-from raft_actors.cluster.nodes import TASK, live_nodes, there
+from raft_actors.cluster.nodes import TASK, live_nodes, run_on
 from raft_actors.cluster.options import RunningOptions
 from raft_actors.cluster.recorder import stop_recorder
-from raft_actors.connection import ANSWERED_S, answer_of, answers_of, begin, find_actor, require_ray
+from raft_actors.connection import (
+    ANSWERED_S,
+    answer_of,
+    answers_of,
+    begin,
+    find_actor,
+    head_timeout,
+    require_ray,
+    wait_for_all,
+)
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, PeerFailed, StorageError, UnknownGroup
+from raft_actors.head import note_change
 from raft_actors.names import check_group, faults_name, keeper_name, server_name
 from raft_actors.storage.inspection import delete_beside, delete_directory, member_directories, member_path
 
@@ -38,27 +48,30 @@ DELETE_ATTEMPTS: Final = 40
 NOT_DELETED: Final = "no data was deleted: no running actor knows its data_dir; delete it by hand"
 
 
+@head_timeout()
 def stop_group(group: str, *, delete_data: bool, timeout_s: float = 30.0) -> None:
     """Shuts every member down with `kill()`. The keeper is stopped first, or it would revive them (schedule 12). It is
     killed last: while it holds the group's name, no start can succeed and adopt members that are shutting down.
 
-    A dead actor is not an error. Raises `UnknownGroup`, and `PeerFailed` with the failures that members recorded.
+    A dead actor is not an error. Raises `UnknownGroup`, `HeadUnreachable`, and `PeerFailed` with the failures that
+    members recorded.
     """
     require_ray()
     check_group(group)
     keeper = find_actor(keeper_name(group))
-    is_there = keeper is not None or bool(members_with_actors(group))
+    is_there = bool(members_with_actors(group)) or keeper is not None  # a list needs the head, a known name does not
     failures = _end_beside(group)
     if not is_there:
         raise UnknownGroup.of(group)
+    note_change()
     try:
         failures += _end_what_is_kept(group, keeper, delete_data=delete_data, timeout_s=timeout_s)
         if find_actor(keeper_name(group)) in (None, keeper):
             failures += _end_beside(group)  # the next group would adopt a recorder or injector created meanwhile
     finally:
+        end_clients(group)
         if keeper is not None:
             end_keeper(group, keeper)
-        end_clients(group)
     successor = find_actor(keeper_name(group))
     if successor not in (None, keeper):  # our keeper may have been killed early, so its successor saw dying members
         ray.kill(successor, no_restart=False)
@@ -128,6 +141,7 @@ def _end_faults(group: str) -> None:
     """Ends injected faults first: a member that is cut off, stopped or kept down could not end cleanly."""
     injector = find_actor(faults_name(group))
     if injector is not None:
+        note_change()
         if answer_of(injector.close.remote(), END_FAULTS_S) is None:
             LOG.warning("group=%s its fault injector did not end in time: its last faults may be missing", group)
         ray.kill(injector, no_restart=True)
@@ -150,10 +164,9 @@ def _kill_peers(peers: Mapping[MemberId, Any], timeout_s: float) -> list[str]:
     """Shuts the peers down cleanly. Kills silent peers after a short wait: Ray may never have started them."""
     asked = {member_id: begin(peer, "describe") for member_id, peer in peers.items()}
     begun = [ref for ref in asked.values() if ref is not None]
-    answered = ray.wait(begun, num_returns=len(begun), timeout=ASK_TIMEOUT_S)[0] if begun else []
+    answered = wait_for_all(begun, ASK_TIMEOUT_S)
     refs = {member_id: peers[member_id].kill.remote() for member_id, ref in asked.items() if ref in answered}
-    if refs:
-        ray.wait(list(refs.values()), num_returns=len(refs), timeout=timeout_s)
+    wait_for_all(list(refs.values()), timeout_s)
     failures: list[str] = []
     for member_id, ref in refs.items():
         try:
@@ -174,7 +187,7 @@ def _kill_peers(peers: Mapping[MemberId, Any], timeout_s: float) -> list[str]:
 
 def _delete(group: str, data_dir: str | None, timeout_s: float) -> list[str]:
     """Deletes the group's directories on all live nodes. Returns a message for each failure."""
-    asked = {node.node_id: _delete_here.options(**there(node.node_id)).remote(data_dir, group) for node in live_nodes()}
+    asked = {node.node_id: run_on(node, _delete_here, data_dir, group, once=True) for node in live_nodes()}
     answers = answers_of(asked, timeout_s, ["a node did not answer: data may be left there"])
     return [trouble for troubles in answers.values() for trouble in troubles]
 

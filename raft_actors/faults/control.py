@@ -14,7 +14,7 @@ from ray.exceptions import RayError
 
 from raft_actors.cluster.lifecycle import group_options, member_rows
 from raft_actors.cluster.nodes import pin_here
-from raft_actors.connection import create_or_find, refuse_in_a_fork
+from raft_actors.connection import create_or_find, get, head_timeout, refuse_in_a_fork
 from raft_actors.errors import FaultFailed, FaultsIneffective, FaultsNotEnabled, RaftActorsError
 from raft_actors.faults.injector import RayFaultInjector, injector_actor_options
 from raft_actors.faults.plan import Words
@@ -22,6 +22,7 @@ from raft_actors.faults.process_faults import AGENT_S
 from raft_actors.faults.rules import Node, Rule, Where
 from raft_actors.faults.transit import HeldCall
 from raft_actors.faults.wire import LOOK_S
+from raft_actors.head import note_change
 from raft_actors.names import check_group, faults_name
 from raft_actors.peer.status import PeerState
 
@@ -226,9 +227,11 @@ class Faults(Words[str | None]):
         refuse_in_a_fork()
         return self._answer(getattr(self._injector, method).remote(*arguments))
 
+    @head_timeout()
     def _answer(self, ref: Any) -> Any:
+        note_change()  # the injector has the request
         try:
-            return ray.get(ref, timeout=TALK_S + AGENT_S)
+            return get(ref, TALK_S + AGENT_S)
         except ray.exceptions.RayTaskError as failure:
             if isinstance(failure.cause, RaftActorsError | ValueError):
                 raise failure.cause from None
@@ -244,9 +247,13 @@ def connect(name: str = "default", *, seed: int = 0, timeout_s: float = 10.0) ->
 
     Waits until every running member follows it. seed: seeds its random generators, if this call creates it. timeout_s:
     how long the members may take once the injector's process is up, which may itself take Ray seconds.
-    Raises `FaultsNotEnabled`, `UnknownGroup`, `RayNotInitialised`, `FaultFailed`.
+    Raises `FaultsNotEnabled`, `UnknownGroup`, `RayNotInitialised`, `HeadUnreachable`, `FaultFailed`.
     """
-    check_group(name)
+    with head_timeout(timeout_s):
+        return _connect(check_group(name), seed, timeout_s)
+
+
+def _connect(name: str, seed: int, timeout_s: float) -> Faults:
     options = group_options(name, timeout_s)
     if not options:
         raise FaultFailed(f"the keeper of group {name!r} does not answer within {timeout_s:g} s: try again")

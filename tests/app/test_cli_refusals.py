@@ -99,7 +99,7 @@ class TestWithoutRay:
     def test_every_command_says_in_one_sentence_how_to_start_one(self, words: list[str], nobody: str) -> None:
         result = invoke(*words, "--address", nobody)
         assert (result.exit_code, result.stdout) == (2 if words[0] in QUESTIONS else 1, "")
-        assert result.stderr.startswith(f"Error: no Ray answers at '{nobody}'")
+        assert result.stderr.startswith(f"Error: no Ray head answers at '{nobody}'")
         assert "`ray start --head`" in result.stderr
         assert result.stderr.count("\n") == 1
 

@@ -78,9 +78,12 @@ def head(monkeypatch: pytest.MonkeyPatch, answer: Any) -> None:
 
 
 class TestWhatListens:
-    @pytest.mark.parametrize("greeting", [b"", NO_HTTP2], ids=["silent", "another service"])
-    def test_what_is_no_ray_is_seen_at_once(self, listener: Any, greeting: bytes) -> None:
-        assert "does not speak Ray's protocol" in refusal(listener(greeting))
+    def test_what_is_no_ray_is_seen_at_once(self, listener: Any) -> None:
+        assert "does not speak Ray's protocol" in refusal(listener(NO_HTTP2))
+
+    def test_a_frozen_head_accepts_the_connection_and_is_silent(self, listener: Any) -> None:
+        address = listener(b"")
+        assert f"Ray's head at '{address}' has not answered" in refusal(address)
 
     def test_tls_on_one_side_alone_is_named(self, listener: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         assert len(GREETING) == FRAME_HEADER_BYTES

@@ -30,6 +30,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         "raft_actors.codec",
         "raft_actors.envelopes",
         "raft_actors.connection",
+        "raft_actors.head",
         "raft_actors.lookups",
         "raft_actors.slots",
         "raft_actors.questions",
@@ -295,6 +296,62 @@ def banned_uses(sources: Sources, bans: tuple[Ban, ...] = BANS) -> Iterator[str]
 def matches_name(name: str, patterns: tuple[str, ...]) -> bool:
     """Whether a used name matches; here `time.*` does not match `time`."""
     return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+NEEDS_THE_HEAD = (
+    "ray.get_actor",
+    "ray.nodes",
+    "ray.*_resources",
+    "ray.timeline",
+    "ray.util.list_named_actors",
+    "ray.util.*placement_group*",
+    "ray.util.state.*",
+    "ray.experimental.*",
+    "ray._private.state.state.*",
+)
+"""Calls of Ray that hang while its head is lost. So do the creation of an actor and the first call of a task. Calls by
+a handle, `ray.kill` and `ray.cancel` return at once."""
+
+BOUNDS_THE_HEAD = ("ask_head", "create_or_find", "Head")
+
+WAITS_FOR_THE_HEAD = (
+    "raft_actors/application/snapshot_transfer.py",
+    "raft_actors/faults/process_faults.py",
+    "kv/app/demo_setup.py",
+)
+"""What runs only in a server or in the injector, where no public call waits; and the demo's fault."""
+
+
+def unbounded_head_calls(sources: Sources) -> Iterator[str]:
+    """A call that needs Ray's head is an argument of `ask_head`, and is not evaluated before it."""
+    for file in sources.files:
+        if matches(file.path, WAITS_FOR_THE_HEAD):
+            continue
+        calls = [node for node in ast.walk(file.tree) if isinstance(node, ast.Call)]
+        deferred = [
+            argument
+            for call in calls
+            if isinstance(call.func, ast.Name) and call.func.id in BOUNDS_THE_HEAD
+            for argument in call.args
+            if isinstance(argument, ast.Lambda | ast.Attribute)
+        ]
+        bounded = {line for each in deferred for line in range(each.lineno, (each.end_lineno or each.lineno) + 1)}
+        found = [(name, line) for name, line in file.uses if matches_name(name, NEEDS_THE_HEAD)]
+        found += [(ast.unparse(call.func), call.lineno) for call in calls if _starts_actor_or_task(call)]
+        for name, line in found:
+            if line not in bounded:
+                yield f"{file.path}:{line}: {name} hangs while Ray's head is lost; pass it to ask_head (head.py)"
+
+
+def _starts_actor_or_task(call: ast.Call) -> bool:
+    """`name.remote()` and `x.options().remote()` do; `handle.method.remote()` and the decorator `ray.remote` do not."""
+    match call.func:
+        case ast.Attribute(attr="remote", value=ast.Name(id=name)):
+            return name != "ray"
+        case ast.Attribute(attr="remote", value=ast.Call(func=ast.Attribute(attr="options" | "remote"))):
+            return True
+        case _:
+            return False
 
 
 def bare_excepts(sources: Sources) -> Iterator[str]:

@@ -22,6 +22,7 @@ RULES: tuple[Callable[[Sources], Iterator[str]], ...] = (
     rules.hidden_imports,
     rules.import_cycles,
     rules.banned_uses,
+    rules.unbounded_head_calls,
     rules.bare_excepts,
     rules.missing_docstrings,
     rules.vague_docstrings,

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import psutil
 import ray
-from ray._private.ray_constants import PROCESS_TYPE_RAYLET
+from ray._private.ray_constants import PROCESS_TYPE_GCS_SERVER, PROCESS_TYPE_RAYLET
 from ray.cluster_utils import Cluster
 from ray.core.generated.autoscaler_pb2 import DrainNodeReason
 
@@ -104,6 +104,11 @@ class Nodes:
             yield
         finally:
             process.resume()
+
+    def gcs(self) -> psutil.Process:
+        """The process that makes the first node the head."""
+        (server,) = self._cluster.head_node.all_processes[PROCESS_TYPE_GCS_SERVER]
+        return psutil.Process(server.process.pid)
 
     def drain(self, rack: str) -> None:
         """What a node does itself at SIGTERM (Ray 2.60): it takes nothing new, and ends when nothing runs there."""

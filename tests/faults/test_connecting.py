@@ -35,7 +35,9 @@ class World:
 def connect(monkeypatch: pytest.MonkeyPatch) -> Any:
     def connected(world: World, injector: Any) -> control.Faults:
         context = SimpleNamespace(get_node_id=lambda: "here")
-        fake_ray = SimpleNamespace(get=lambda ref, timeout: ref(), get_runtime_context=lambda: context)
+        fake_ray = SimpleNamespace(get_runtime_context=lambda: context)
+        monkeypatch.setattr(control, "get", lambda ref, timeout_s: ref())
+        monkeypatch.setattr(connection, "find_actor", lambda _: None)
         monkeypatch.setattr(control, "ray", fake_ray)
         monkeypatch.setattr(control, "time", world)
         monkeypatch.setattr(control, "pin_here", dict)

@@ -13,6 +13,7 @@ from typing import Final
 import pandas as pd
 
 from tests.chaos.command import add_options, play
+from tests.netns.head import LOSSES, lose_heads
 from tests.netns.kinds import KINDS
 from tests.netns.network import missing
 from tests.netns.segment import AFTERWARDS_S, on_hosts, run_segment
@@ -25,12 +26,15 @@ RECONNECT_S: Final = 300.0
 def main() -> int:
     """0: nothing was found, or no such hosts can be had here, which is said; 1: something; 130: interrupted."""
     parser = argparse.ArgumentParser(prog="python -m tests.netns", description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("what", choices=("chaos", "reconnect"))
+    parser.add_argument("what", choices=("chaos", "reconnect", "head"))
+    parser.add_argument("--loss", choices=LOSSES, action="append", help="for `head`: only this way of losing it")
     add_options(parser, MINUTES)
     parsed = parser.parse_args()
     if why := missing():
         print(f"skipped: {why}", file=sys.stderr)
         return 0
+    if parsed.what == "head":
+        return lose_heads(parsed.loss or LOSSES)
     if parsed.what == "reconnect":
         _print_reconnects(pd.DataFrame(on_hosts("tests.netns.reconnect", RECONNECT_S, parsed.seed)["rows"]))
         return 0

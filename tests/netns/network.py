@@ -100,12 +100,16 @@ class Network:
         elements = [each["elem"] for each in found.get("elem", ())]
         return sum(each["counter"]["packets"] for each in elements if each["val"] == self.address(src))
 
+    def pids(self, host: int) -> list[int]:
+        """The processes that run on it."""
+        return [int(pid) for pid in _run("ip", "netns", "pids", self._name(host)).split()]
+
     def kill_all(self, host: int) -> int:
         """SIGKILL for whatever runs on it; how many that were. To be repeated until it is none."""
-        pids = _run("ip", "netns", "pids", self._name(host)).split()
+        pids = self.pids(host)
         for pid in pids:
             with suppress(ProcessLookupError):
-                os.kill(int(pid), signal.SIGKILL)
+                os.kill(pid, signal.SIGKILL)
         return len(pids)
 
     def close(self) -> None:

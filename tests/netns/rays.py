@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
@@ -35,7 +36,9 @@ docs/OPERATIONS.md recommends for several hosts."""
 class Rays:
     """Each node is labelled with a rack, the first one is the head. A context manager: all end with it."""
 
-    def __init__(self, network: Network, directory: Path) -> None:
+    def __init__(self, network: Network, directory: Path, settings: Mapping[str, str] | None = None) -> None:
+        """`settings`: further environment variables of every node."""
+        self._settings = settings or {}
         self._network = network
         self._directory = directory
         self._nodes: dict[int, subprocess.Popen[bytes]] = {}
@@ -48,6 +51,7 @@ class Rays:
     def __enter__(self) -> Self:
         try:
             for host in self._network.hosts:
+                self._log(host).unlink(missing_ok=True)  # of an earlier Ray on these hosts
                 self._start(host)
                 self._await(host)
         except BaseException:
@@ -95,6 +99,7 @@ class Rays:
         environment = {
             **os.environ,
             **ENVIRONMENT,
+            **self._settings,
             "PYTHONPATH": str(ROOT),
             "NODE_DATA": str(self._directory / RACKS[host]),
         }
