@@ -134,7 +134,7 @@ chaos: $(STAMP) ## MINUTES=60: one fault after the other on real actors, each hi
 netns-chaos: $(STAMP) ## MINUTES=20: partitions between hosts that are network namespaces (root, iproute2, nftables)
 	$(BIN)/python -m tests.netns chaos $(if $(filter-out file default,$(origin MINUTES)),--chaos $(MINUTES))
 
-netns-head: $(STAMP) ## Ray's head is killed, frozen and cut off, on such hosts; about 12 minutes
+netns-head: $(STAMP) ## Ray's head is killed, frozen and cut off, on such hosts; about 16 minutes
 	$(BIN)/python -m tests.netns head
 
 mutants: $(STAMP) ## ONLY='a* f16*' SEEDS=20000: bugs put into copies of the code; each has to be caught

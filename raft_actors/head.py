@@ -36,7 +36,7 @@ SILENCE_S_MAX: Final = 30.0
 """The silence that ends every call: after 60 s Ray ends the process, which then cannot handle an error."""
 POLL_S: Final = 0.1
 PROBE_INTERVAL_S: Final = 0.25
-STALLED_S: Final = 1.0
+STALLED_S: Final = 0.3
 """A request that is pending for this long, while the head answers probes, waits for something else."""
 REQUESTS_MAX: Final = 16
 """Requests in flight, and so threads, of one process. Ray cannot cancel a request: an abandoned one keeps its slot."""
@@ -75,15 +75,16 @@ class Head:
             if answer.done() and time.monotonic() - sent_s >= PROBE_INTERVAL_S:
                 self._probe = time.monotonic(), _in_thread("raft-head-probe", self._request_probe)
 
-    def is_silent_for(self, seconds: float) -> bool:
-        """Whether the probe has been unanswered for this long. Logs a warning once for each silence."""
+    def notice_silence(self, seconds: float) -> bool:
+        """Returns whether the probe has been unanswered for this long, and then logs one warning: without its head, Ray
+        keeps Python from printing an exception that ends the program."""
         answer = self._probe[1]
         # The extra wait is for a process that was stopped or starved itself: the answer may be there, and unread.
         if self.silent_s < seconds or wait([answer], POLL_S).done:
             return False
         if self._warned_of is not answer:
             self._warned_of = answer
-            LOG.warning("%s", self.error("not_done").message.partition(",")[0])
+            LOG.warning("Ray's head has not answered for %.0f s", self.silent_s)
         return True
 
     def begin(self, request: Callable[[], T]) -> Future[T] | None:
@@ -170,7 +171,8 @@ def check_head() -> None:
     """Call this in every round of a wait. Raises `HeadUnreachable` if the head is silent and the scope's time is up."""
     if (present := _scope.get()) is not None:
         present.head.probe()
-        if present.head.is_silent_for(SILENCE_S_MIN if time.monotonic() >= present.deadline_s else present.silence_s):
+        limit_s = SILENCE_S_MIN if time.monotonic() >= present.deadline_s else present.silence_s
+        if present.head.notice_silence(min(limit_s, SILENCE_S)) and present.head.silent_s >= limit_s:
             raise present.head.error(present.outcome)
 
 

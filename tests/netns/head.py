@@ -26,8 +26,15 @@ from tests.netns.head_user import ANSWER, acknowledged
 from tests.netns.network import Network
 from tests.netns.rays import ENVIRONMENT, Rays
 
-LOSSES: Final = ("killed", "frozen", "cut", "cut-and-back", "killed-with-a-longer-limit")
-LONGER_LIMIT: Final = {"RAY_gcs_rpc_server_reconnect_timeout_s": "120"}
+SETTINGS: Final = {
+    "killed-with-a-longer-limit": {"RAY_gcs_rpc_server_reconnect_timeout_s": "120"},
+    "cut-with-default-keepalive": {
+        "RAY_grpc_client_keepalive_time_ms": "300000",
+        "RAY_grpc_client_keepalive_timeout_ms": "120000",
+    },
+}
+"""Of all processes, where they differ from `ENVIRONMENT`."""
+LOSSES: Final = ("killed", "frozen", "cut", "cut-and-back", *SETTINGS)
 OUTAGE_S: Final = 20.0
 """Of "cut-and-back"."""
 OBSERVED_S: Final = 150.0
@@ -57,7 +64,7 @@ def lose_heads(losses: Sequence[str]) -> int:
 
 
 def _lose(loss: str, network: Network, directory: Path) -> Iterator[str]:
-    settings = LONGER_LIMIT if loss == "killed-with-a-longer-limit" else {}
+    settings = SETTINGS.get(loss, {})
     links = [pair for host in (1, 2) for pair in ((0, host), (host, 0))] if loss.startswith("cut") else []
     with Rays(network, directory, settings) as rays, _user(network, rays, directory, settings) as (user, ask):
         ask(None)
