@@ -47,7 +47,8 @@ def _answer(answer: Any) -> None:
 def main(address: str, directory: Path) -> None:
     ray.init(address=address, log_to_driver=False, logging_level="ERROR")
     placement = [{"rack": rack_of(member)} for member in range(3)]
-    store = kv.start(NAME, data_dir="$NODE_DATA", placement=placement, start_timeout_s=120.0)
+    has_data = (directory / ACKNOWLEDGED).exists()
+    store = kv.start(NAME, data_dir="$NODE_DATA", placement=placement, must_exist=has_data, start_timeout_s=120.0)
     _answer(store.began)
     for line in sys.stdin:
         match line.strip():
