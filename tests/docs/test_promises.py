@@ -25,7 +25,6 @@ SOURCE = re.compile(r"`make [a-z-]+|\]\((?:https://|\.\./)")
 """What may stand for a test: a measurement, a file of ours, or another system's documentation."""
 OURS = ("this store", "raft-actors")
 """Headings of our column in a table that compares systems."""
-WITHOUT_A_ROW = {"works without the head node | yes"}
 
 
 class Promise(NamedTuple):
@@ -89,7 +88,7 @@ class TestThePage:
 
     def test_each_yes_of_ours_in_a_comparison_has_a_test(self) -> None:
         assert list(yeses(ROOT / "docs" / "COORDINATION.md"))
-        assert not set(untested_yeses(PAGE, DOCUMENTS)) - WITHOUT_A_ROW
+        assert not list(untested_yeses(PAGE, DOCUMENTS))
 
     def test_planted_faults_are_found(self, tmp_path: Path) -> None:
         document, page = tmp_path.resolve() / "a.md", tmp_path / "page.md"
