@@ -102,7 +102,7 @@ bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5: puts of another commit and of th
 bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what they are compared with
 	$(BIN)/python -m tests.bench coordination
 
-gallery: $(STAMP) ## the README's pictures anew, of a store that is hurt three times; a minute
+gallery: $(STAMP) ## the README's pictures anew, of a store that is hurt four times; a minute
 	$(BIN)/python docs/images/gallery.py
 
 failover: $(STAMP) ## KILLS=10: from the leader's SIGKILL to the next acknowledged put

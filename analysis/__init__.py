@@ -24,16 +24,19 @@ if TYPE_CHECKING:
         plot_members,
         plot_percentiles,
         plot_rate,
+        plot_samples,
         plot_tail,
         plot_tails,
+        resources,
     )
-    from raft_actors.analysis.load import Run, close_run, concat, detail, frame_from_rows, load_run
-    from raft_actors.analysis.metrics import leader_gaps, summary
-    from raft_actors.analysis.outages import unavailability
+    from raft_actors.analysis.load import close_run, concat, detail, frame_from_rows, load_run
+    from raft_actors.analysis.metrics import phases, summary
+    from raft_actors.analysis.outages import leader_gaps, unavailability
     from raft_actors.analysis.porcupine import write_porcupine
     from raft_actors.analysis.replication import batch_sizes, elections, replication_lag, rpc_latency
     from raft_actors.analysis.report import write_comparison, write_report
-    from raft_actors.analysis.series import ecdf, percentiles, phases, rate
+    from raft_actors.analysis.run import Run
+    from raft_actors.analysis.series import ecdf, percentiles, rate
     from raft_actors.analysis.timeline import save_timeline
 
 __all__ = [
@@ -59,10 +62,12 @@ __all__ = [
     "plot_members",
     "plot_percentiles",
     "plot_rate",
+    "plot_samples",
     "plot_tail",
     "plot_tails",
     "rate",
     "replication_lag",
+    "resources",
     "rpc_latency",
     "run_calls",
     "save_timeline",
@@ -81,6 +86,8 @@ _MODULES: Final = {
     "plot_members": "raft_actors.analysis.figures",
     "plot_percentiles": "raft_actors.analysis.figures",
     "plot_rate": "raft_actors.analysis.figures",
+    "plot_samples": "raft_actors.analysis.figures",
+    "resources": "raft_actors.analysis.figures",
     "plot_tail": "raft_actors.analysis.figures",
     "plot_tails": "raft_actors.analysis.figures",
     "unavailability": "raft_actors.analysis.outages",
@@ -88,20 +95,20 @@ _MODULES: Final = {
     "write_report": "raft_actors.analysis.report",
     "ecdf": "raft_actors.analysis.series",
     "percentiles": "raft_actors.analysis.series",
-    "phases": "raft_actors.analysis.series",
+    "phases": "raft_actors.analysis.metrics",
     "batch_sizes": "raft_actors.analysis.replication",
     "concat": "raft_actors.analysis.load",
     "elections": "raft_actors.analysis.replication",
     "replication_lag": "raft_actors.analysis.replication",
     "rpc_latency": "raft_actors.analysis.replication",
     "rate": "raft_actors.analysis.series",
-    "Run": "raft_actors.analysis.load",
+    "Run": "raft_actors.analysis.run",
     "RunVerdict": "raft_actors.analysis.check",
     "check_run": "raft_actors.analysis.check",
     "close_run": "raft_actors.analysis.load",
     "detail": "raft_actors.analysis.load",
     "frame_from_rows": "raft_actors.analysis.load",
-    "leader_gaps": "raft_actors.analysis.metrics",
+    "leader_gaps": "raft_actors.analysis.outages",
     "load_run": "raft_actors.analysis.load",
     "run_calls": "raft_actors.analysis.check",
     "save_timeline": "raft_actors.analysis.timeline",

@@ -16,6 +16,7 @@ import yaml  # type: ignore[import-untyped]
 
 from raft_actors import analysis
 from raft_actors._version import __version__
+from raft_actors.analysis import wording
 from raft_actors.analysis.linearizability import MEMORY_BUDGET_MB
 from raft_actors.questions import NO, Question, Questions, telling
 from raft_actors.recording.recorder import RunError
@@ -28,9 +29,6 @@ EXIT_CODES: Final = {"ok": 0, "illegal": NO, "unknown": 3}
 """Exit codes of `check`. A failure before any verdict exits with 2 (raft_actors/questions.py)."""
 FIGURES_MAX: Final = 10
 HEADLINE: Final = ("name", "cluster_size", "cpu_count", "fsync", "host", "complete")
-
-TIMES: Final = ("t_leader", "last_ok_before", "first_ok_after")
-"""Columns in ns since run start; a person reads them in seconds."""
 
 
 TIME_BUDGET: Final = click.option(
@@ -57,15 +55,14 @@ def main() -> None:
 @main.command("summary")
 @click.argument("run", type=click.Path(path_type=Path))
 @click.option("--format", "output", type=click.Choice(FORMATS), default="table", show_default=True)
-@click.option("--by", multiple=True, default=("op",), show_default=True, help="Column of ops to group by; repeatable.")
+@click.option("--by", multiple=True, default=("op",), show_default=True, help="Column of ops, or phase; repeatable.")
 @click.option("--include-failed", is_flag=True, help="Time operations that failed or timed out, too.")
 def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed: bool) -> None:
     """Count RUN's operations and time them. Also how long writes or reads had no answer when the leader changed."""
     try:
         loaded = analysis.load_run(run)
-        table = analysis.summary(loaded.ops, list(dict.fromkeys(by)), include_failed=include_failed)
-        bound_ns = loaded.meta.get("clock_bounds_ns", {}).get("ops", 0)
-        gaps = analysis.leader_gaps(loaded.ops, loaded.events, t_end=loaded.meta.get("t_end"), clock_bound_ns=bound_ns)
+        table = analysis.summary(loaded, list(dict.fromkeys(by)), include_failed=include_failed)
+        gaps = analysis.leader_gaps(loaded)
     except (RunError, ImportError, OSError) as error:
         raise click.ClickException(str(error)) from error
     except ValueError as error:
@@ -244,12 +241,7 @@ def _dump(output: str, document: dict[str, Any]) -> str:
 
 
 def _text(frame: pd.DataFrame, if_empty: str) -> str:
-    if frame.empty:
-        return if_empty
-    times = [name for name in TIMES if name in frame]
-    readable = frame.assign(**{name: frame[name].astype("Float64") / 1e9 for name in times})
-    shown = readable.rename(columns={name: f"{name}_s" for name in times}).astype(object)
-    return shown.where(shown.notna(), "-").to_string(index=False, float_format="{:.2f}".format)
+    return if_empty if frame.empty else wording.table(frame)
 
 
 def _plain(frame: pd.DataFrame) -> list[dict[str, Any]]:

@@ -24,10 +24,11 @@ from typing import Any, Final
 
 import pandas as pd
 
+from raft_actors.analysis.arguments import frame_of, require_run
 from raft_actors.analysis.history import Call, Outcome, Written, by_key, calls_of, unnamed_reads, unnamed_writes
 from raft_actors.analysis.linearizability import MEMORY_BUDGET_MB, STATE_BYTES, Judgement, Spent, Verdict, judge_key
-from raft_actors.analysis.load import Run, gaps_of, void
 from raft_actors.analysis.plain_order import plain_calls
+from raft_actors.analysis.run import Run, gaps_of, void
 from raft_actors.analysis.write_order import OrderVerdict, judge_by_version
 from raft_actors.recording.schema import OPS, ColumnType
 
@@ -91,7 +92,10 @@ def check_run(
     progress: Progress | None = None,
 ) -> RunVerdict:
     """Checks all operations of a run for linearizability. The budgets limit the search: seconds for all keys together,
-    megabytes per key. `progress` is called with the number of keys done and the total."""
+    megabytes per key. `progress` is called with the number of keys done and the total.
+
+    Raises TypeError for anything but a run, ValueError for one that was loaded without the columns of its history."""
+    frame_of(require_run(run), "ops", *_COLUMNS)
     states_max = memory_budget_mb * 1_000_000 // STATE_BYTES
     judge = partial(_judged, states_max=states_max, progress=progress)
     bound_ns = run.meta.get("clock_bounds_ns", {}).get("ops", 0)
@@ -193,9 +197,9 @@ def _in_order(run: Run, counts: pd.Series[int], gaps: list[str]) -> RunVerdict:
 _NOTHING_TOLD: Final = "no operation has a result that can be checked: record a run in which operations are answered"
 
 
-def run_calls(run: Run) -> list[Call]:
-    """The calls of a run's history, for judges and exports."""
-    return calls_of(_rows(run.ops))
+def run_calls(run: Run | pd.DataFrame) -> list[Call]:
+    """The calls of a run's history, for judges and exports. Takes a run or its `ops`, else raises TypeError."""
+    return calls_of(_rows(frame_of(run, "ops", *_COLUMNS)))
 
 
 def _advice(undecided: Verdict, states_max: int) -> str:

@@ -17,8 +17,8 @@ from typing import Any, Final
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.load import Run
-from raft_actors.analysis.metrics import is_enough
+from raft_actors.analysis.metrics import grouped_ops, is_enough
+from raft_actors.analysis.run import Run
 
 DRAWS: Final = 400
 ERRORS: Final = 0.05
@@ -29,12 +29,16 @@ BLOCKS: Final = 5
 """Blocks of each run. With fewer seconds than that there is no verdict; `_student` holds for this number alone."""
 
 
-def compare(one: Run, other: Run, *, by: str = "op", quantiles: Sequence[float] = QUANTILES) -> pd.DataFrame:
+def compare(
+    one: Run | pd.DataFrame, other: Run | pd.DataFrame, *, by: str = "op", quantiles: Sequence[float] = QUANTILES
+) -> pd.DataFrame:
     """Compares the latency of acknowledged operations: a row per quantile and per value of `by` that both runs have.
 
     Columns: `by`, quantile, one_ms, other_ms, ratio (other / one), low and high (95 % confidence bounds of the ratio,
     for all rows jointly), verdict: `other` is "faster" or "slower", "no change", or "too short": a run has fewer than
     five seconds with such operations, or too few operations for this quantile, which is then NaN.
+
+    Takes runs or their `ops`. Raises TypeError for neither, ValueError for a column that `ops` does not have.
     """
     groups = [dict(list(_acknowledged(run, by).groupby(by, observed=True))) for run in (one, other)]
     rows = []
@@ -57,8 +61,9 @@ def _student(errors: float) -> float:
     return 2 * math.sqrt(math.cos(math.acos(root) / 3) / root - 1)
 
 
-def _acknowledged(run: Run, by: str) -> pd.DataFrame:
-    ok = run.ops[(run.ops["status"] == "ok") & (run.ops["latency_ms"] > 0)]
+def _acknowledged(run: Run | pd.DataFrame, by: str) -> pd.DataFrame:
+    ops, _ = grouped_ops(run, by, "status", "latency_ms", "t_invoke")
+    ok = ops[(ops["status"] == "ok") & (ops["latency_ms"] > 0)]
     return ok[[by, "latency_ms", "t_invoke"]]
 
 

@@ -2,18 +2,21 @@
 
 Never:  numbers (metrics.py, series.py, outages.py); the order of single calls (timeline.py).
 
-Each function draws one picture and returns its axes. Those over time shade the faults and mark each change of leader.
+Each `plot_` function takes a run, else it raises TypeError; it draws one picture and returns its axes. Those over time
+shade and name the faults and mark each change of leader (time_axis.py). A value that holds for a window is drawn across
+that window, and no line crosses a time without samples.
 Colours are those of Okabe and Ito, which most people can tell apart, in print too.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from io import BytesIO
 from itertools import cycle
 from textwrap import fill
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 import pandas as pd
@@ -22,42 +25,53 @@ from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
-from matplotlib.ticker import LogLocator, MaxNLocator
+from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
-from raft_actors.analysis.load import Run, concat, detail
-from raft_actors.analysis.metrics import run_end
-from raft_actors.analysis.replication import replication_lag
-from raft_actors.analysis.series import ecdf, percentiles, rate
+from raft_actors.analysis.arguments import columns_of, require_run
+from raft_actors.analysis.load import concat
+from raft_actors.analysis.metrics import end_of
+from raft_actors.analysis.replication import TOGETHER_NS, replication_lag
+from raft_actors.analysis.roles import ABSENT, SILENT_NS, spans_of
+from raft_actors.analysis.run import Run
+from raft_actors.analysis.series import QUANTILES, ecdf, edges_at_faults, percentiles_between, rate_between
+from raft_actors.analysis.time_axis import end_ns, mark_leaders, name_faults, shade_faults
 
-OUTCOMES: Final = {"ok": "#0072B2", "not_done": "#E69F00", "unknown": "#D55E00"}
+FAILURES: Final = {"not_done": "#F0E442", "unknown": "#D55E00"}
 ROLES: Final = {
     "leader": "#009E73",
-    "follower": "#56B4E9",
+    "follower": "#BFE1F6",
     "pre_candidate": "#F0E442",
     "candidate": "#E69F00",
-    "down": "#4D4D4D",
+    "paused": "#B0B0B0",
+    "down": "#333333",
 }
-SERIES: Final = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#D55E00", "#56B4E9", "#000000")
-FAULT: Final = "#999999"
+SERIES: Final = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#56B4E9", "#000000", "#D55E00")
+MARKERS: Final = "o^sDvP<>X*"
+GAUGES: Final = {
+    "cpu_percent": ("CPU of each member's peer", "% of one core", 1),
+    "rss_bytes": ("Memory of each member's peer", "resident MB", 1e-6),
+    "fsync_ms": ("Mean time of a write to the log with its fsync", "ms", 1),
+    "log_bytes": ("Size of the log", "MB", 1e-6),
+}
+"""The columns of `samples` that `resources` draws: title, unit, and the factor to that unit."""
+SINCE_LAST_SAMPLE: Final = ("cpu_percent", "fsyncs", "fsync_ms")
+"""Columns of `samples` that hold for the time since the sample before."""
+NEVER_EMPTY: Final = ("rss_bytes",)
+"""Columns of `samples` whose axis does not begin at 0, where their changes would vanish."""
 SIZED: Final = ("put", "get", "append")
 """Operations on one value each."""
 POINTS_MAX: Final = 100_000
 """Maximum operations in a picture. Beyond that a sample is drawn, and the title says so."""
-FAULT_WIDTH: Final = 0.008
-"""Minimum width of a fault, as a fraction of the picture's width, so that a momentary fault is visible."""
-LINE_CHARACTERS: Final = 105
-"""Characters in a line of a title: more are cut off at the picture's edge."""
-TERM_WIDTH: Final = 0.08
+LAYERS: Final = 8
+"""The points of the operations are drawn in this many turns, so that the last operation does not cover the others."""
+LINE_CHARACTERS: Final = 160
+"""Characters in a line of a run's conditions: more are cut off at the picture's edge."""
+LEGEND_ROWS_MAX: Final = 12
+TERM_WIDTH: Final = 0.06
 """Minimum width of a term that gets a label, as a fraction of the picture's width."""
-SILENT_S: Final = 3.0
-"""Each member is sampled twice a second. Its line breaks where samples are missing for longer than this."""
-STYLE: Final[dict[Any, Any]] = {
-    "font.size": 9,
-    "axes.spines.top": False,
-    "axes.spines.right": False,
-    "axes.titlelocation": "left",
-}
+STYLE: Final[dict[Any, Any]] = {"font.size": 9, "axes.spines.top": False, "axes.spines.right": False}
 
 
 class Picture(Figure):
@@ -70,16 +84,25 @@ class Picture(Figure):
 
 
 def overview(run: Run) -> Figure:
-    """Returns a figure of three stacked plots: outcomes per second, latencies, and the members' roles."""
+    """Returns a figure of three stacked plots: operations per second, latencies, and the members' roles."""
+    lanes = max(3, require_run(run).events["member"].nunique())
+    return _stacked(run, [plot_rate, plot_latency, plot_members], [2.2, 3.6, 0.4 * lanes])
+
+
+def resources(run: Run) -> Figure:
+    """Returns a figure of four stacked plots, with a line for each member: CPU, memory, fsync time and log size."""
+    return _stacked(require_run(run), [partial(plot_samples, column=column) for column in GAUGES], [1.7] * len(GAUGES))
+
+
+def _stacked(run: Run, plots: Sequence[Callable[..., Axes]], inches: Sequence[float]) -> Figure:
+    figure = _picture(run, height=sum(inches) + 1.2)
     with rc_context(STYLE):
-        figure = Picture(figsize=(10, 8), layout="constrained")
-        top, middle, bottom = figure.subplots(3, 1, sharex=True, height_ratios=(2, 3, 1.2))
-        plot_rate(run, ax=top)
-        plot_latency(run, ax=middle)
-        plot_members(run, ax=bottom)
-        for axes in (top, middle):
-            axes.set_xlabel("")
-        figure.suptitle(fill(conditions(run), LINE_CHARACTERS), x=0.01, ha="left", fontsize=9, color="#555555")
+        panels = figure.subplots(len(plots), 1, sharex=True, height_ratios=inches)
+    for plot, axes in zip(plots, panels, strict=True):
+        plot(run, ax=axes)
+    for axes in panels[:-1]:
+        axes.set_xlabel("")
+    figure.align_ylabels([axes for axes in panels if axes.get_ylabel()])
     return figure
 
 
@@ -119,24 +142,33 @@ def _load(ops: pd.DataFrame) -> str:
 
 
 def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
-    """Operations per second, by how they ended."""
-    axes = _axes(ax)
-    rates = rate(run.ops, window)
-    begins = _seconds(run, rates.index)
-    seconds = np.append(begins, begins[-1:] + pd.Timedelta(window).total_seconds())  # the last window has a width, too
-    below = np.zeros(len(seconds))
-    for name in (name for name in OUTCOMES if name in rates.columns):
-        above = below + np.append(rates[name], rates[name].iloc[-1:])
-        axes.fill_between(seconds, below, above, step="post", color=OUTCOMES[name], label=name, linewidth=0)
-        below = above
+    """Operations per second: those acknowledged, by operation, and those that failed. A window begins at each fault."""
+    axes, ops = _axes(ax, run), run.ops
+    edges, is_ok = edges_at_faults(run, window), ops["status"] == "ok"
+    names = ops["op"].astype("string").where(is_ok, ops["status"].astype("string"))
+    rates, styles = rate_between(edges, end_of(ops).to_numpy(), names), _op_styles(run)
+    if len(rates):
+        acknowledged = rates.drop(columns=list(FAILURES), errors="ignore").sum(axis="columns")
+        axes.stairs(acknowledged, edges / 1e9, fill=True, color="#000000", alpha=0.13, linewidth=0, label="all ok")
+    for name in (name for name in styles if name in rates):
+        _stairs(axes, edges, _while_present(rates[name]), **styles[name], label=name)
+    for name in (name for name in FAILURES if name in rates):
+        axes.stairs(rates[name], edges / 1e9, fill=True, color=FAILURES[name], alpha=0.8, zorder=3, label=name)
+    axes.set_ylim(bottom=0)
     axes.set_ylabel("operations / s")
-    return _over_time(axes, run, "How operations ended")
+    return _over_time(axes, run, f"Throughput, in windows of about {window}")
+
+
+def _while_present(rates: pd.Series[float]) -> pd.Series[float]:
+    """NaN before the first and after the last window with such an operation: lines at 0 would hide each other."""
+    return rates.where((rates.cumsum() > 0) & (rates[::-1].cumsum()[::-1] > 0))
 
 
 def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
-    """One point for each operation: when it was invoked, how long it took, and how it ended."""
-    axes, ops = _axes(ax), run.ops[run.ops["latency_ms"].notna()]
-    title = "Latency of each operation"
+    """One point for each operation: when it was invoked, and how long it took. Shape and colour name the operation; one
+    that failed is larger, and has the colour of its outcome."""
+    axes, ops = _axes(ax, run), run.ops[run.ops["latency_ms"].notna()]
+    title = "Latency of each operation, at its invocation"
     if len(ops) > POINTS_MAX:
         title = f"Latency of {POINTS_MAX:,} of {len(ops):,} operations, the slowest and those that failed among them"
         failed = ops[ops["status"] != "ok"].nlargest(POINTS_MAX // 2, "latency_ms")
@@ -144,93 +176,97 @@ def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
         kept = failed.index.union(slowest.index)
         others = ops.drop(kept).sample(POINTS_MAX - len(kept), random_state=0)
         ops = pd.concat([ops.loc[kept], others])
-    named = []
-    for name, colour in OUTCOMES.items():
-        those = ops[ops["status"] == name]
-        if those.empty:
-            continue
-        axes.scatter(
-            those["t_invoke"] / 1e9,
-            those["latency_ms"].clip(lower=0.001),
-            s=4 if name == "ok" else 14,
-            color=colour,
-            alpha=0.4 if name == "ok" else 0.9,
-            linewidths=0,
-            rasterized=True,
-        )
-        named.append(Patch(color=colour, label=name))  # a point is too small to show its colour
-    axes.set_yscale("log")
-    _plain_numbers(axes.yaxis)
-    axes.set_ylabel("latency in ms")
+    points = ops[["op", "status"]].assign(x=ops["t_invoke"] / 1e9, y=ops["latency_ms"].clip(lower=0.001))
+    ok, styles = points[points["status"] == "ok"], _op_styles(run)
+    markers = dict(zip(styles, cycle(MARKERS), strict=False))
+    # The slowest are few and matter most, so they are large; the crowd's points shrink as it grows.
+    ok = ok.assign(size=np.where(ok["y"] >= ok["y"].quantile(0.998), 22, np.clip(60_000 / (len(ok) + 1), 3, 14)))
+    for (_, name), those in ok.groupby([np.arange(len(ok)) % LAYERS, "op"], observed=True):
+        style = {"color": styles[name]["color"], "marker": markers[name], "alpha": 0.7, "linewidths": 0}
+        axes.scatter(those["x"], those["y"], s=those["size"], rasterized=True, zorder=2, **style)
+    for (status, name), those in points[points["status"] != "ok"].groupby(["status", "op"], observed=True):
+        style = {"color": FAILURES[str(status)], "marker": markers[name], "edgecolors": "#000000", "linewidths": 0.5}
+        axes.scatter(those["x"], those["y"], s=30, rasterized=True, zorder=3, **style)
+    entry = partial(Line2D, [], [], linestyle="", markersize=6)
+    named = [entry(color=styles[name]["color"], marker=markers[name], label=name) for name in styles]
+    for status in (status for status in FAILURES if (points["status"] == status).any()):
+        named.append(entry(color=FAILURES[status], marker="o", markeredgecolor="#000000", label=status))
+    _latency_axis(axes)
     return _over_time(axes, run, title, named=named)
 
 
 def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
-    """Quantiles of the latency in each window that has enough operations."""
-    axes = _axes(ax)
-    found = percentiles(run.ops, window)
-    seconds = np.maximum(0, _seconds(run, found.index))  # the first window may begin before the run
-    for look, (name, values) in zip(_looks(), found.dropna(axis="columns", how="all").items(), strict=False):
-        label = str(name).removesuffix("_ms")
-        axes.plot(seconds, values, **look, marker=".", markersize=4, label=label)
-    axes.set_yscale("log")
-    _plain_numbers(axes.yaxis)
-    axes.set_ylabel("latency in ms")
-    return _over_time(axes, run, f"Latency by quantile, windows of {window}")
+    """Latency quantiles of the operations acknowledged in each window, if it has enough. One begins at each fault."""
+    axes, edges = _axes(ax, run), edges_at_faults(run, window)
+    found = percentiles_between(edges, end_of(run.ops).to_numpy(), run.ops, (*QUANTILES, 1))
+    styles = dict(zip(found, _styles(), strict=False)) | {"max_ms": {"color": "#777777", "linewidth": 0.9}}
+    for name in found.dropna(axis="columns", how="all").columns[::-1]:  # the legend has the order of the lines
+        _stairs(axes, edges, found[name], **styles[name], label=name.removesuffix("_ms"))
+    _latency_axis(axes)
+    return _over_time(axes, run, f"Latency by quantile, of the operations acknowledged in windows of about {window}")
 
 
 def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
-    """A line for each member: its role, and the term in which it led."""
-    axes = _axes(ax)
-    end_s = _end_s(run)
-    members = sorted(run.events["member"].dropna().unique(), key=lambda name: (len(name), name))
-    shown = set()
+    """A lane for each member: its role, the terms in which it led, and when it was down or paused."""
+    axes, end = _axes(ax, run), end_ns(run)
+    members, shown = sorted(run.events["member"].dropna().unique()), set()
     for lane, member in enumerate(members):
-        spans = _roles(run, member)
-        ends = [at_ns for at_ns, _, _ in spans[1:]]
-        for (at_ns, role, term), until_ns in zip(spans, [*ends, int(end_s * 1e9)], strict=True):
-            begin = max(0.0, at_ns / 1e9)  # members are recorded from before the run began
-            width = until_ns / 1e9 - begin
+        for begin, until, state, term in spans_of(run, member, end):
+            left, width = max(0, begin) / 1e9, (until - max(0, begin)) / 1e9  # events begin before the run
             if width <= 0:
                 continue
-            axes.broken_barh([(begin, width)], (lane - 0.4, 0.8), color=ROLES.get(role, "#FFFFFF"), linewidth=0)
-            if role == "leader" and width > TERM_WIDTH * end_s:
-                axes.text(begin + width / 2, lane, f"term {term}", ha="center", va="center", color="white", fontsize=8)
-            shown.add(role)
+            axes.broken_barh([(left, width)], (lane - 0.4, 0.8), color=ROLES.get(state, "#FFFFFF"), linewidth=0)
+            if state == "leader" and width > TERM_WIDTH * end / 1e9:
+                axes.text(left + width / 2, lane, f"term {term}", ha="center", va="center", color="white", fontsize=8)
+            shown.add(state)
     axes.set_yticks(range(len(members)), [f"member {member}" for member in members])
     axes.set_ylim(len(members) - 0.4, -0.6)
     roles = [Patch(color=colour, label=role.replace("_", "-")) for role, colour in ROLES.items() if role in shown]
     return _over_time(axes, run, "Who led", leaders=False, named=roles)
 
 
-def _roles(run: Run, member: str) -> list[tuple[int, str, Any]]:
-    """Returns (time in ns, role, term) for each time that a member changed role or went down. A killed member records
-    no event, so kills come from the faults."""
-    killed = run.faults[(run.faults["kind"] == "kill") & (run.faults["target"] == member)]
-    found: list[tuple[int, str, Any]] = [(int(at_ns), "down", None) for at_ns in killed["t_start"]]
-    events = run.events[run.events["member"] == member]
-    for at_ns, kind, text in zip(events["t_event"], events["kind"], events["details"], strict=True):
-        details = {} if pd.isna(text) else json.loads(text)
-        if kind == "role":
-            found.append((int(at_ns), str(details.get("role")), details.get("term")))
-        elif kind == "state" and details.get("state") not in (None, "running"):
-            found.append((int(at_ns), "down", None))
-    return sorted(found, key=lambda each: each[0])
-
-
 def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
-    """Plots how many committed entries each member did not know yet. A line breaks where samples are missing."""
-    axes = _axes(ax)
-    for look, (member, lag) in zip(
-        _looks(), replication_lag(run.samples).groupby("member", observed=True), strict=False
-    ):
-        seconds, behind = lag["t_sample"].to_numpy() / 1e9, lag["behind_entries"].to_numpy(dtype="float64")
-        breaks = np.flatnonzero(np.diff(seconds) > SILENT_S) + 1
-        seconds, behind = np.insert(seconds, breaks, np.nan), np.insert(behind, breaks, np.nan)
-        axes.plot(seconds, behind, **look, marker=".", markersize=4, label=f"member {member}")
-    axes.yaxis.set_major_locator(MaxNLocator(integer=True))
+    """How many committed entries each member did not know yet. A member that is down or paused has no line."""
+    axes = _axes(ax, run)
+    named = _member_lines(axes, run, replication_lag(run), "behind_entries")
+    axes.yaxis.set_major_locator(MaxNLocator(integer=True, nbins=6))
     axes.set_ylabel("entries behind")
-    return _over_time(axes, run, "How far members were behind")
+    return _over_time(axes, run, "How far members were behind", named=named)
+
+
+def plot_samples(run: Run, column: str = "cpu_percent", *, ax: Axes | None = None) -> Axes:
+    """A column of `run.samples`, with a line for each member. Raises ValueError for a column that it does not have."""
+    axes = _axes(ax, run)
+    columns_of(run.samples, column, "samples")
+    title, unit, factor = GAUGES.get(column, (column, column, 1))
+    named = _member_lines(axes, run, run.samples.assign(**{column: run.samples[column] * factor}), column)
+    axes.set_ylabel(unit)
+    return _over_time(axes, run, title, named=named)
+
+
+def _member_lines(axes: Axes, run: Run, samples: pd.DataFrame, column: str) -> list[Artist]:
+    """Draws a line for each member, broken where it missed a round of samples or was down or paused; a bar along the
+    bottom marks the latter. Returns the legend's entry for the bars."""
+    rounds = (samples["t_sample"].diff() > TOGETHER_NS).cumsum()
+    has_bars, along_bottom = False, axes.get_xaxis_transform()
+    for style, (member, rows) in zip(_styles(), samples.groupby("member", observed=True), strict=False):
+        times, values = rows["t_sample"].to_numpy(), rows[column].to_numpy(dtype="float64", na_value=np.nan, copy=True)
+        is_broken = (np.diff(times) > SILENT_NS) | (np.diff(rounds[rows.index]) > 1)
+        for span in (span for span in spans_of(run, cast(int, member), end_ns(run)) if span.state in ABSENT):
+            is_broken |= (times[:-1] < span.end) & (times[1:] > span.begin)
+            values[(times > span.begin) & (times < span.end)] = np.nan  # asked then, answered later
+            if span.end > 0:
+                bar, has_bars = (span.begin / 1e9, (span.end - span.begin) / 1e9), True
+                axes.broken_barh([bar], (0.015, 0.05), color=style["color"], linewidth=0, transform=along_bottom)
+        breaks = np.flatnonzero(is_broken) + 1
+        x, y = np.insert(times / 1e9, breaks, np.nan), np.insert(values, breaks, np.nan)
+        shape = {"drawstyle": "steps-pre"} if column in SINCE_LAST_SAMPLE else {"marker": ".", "markersize": 3}
+        axes.plot(x, y, **style, **shape, label=f"member {member}")
+    known = samples[column].dropna()
+    low, high = (known.min() if column in NEVER_EMPTY else 0, known.max()) if len(known) else (0, 0)
+    height = high - low or 1
+    axes.set_ylim(low - (0.12 if has_bars else 0.03) * height, low + 1.07 * height)
+    return [Patch(color="#999999", label="down or paused")] if has_bars else []
 
 
 # -- over all of it ----------------------------------------------------------------------------------------------------
@@ -238,52 +274,73 @@ def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
 
 def plot_tail(run: Run, by: str = "op", *, ax: Axes | None = None) -> Axes:
     """Plots, for each latency, the fraction of acknowledged operations that took longer, on log-log axes."""
-    return _tail(run.ops, by, ax, [run])
+    return _tail(_axes(ax, run), ecdf(run, by), by, _op_styles(run) if by == "op" else {})
 
 
 def plot_tails(runs: Mapping[str, Run], *, ax: Axes | None = None) -> Axes:
-    """Like `plot_tail`, for several runs: a line for each, of all their acknowledged operations."""
-    return _tail(concat(runs), "run", ax, runs.values())
+    """Like `plot_tail`, for several runs by name: a line for each, of all their acknowledged operations."""
+    found = ecdf(concat(runs), "run")
+    return _tail(_axes(ax, *runs.values()), found, "run", {})
 
 
-def _tail(ops: pd.DataFrame, by: str, ax: Axes | None, runs: Iterable[Run]) -> Axes:
-    axes = _axes(ax)
-    found = ecdf(ops, by)
-    for look, (name, group) in zip(_looks(), found.groupby(by, observed=True), strict=False):
-        longer = 1 - group["share"] + 1 / len(group)  # the slowest one is seen, too
-        axes.step(group["latency_ms"], longer, where="post", **look, label=str(name))
+def _tail(axes: Axes, found: pd.DataFrame, by: str, styles: Mapping[Any, dict[str, Any]]) -> Axes:
+    for style, (name, group) in zip(_styles(), found.groupby(by, observed=True), strict=False):
+        longer = 1 - group["share"].shift(fill_value=0)  # up to each latency: its own operation took longer, too
+        axes.step(group["latency_ms"], longer.where(longer > 0), **styles.get(name, style), label=str(name))
     axes.set_xscale("log")
     axes.set_yscale("log")
     _plain_numbers(axes.xaxis)
-    _plain_numbers(axes.yaxis)
+    axes.yaxis.set_major_formatter(lambda share, _: f"{100 * share:g} %")
+    axes.yaxis.set_minor_formatter(NullFormatter())
+    axes.grid(color="#000000", alpha=0.08)
     axes.set_xlabel("latency in ms")
     axes.set_ylabel("share that took longer")
-    _title(axes, "Tail of the latency", *runs)
+    axes.set_title("Tail of the latency", loc="left", fontsize=10)
     if len(found):
-        axes.legend(loc="upper right", frameon=False)  # few latencies are long: the lines leave that corner free
+        axes.legend(loc="upper right", frameon=False, fontsize=9)  # few latencies are long: that corner is free
     return axes
 
 
 # -- what they share ---------------------------------------------------------------------------------------------------
 
 
-def _looks() -> Iterator[dict[str, Any]]:
+def _styles() -> Iterator[dict[str, Any]]:
     """Returns an endless cycle of colours and line styles, one for each plotted line."""
-    return cycle({"color": colour, "linestyle": style} for style in ("-", "--", ":", "-.") for colour in SERIES)
+    dashes = ("-", "--", ":", "-.")
+    return cycle({"color": colour, "linestyle": dash, "linewidth": 1.3} for dash in dashes for colour in SERIES)
 
 
-def _axes(ax: Axes | None) -> Axes:
+def _op_styles(run: Run) -> dict[Any, dict[str, Any]]:
+    """Returns each operation's style, the same in all pictures of a run."""
+    return dict(zip(sorted(run.ops["op"].unique()), _styles(), strict=False))
+
+
+def _stairs(axes: Axes, edges: Any, values: pd.Series[float], **style: Any) -> None:
+    """Draws each value across its window; nothing for NaN."""
+    axes.plot(np.repeat(edges / 1e9, 2)[1:-1], np.repeat(values.to_numpy(), 2), **style)
+
+
+def _picture(*runs: Run, height: float) -> Figure:
+    """Returns an empty figure that names the runs' conditions."""
+    figure = Picture(figsize=(10, height), layout="constrained")
+    facts = "\n".join(fill(conditions(run), LINE_CHARACTERS) for run in runs)
+    figure.supxlabel(facts, x=0.005, ha="left", fontsize=7.5, color="#666666")
+    return figure
+
+
+def _axes(ax: Axes | None, *runs: Run) -> Axes:
+    for run in runs:
+        require_run(run)
     if ax is not None:
         return ax
     with rc_context(STYLE):
-        return Picture(figsize=(10, 3.5), layout="constrained").subplots()
+        return _picture(*runs, height=3.8).subplots()
 
 
-def _title(axes: Axes, title: str, *runs: Run) -> None:
-    """Sets the title. Adds the runs' conditions only if the figure has no other plot, to avoid repeating them."""
-    alone = len(axes.figure.axes) == 1
-    facts = [fill(conditions(run), LINE_CHARACTERS) for run in (runs if alone else ())]
-    axes.set_title("\n".join([title, *facts]), fontsize="medium", loc="left")
+def _latency_axis(axes: Axes) -> None:
+    axes.set_yscale("log")
+    _plain_numbers(axes.yaxis)
+    axes.set_ylabel("latency in ms")
 
 
 def _plain_numbers(axis: Axis) -> None:
@@ -298,35 +355,23 @@ def _plain_numbers(axis: Axis) -> None:
     axis.set_minor_formatter(between)
 
 
-def _seconds(run: Run, times: Any) -> Any:
-    """Seconds since the start of the run."""
-    return (times - pd.Timestamp(run.meta["utc_start_ns"], unit="ns", tz="UTC")).total_seconds()
-
-
-def _end_s(run: Run) -> float:
-    others = [*run.samples["t_sample"].nlargest(1), *run.faults["t_start"].nlargest(1)]
-    return float(max(run_end(run.ops, run.events, run.meta.get("t_end")), *others, 1)) / 1e9
-
-
 def _over_time(axes: Axes, run: Run, title: str, *, leaders: bool = True, named: Sequence[Artist] = ()) -> Axes:
-    """Shades the faults, marks the leader changes, and adds a legend that includes `named`."""
-    end_s = _end_s(run)
-    for start, end in zip(run.faults["t_start"], run.faults["t_end"], strict=True):
-        begin = start / 1e9
-        until = begin if pd.isna(end) else end / 1e9
-        axes.axvspan(begin, max(until, begin + FAULT_WIDTH * end_s), color=FAULT, alpha=0.25, linewidth=0, zorder=0)
-    if leaders:
-        changes = run.events[run.events["kind"] == "leader"].assign(term=lambda found: detail(found, "term"))
-        moments = changes.drop_duplicates("term")["t_event"]
-        for number, at_ns in enumerate(moments[moments > 0]):  # a leader from before the run is no change
-            label = "_" if number else "new leader"  # the legend names one of them
-            axes.axvline(at_ns / 1e9, color="#000000", linewidth=0.8, linestyle=":", zorder=1, label=label)
-    axes.set_xlim(0, end_s)
+    """Marks the faults and the changes of leader, and adds the title and a legend that includes `named`.
+
+    Plots that share their time axis name the faults and the changes once, in the first of them."""
+    is_first = axes is min(axes.get_shared_x_axes().get_siblings(axes), key=axes.figure.axes.index)
+    handles = [*axes.get_legend_handles_labels()[0], *named]
+    changes, kinds = mark_leaders(axes, run) if leaders else [], shade_faults(axes, run)
+    labels_pt = name_faults(axes, run) if is_first else 0
+    if is_first:
+        handles += changes if labels_pt else changes + kinds
+    axes.set_xlim(0, end_ns(run) / 1e9)
     axes.set_xlabel("seconds since the run began")
-    _title(axes, title, run)
-    handles = [*named, *axes.get_legend_handles_labels()[0]]
-    if len(run.faults):
-        handles.append(Patch(color=FAULT, alpha=0.25, label="fault"))
+    if leaders:
+        axes.grid(axis="y", color="#000000", alpha=0.08)
+    axes.set_title(title, loc="left", fontsize=10, pad=labels_pt + 5)
     if handles:
-        axes.legend(handles=handles, loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
+        columns = math.ceil(len(handles) / LEGEND_ROWS_MAX)
+        style = {"frameon": False, "fontsize": 8, "labelspacing": 0.35, "borderaxespad": 0}
+        axes.legend(handles=handles, loc="upper left", bbox_to_anchor=(1.01, 1), ncols=columns, **style)
     return axes

@@ -8,24 +8,22 @@ as it goes and says so in its `meta`.
 
 from __future__ import annotations
 
-import html
 import json
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
-from importlib import import_module
+import re
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import pandas as pd
 from pandas.api.types import union_categoricals
 
+from raft_actors.analysis.arguments import frame_of, require_run
+from raft_actors.analysis.run import Run, entry
 from raft_actors.recording.columns import Columns, columns_in, columns_of
 from raft_actors.recording.recorder import NewerRunFormat, NotARun, RunDamaged, RunError, RunNotClosed
 from raft_actors.recording.schema import FRAMES, RUN_FORMAT, Column, ColumnType, FrameSchema, Row
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 try:
     from pyarrow.parquet import read_schema
@@ -46,107 +44,26 @@ META_TYPES: Final = (
     ("versions", dict, False),
 )
 """Fields of meta.json that the analysis computes with: name, type, and whether it is there from the start."""
-GAPS: Final = {
-    "dropped": "rows of {} were dropped when they were recorded",
-    "malformed": "rows of {} were malformed when they were recorded",
-    "lines_unreadable": "lines of {} cannot be read and are left out",
-}
-"""Counts in meta.json by frame, and what they count."""
-REPR_VALUES_MAX: Final = 6
 UTC_NS: Final = "datetime64[ns, UTC]"
-OPS_ALWAYS: Final = ("client", "op", "status", "t_intended", "t_invoke", "t_return", "latency_ms")
+OPS_ALWAYS: Final = (
+    "client",
+    "op",
+    "status",
+    "t_intended",
+    "t_invoke",
+    "t_return",
+    "latency_ms",
+    "term",
+    "consistency",
+)
 """Columns of `ops` that each run has: without them it could not be sorted, described or drawn."""
+MEMBER: Final = re.compile(r"0|[1-9][0-9]{0,17}")
 HAS_PARQUET: Final = read_schema is not None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class Run:
-    """One run: its frames, with the columns and dtypes of the schema, empty ones included, and what is known of it.
-
-    Each frame is sorted by its own time column (ops by `t_invoke`), regardless of the order of writing, and indexed 0
-    to n - 1, so `rolling`, `diff`, `shift` and line plots work directly."""
-
-    path: Path
-    ops: pd.DataFrame
-    rpcs: pd.DataFrame
-    events: pd.DataFrame
-    faults: pd.DataFrame
-    samples: pd.DataFrame
-    meta: dict[str, Any]
-    """meta.json, and `complete` (closed, and every row written is here), `lines_unreadable` (by frame)."""
-
-    def __repr__(self) -> str:
-        """Summarises the run, with a line for each frame."""
-        lines = [f"  .{name:8}{count:>10,} rows   {most}" for name, count, most in self._contents()]
-        end = "  run.plot() draws it, analysis.summary(run.ops) counts and times it>"
-        return "\n".join([f"<Run {self._headline()}", *lines, end])
-
-    def _repr_html_(self) -> str:
-        """The content as a table, for notebooks."""
-        table = pd.DataFrame(self._contents(), columns=["frame", "rows", "most of them"])
-        shown = table.to_html(index=False, border=0, justify="left", formatters={"rows": "{:,}".format})
-        return f"<p>{html.escape(self._headline())}</p>\n{shown}"
-
-    def _headline(self) -> str:
-        end = self.meta.get("t_end")
-        lasted = "cut off, or still being written" if end is None else f"{end / 1e9:,.1f} s"
-        return f"{self.meta.get('name', self.path.name)}: {self.meta.get('cluster_size', '?')} members, {lasted}"
-
-    def _contents(self) -> Iterator[tuple[str, int, str]]:
-        """Name of each frame, how many rows it has, and of which kinds."""
-        for name, of in {
-            "ops": "status",
-            "events": "kind",
-            "faults": "kind",
-            "samples": "member",
-            "rpcs": "method",
-        }.items():
-            counts = getattr(self, name)[of].value_counts()
-            most = ", ".join(f"{value} {count:,}" for value, count in counts[counts > 0].head(REPR_VALUES_MAX).items())
-            yield name, int(counts.sum()), most
-
-    def plot(self) -> Figure:
-        """Returns the figure of `analysis.overview`. Imports matplotlib only when called."""
-        figure: Figure = import_module("raft_actors.analysis.figures").overview(self)
-        return figure
-
-    @property
-    def gaps(self) -> list[str]:
-        """The reasons why the run is incomplete or void, a sentence each; empty if there are none."""
-        return [*gaps_of(self, FRAMES), *void(self)]
-
-    @property
-    def ineffective(self) -> list[str]:
-        """Ids of faults that certainly did nothing: a run with one of them shows nothing, it is void."""
-        name = "bit" if self.meta.get("format", RUN_FORMAT) < 8 else "took_effect"
-        took_effect = detail(self.faults, name, column="params")
-        return [
-            str(fault_id) for fault_id, each in zip(self.faults["fault_id"], took_effect, strict=True) if each is False
-        ]
-
-
-def gaps_of(run: Run, names: Iterable[str]) -> Iterator[str]:
-    """Why rows of these frames may be missing."""
-    if not run.meta["closed"]:
-        yield "the run was cut off or is still being written: rows may be missing"
-    for name in names:
-        written, here = run.meta.get("rows", {}).get(name, 0), len(getattr(run, name))
-        if run.meta["closed"] and written != here:
-            yield f"{written} rows of {name} were written, {here} are here"
-        for kind, said in GAPS.items():
-            if count := run.meta.get(kind, {}).get(name):
-                yield f"{count} {said.format(name)}"
-
-
-def void(run: Run) -> Iterator[str]:
-    """Why the run shows nothing, if a fault did nothing."""
-    if run.ineffective:
-        yield f"the run is void: faults that did nothing: {', '.join(run.ineffective)}"
 
 
 def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
     """Loads the run in this directory. `ops` limits that frame to these columns and `OPS_ALWAYS`, for runs that do not
-    fit in memory. A function that needs another column then raises KeyError.
+    fit in memory. A function that needs another column then raises ValueError.
 
     Raises `NotARun` if the directory holds no run, `NewerRunFormat`, `RunDamaged` (with file, line or column) if a file
     violates the schema, and ValueError for an unknown column. A torn line is not damage: it is skipped and counted.
@@ -162,39 +79,45 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
         if name == "ops" and ops is not None:
             columns = tuple(column for column in whole.columns if column.name in {*ops, *OPS_ALWAYS})
             frame = replace(whole, columns=columns)
-        frames[name], unreadable_count = _load_frame(directory, frame, meta)
+        stored, unreadable_count = _load_frame(directory, frame, meta)
+        frames[name] = _with_member_numbers(frame, stored)
         if unreadable_count:
             unreadable[name] = unreadable_count
-    _share_names(frames)
     written = meta.get("rows", {})
     complete = meta["closed"] and not unreadable and all(len(frames[name]) == written.get(name, 0) for name in FRAMES)
     return Run(path=directory, meta=meta | {"complete": complete, "lines_unreadable": unreadable}, **frames)
 
 
-def _share_names(frames: Mapping[str, pd.DataFrame]) -> None:
-    """Give all columns that name members and clients the same categories, so that frames can be merged by them."""
-    columns = [
-        (name, column.name)
-        for name, frame in FRAMES.items()
-        for column in frame.columns
-        if column.is_node and column.name in frames[name]
-    ]
-    names = set().union(*(frames[name][column].cat.categories for name, column in columns))
-    shared = pd.CategoricalDtype(pd.Index(sorted(names, key=lambda name: (len(name), name)), dtype="string"))
-    for name, column in columns:
-        frames[name][column] = frames[name][column].astype(shared)
+def _with_member_numbers(frame: FrameSchema, stored: pd.DataFrame) -> pd.DataFrame:
+    """Turns the members' numbers, which files hold as text, into the ints that they are everywhere else."""
+    for column in (column for column in frame.columns if column.is_node):
+        texts = stored[column.name].cat
+        names = [int(text) if MEMBER.fullmatch(text) else text for text in texts.categories]
+        nodes = pd.Series(pd.Categorical.from_codes(texts.codes, categories=pd.Index(names, dtype=object)))
+        is_numbers = column.is_member and all(isinstance(name, int) for name in names)
+        stored[column.name] = nodes.astype(object).astype("Int64") if is_numbers else nodes.astype(_categories(names))
+    return stored
+
+
+def _categories(names: Iterable[int | str]) -> pd.CategoricalDtype:
+    """Members in the order of their numbers, then the other names."""
+    return pd.CategoricalDtype(pd.Index(sorted({*names}, key=lambda name: (isinstance(name, str), name)), dtype=object))
 
 
 def concat(runs: Mapping[str, Run], frame: str = "ops") -> pd.DataFrame:
     """Concatenates this frame of several runs, and adds a column `run` with each run's name.
 
-    Times of different runs are unrelated: each run counts from its own start. Raises KeyError for an unknown frame, and
-    ValueError if `runs` is empty.
+    Times of different runs are unrelated: each run counts from its own start. Raises TypeError unless `runs` maps names
+    to runs, ValueError if it is empty or there is no such frame.
     """
+    if not isinstance(runs, Mapping):
+        raise TypeError('pass the runs by name, as in {"before": one, "after": other}')
     if not runs:
         raise ValueError("concat needs at least one run")
-    columns = [column.name for column in FRAMES[frame].columns if column.kind is ColumnType.NAME]
-    frames = [getattr(run, frame) for run in runs.values()]
+    if frame not in FRAMES:
+        raise ValueError(f"a run has no frame {frame!r}; it has {list(FRAMES)}")
+    frames = [getattr(require_run(run), frame) for run in runs.values()]
+    columns = set.intersection(*({*each.select_dtypes("category")} for each in frames))
     shared = {name: union_categoricals([each[name] for each in frames]).dtype for name in columns}
     joined: pd.DataFrame = pd.concat([each.astype(shared) for each in frames], ignore_index=True)
     names = np.repeat(np.array(list(runs), dtype=object), [len(each) for each in frames])
@@ -246,13 +169,16 @@ def frame_from_rows(name: str, rows: Iterable[Row], *, utc_start_ns: int = 0) ->
             except ValueError as fault:
                 raise RunDamaged(f"{name}, row {number}: {fault}") from None
         raise
-    return _frame_of(frame, columns, len(rows), utc_start_ns)
+    return _with_member_numbers(frame, _frame_of(frame, columns, len(rows), utc_start_ns))
 
 
-def detail(frame: pd.DataFrame, name: str, *, column: str = "details") -> pd.Series[Any]:
-    """One entry of the `details` of events (or the `params` of faults), row by row; None where it is not given."""
-    found = [None if pd.isna(text) else json.loads(text).get(name) for text in frame[column]]
-    return pd.Series(found, index=frame.index, dtype=object)
+def detail(frame: Run | pd.DataFrame, name: str, *, column: str | None = None) -> pd.Series[Any]:
+    """One entry of the `details` of events or the `params` of faults, row by row; None where it is not given.
+
+    Of a run it reads the events. `column` names another column of type json. Raises TypeError, ValueError."""
+    column = column or ("params" if isinstance(frame, pd.DataFrame) and "params" in frame else "details")
+    holder = next((each.name for each in FRAMES.values() if column in each.column_names), "events")
+    return entry(frame_of(frame, holder, column)[column], name)
 
 
 # -- meta.json ----------------------------------------------------------------------------------------------------

@@ -1,91 +1,106 @@
-"""Numbers of a run for its users: how long operations took, how they ended, and for how long there was no leader.
+"""Numbers of a run for its users: how long operations took, how they ended, and how many there were in a second.
 
-Never:  files; whether a history is correct (check.py).
+Never:  files; outages (outages.py); whether a history is correct (check.py).
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.load import detail
-from raft_actors.recording.recorder import RunDamaged
-from raft_actors.recording.schema import INT64_MAX, WRITE_OPS
+from raft_actors.analysis.arguments import clock_bound, columns_of, frame_of, refuse_several_runs
+from raft_actors.analysis.run import Run
+from raft_actors.recording.schema import INT64_MAX
 
 QUANTILES: Final = {"p50_ms": 0.5, "p90_ms": 0.9, "p95_ms": 0.95, "p99_ms": 0.99, "p99.9_ms": 0.999, "max_ms": 1.0}
-
-DTYPES: Final = {
-    "term": "int64",
-    "t_leader": "int64",
-    "leader_before": "string",
-    "leader_after": "string",
-    "last_ok_before": "Int64",
-    "first_ok_after": "Int64",
-    "gap_ms": "float64",
-    "write_gap_ms": "float64",
-    "read_gap_ms": "float64",
-    "recovered": "bool",
-    "n_unknown": "int64",
-    "n_not_done": "int64",
-}
-"""Columns of `leader_gaps`. `t_leader`, `last_ok_before`, `first_ok_after`: ns since run start."""
+PHASES: Final = ("steady", "during", "after")
+PERIODS: Final = ("phase", "leader", "term")
+"""Columns whose values take turns in time; those of `op` or `client` occur side by side."""
+PAUSE_NS: Final = 1_000_000_000
+PAUSE_FACTOR: Final = 10
+"""A pause is longer than `PAUSE_NS`, and this many times longer than 9 of 10 intervals between a group's operations:
+a group that is merely rare has no pauses."""
 
 
-def summary(ops: pd.DataFrame, by: str | Sequence[str] = "op", *, include_failed: bool = False) -> pd.DataFrame:
-    """One row per value of `by` (columns of `ops`): how many operations, how they ended, how fast, how often.
+def summary(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, include_failed: bool = False) -> pd.DataFrame:
+    """One row per value of `by` (columns of `ops`; of a run "phase" too): how many operations, how they ended, how
+    often, how fast.
 
-    `count`, `ok`, `not_done`, `unknown`: operations. `rate`: ok per second between the group's first invocation and its
-    last return; NaN if no time passed. `mean_ms`, and the quantiles `p50_ms` ... `max_ms`: each quantile is an observed
-    latency (nearest rank), or NaN with too few operations: p99 needs a hundred. Latencies cover only ok operations,
-    with the others counted beside them, because a quantile that hides its timeouts means nothing. With `include_failed`
-    they cover all operations that ended, timeouts too.
+    `count`, `ok`, `not_done`, `unknown`: operations. `rate`: ok per second of `active_s`; NaN if no time passed, or of
+    a single operation. `active_s`: the seconds of the group's stretches, each from its first invocation to its last
+    return. A stretch ends with its run, where the `phase`, `leader` or `term` in `by` changes, and where the group
+    pauses: for more than a second and ten times its usual interval, without being held up by an outage.
 
-    Raises ValueError for a column that `ops` does not have.
+    `mean_ms`, and the quantiles `p50_ms` ... `max_ms`: each quantile is an observed latency (nearest rank), or NaN with
+    too few operations: p99 needs a hundred. Latencies cover only ok operations, with the others counted beside them,
+    because a quantile that hides its timeouts means nothing. With `include_failed` they cover all operations that
+    ended, timeouts too.
+
+    Raises TypeError for neither a run nor a frame, ValueError for a column that `ops` does not have.
     """
-    by = columns_of(ops, by, "ops")
+    ops, by = grouped_ops(ops, by, "status", "t_invoke", "t_return", "latency_ms")
     if not by:
         raise ValueError("summary needs at least one column to group by")
     latencies = ops["latency_ms"] if include_failed else ops["latency_ms"].where(ops["status"] == "ok")
-    ended = ops[by].assign(
-        t_first=ops["t_invoke"],
-        t_last=ops["t_return"].fillna(ops["t_invoke"]),
-        took_ms=latencies,
-        **{status: ops["status"] == status for status in ("ok", "not_done", "unknown")},
-    )
-    groups = ended.groupby(by, observed=True, dropna=False, sort=True)
+    outcomes = {status: ops["status"] == status for status in ("ok", "not_done", "unknown")}
+    groups = ops[by].assign(took_ms=latencies, **outcomes).groupby(by, observed=True, dropna=False, sort=True)
     found = groups.agg(
-        count=("t_first", "size"),
-        ok=("ok", "sum"),
-        not_done=("not_done", "sum"),
-        unknown=("unknown", "sum"),
-        t_first=("t_first", "min"),
-        t_last=("t_last", "max"),
-        mean_ms=("took_ms", "mean"),
+        count=("ok", "size"), **{status: (status, "sum") for status in outcomes}, mean_ms=("took_ms", "mean")
     ).reset_index()
-    span_s = (found.pop("t_last") - found.pop("t_first")).astype("float64") / 1e9
-    mean_ms = found.pop("mean_ms")
-    found["rate"] = (found["ok"] / span_s).where(span_s > 0)
-    quantiles = quantiles_by(latencies, groups.ngroup(), len(found))
-    measures = dict.fromkeys(["rate", "mean_ms", *QUANTILES], "float64")
-    counts = dict.fromkeys(("count", "ok", "not_done", "unknown"), "int64")
+    mean_ms, numbers = found.pop("mean_ms"), groups.ngroup()
+    found["active_s"] = _active_ns(ops, by, numbers.to_numpy(), len(found)) / 1e9
+    has_rate = (found["active_s"] > 0) & ((found["count"] > 1) | (found["ok"] == 0))
+    found["rate"] = (found["ok"] / found["active_s"]).where(has_rate)
+    quantiles = quantiles_by(latencies, numbers, len(found))
+    measures = dict.fromkeys(["active_s", "rate", "mean_ms", *QUANTILES], "float64")
+    counts = dict.fromkeys(("count", *outcomes), "int64")
     return found.assign(mean_ms=mean_ms, **quantiles).astype(counts | measures)
 
 
-def columns_of(frame: pd.DataFrame, by: str | Sequence[str], name: str) -> list[str]:
-    """One column or several, as a list. Raises ValueError for one that the frame does not have."""
-    columns = [by] if isinstance(by, str) else list(by)
-    if missing := [column for column in columns if column not in frame.columns]:
-        raise ValueError(f"{name} has no columns {missing}; it has {list(frame.columns)}")
-    return columns
+def grouped_ops(source: object, by: str | Sequence[str], *columns: str) -> tuple[pd.DataFrame, list[str]]:
+    """Returns the operations of a run or frame, and `by` as a list. Adds a run's phases if `by` names them."""
+    ops, by = frame_of(source, "ops", *columns), [by] if isinstance(by, str) else by
+    if isinstance(source, Run) and "phase" in by and "phase" not in ops:
+        ops = ops.assign(phase=phases(source))
+    return ops, columns_of(ops, by, "ops")
+
+
+def _active_ns(ops: pd.DataFrame, by: Sequence[str], groups: Any, group_count: int) -> Any:
+    """Returns the length of each group's stretches, as `summary` defines them. `groups` numbers each row's group."""
+    active, periods = np.zeros(group_count), [name for name in PERIODS if name in by]
+    rows = ops[periods].assign(group=groups, begin=ops["t_invoke"], end=end_of(ops))
+    runs = rows.groupby(pd.factorize(ops["run"])[0]) if "run" in ops else [(0, rows)]
+    for _, of_run in runs:
+        ordered = of_run.sort_values("begin", kind="stable", ignore_index=True)
+        group, begin, end = (ordered.pop(name).astype("int64") for name in ("group", "begin", "end"))
+        period = pd.Series(0, index=ordered.index)
+        for name in periods:  # a null is no other period: an operation that failed has no leader
+            period += np.cumsum(np.diff(pd.factorize(ordered[name].ffill().bfill())[0], prepend=0) != 0)
+        reach = end.groupby(group).cummax()
+        reach_before = reach.groupby(group).shift()
+        idle = (begin - reach_before).clip(lower=0)
+        usual = quantiles_by(begin.groupby(group).diff(), group, group_count, {"p90": 0.9})["p90"][group]
+        is_pause = (idle > PAUSE_NS) & (idle > PAUSE_FACTOR * usual)
+        # In an outage a closed loop waits in an operation of another group, which spans most of the idle time.
+        stuck = np.searchsorted(begin, (reach_before + idle / 4)[is_pause], side="right") - 1
+        is_pause[is_pause] = end.cummax().to_numpy()[stuck] < (begin - idle / 4)[is_pause].to_numpy()
+        begins_stretch = is_pause | (period.groupby(group).diff() > 0)
+        gained = reach - reach_before.fillna(begin) - idle.where(begins_stretch, 0)
+        active += np.bincount(group, weights=gained, minlength=group_count)
+    return active
+
+
+def end_of(ops: pd.DataFrame) -> pd.Series[int]:
+    """Returns when each operation ended. An operation that never returned (its client died) ends at its invocation."""
+    return ops["t_return"].fillna(ops["t_invoke"]).astype("int64")
 
 
 def quantiles_by(
-    values: pd.Series[float], groups: pd.Series[int], group_count: int, quantiles: Mapping[str, float] = QUANTILES
+    values: pd.Series[Any], groups: pd.Series[int], group_count: int, quantiles: Mapping[str, float] = QUANTILES
 ) -> dict[str, Any]:
     """Maps each quantile's name to the nearest rank of every group, NaN for a group with too few values. Sorts all
     groups at once, because sorting 25,000 groups one by one takes minutes."""
@@ -109,167 +124,40 @@ def is_enough(count: Any, share: float) -> Any:
     return (count > 0) & ((share == 1) | (count * (1 - share) >= 1 - 1e-9))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LeaderChange:
-    """The first recorded event of a term's leader."""
-
-    term: int
-    leader: str
-    before: str | None
-    t_leader: int
-
-
-def leader_gaps(
-    ops: pd.DataFrame,
-    events: pd.DataFrame,
-    *,
-    t_end: int | None = None,
-    writes: Collection[str] = WRITE_OPS,
-    clock_bound_ns: int = 0,
-) -> pd.DataFrame:
-    """Returns the gap in acknowledgements around each leader change: a row per term that had a leader, in order.
-
-    `t_end`: end of the run, ns since its start; the last time in ops and events is used if that is later or `t_end` is
-    None. `writes`: the operations that write; all others read. `clock_bound_ns`: how far clients' clocks may be off,
-    `run.meta["clock_bounds_ns"]["ops"]`; a gap shorter than twice this bound is unknown.
-
-    The rules below give writes and reads separate gaps, because one kind may be answered while the other waits. Stale
-    reads are in neither: any member answers them, without a leader. An operation is *acknowledged* when the store has
-    committed and computed it. That includes a refusal based on the key's contents, whose row also names a term.
-
-    1. The *moment* of the change is when the new leader of the term said so (event `leader`), or the first
-       acknowledgement that names this term (`ops.term`), if that came earlier: an event of another host may be late.
-    2. The former leader was alive until the last acknowledgement at or before the moment: `last_ok_before`.
-    3. The gap begins at `last_ok_before`, or, if none was under way then, when the next one was invoked. So idle
-       time is no outage, and an outage at the start of the run begins with the first attempt.
-    4. The gap ends with the first acknowledgement after the moment that names this term or a later one, or that names
-       no term and was invoked after `last_ok_before`: `first_ok_after`. Any other may be a late answer of the former
-       leader.
-    5. Without such an acknowledgement the gap is open and is closed by the end of the run.
-    6. If nothing was wanted between `last_ok_before` and the end of the gap, there is none (NaN).
-
-    A gap's resolution is the interval between attempts: 10 ms with one client that writes every 10 ms. Two changes
-    without an acknowledgement between them share one gap, and both rows show it.
-
-    Columns: term, t_leader, leader_before (null for the first leader), leader_after; write_gap_ms, read_gap_ms (NaN: no
-    client waited, or unknown); gap_ms, the longer of the two, with its last_ok_before and first_ok_after (ns since run
-    start, null if there is none) and recovered (something was acknowledged afterwards); n_unknown and n_not_done
-    (unacknowledged operations in flight during their gap, by outcome).
-
-    Raises `RunDamaged` for a `leader` event without member or term, ValueError for frames of several runs (`concat`).
-    """
-    refuse_several_runs(ops, events)
-    kinds, end = writes_and_reads(ops, writes), run_end(ops, events, t_end)
-    rows = []
-    for change in _leader_changes(events):
-        gaps = [_gap(change, kind, end) for kind in kinds]
-        rows.append(longer_gap(*gaps) | {name: sum(gap[name] for gap in gaps) for name in ("n_unknown", "n_not_done")})
-    return known_gaps(pd.DataFrame(rows, columns=list(DTYPES)).astype(DTYPES), clock_bound_ns)
-
-
-def refuse_several_runs(*frames: pd.DataFrame) -> None:
-    """Raises ValueError if a frame mixes several runs, whose times cannot be compared."""
-    if any("run" in frame and frame["run"].nunique() > 1 for frame in frames):
-        raise ValueError("these rows come from several runs, and each run has its own clock: pass the rows of one run")
-
-
-def writes_and_reads(ops: pd.DataFrame, writes: Collection[str]) -> tuple[pd.DataFrame, pd.DataFrame]:
-    """The operations that wait for a leader: those named in `writes`, and all others but stale reads."""
-    is_write = ops["op"].isin(list(writes))
-    return ops[is_write], ops[~is_write & (ops["consistency"] != "stale")]
-
-
-def is_acknowledged(ops: pd.DataFrame) -> pd.Series[bool]:
-    """Whether the store committed and computed each operation. A computed refusal counts: it names a term too."""
-    return (ops["status"] == "ok") | ops["term"].notna()
-
-
-def longer_gap(of_writes: dict[str, Any], of_reads: dict[str, Any]) -> dict[str, Any]:
-    """The row with the longer `gap_ms`, and both lengths in it. If no client waited: the row answered last."""
-
-    def length(gap: dict[str, Any]) -> tuple[float, int]:
-        return -1 if math.isnan(gap["gap_ms"]) else gap["gap_ms"], gap["last_ok_before"] or 0
-
-    both = {"write_gap_ms": of_writes["gap_ms"], "read_gap_ms": of_reads["gap_ms"]}
-    return max(of_writes, of_reads, key=length) | both
-
-
-def known_gaps(rows: pd.DataFrame, clock_bound_ns: int) -> pd.DataFrame:
-    """Sets gaps to NaN that are shorter than the possible skew between two clients' clocks."""
-    gaps = rows[["gap_ms", "write_gap_ms", "read_gap_ms"]]
-    return rows.assign(**gaps.where(gaps >= 2 * clock_bound_ns / 1e6))
-
-
 def run_end(ops: pd.DataFrame, events: pd.DataFrame, t_end: int | None) -> int:
     """Returns the run's end in ns since its start: `t_end`, or the last time in ops and events if that is later."""
-    known = [_latest(ops["t_return"].dropna()), _latest(ops["t_invoke"]), _latest(events["t_event"]), t_end]
-    return max((t for t in known if t is not None), default=0)
+    known = [int(times.max()) for times in (end_of(ops), events["t_event"]) if len(times)]
+    return max(known if t_end is None else [*known, t_end], default=0)
 
 
-def _leader_changes(events: pd.DataFrame) -> list[LeaderChange]:
-    news = events[events["kind"] == "leader"]
-    news = news.assign(term=detail(news, "term")).sort_values("t_event", kind="stable")
-    if not all(type(term) is int and 0 <= term <= INT64_MAX for term in news["term"]) or news["member"].isna().any():
-        raise RunDamaged("an event of kind leader needs its member, and `term` in its details; record both")
-    changes: list[LeaderChange] = []
-    first_news = news.drop_duplicates("term").sort_values("term", kind="stable")
-    for term, member, t_leader in zip(first_news["term"], first_news["member"], first_news["t_event"], strict=True):
-        before = changes[-1].leader if changes else None
-        changes.append(LeaderChange(term=term, leader=str(member), before=before, t_leader=int(t_leader)))
-    return changes
+def phases(
+    ops: Run | pd.DataFrame, faults: pd.DataFrame | None = None, *, after: str = "10s", clock_bound_ns: int = 0
+) -> pd.Series[Any]:
+    """Labels each operation "during" if it was in flight during a fault, "after" if it was invoked within `after` of a
+    fault's end, else "steady". Takes a run, or its `ops` and `faults`. `summary(run, "phase")` compares the phases.
 
+    A fault without an end, such as a kill, lasts an instant. `clock_bound_ns`: the possible skew between the clocks of
+    clients and of faults, which a run knows itself; an operation that close to a boundary has no phase (null). Raises
+    TypeError for neither a run nor two frames, ValueError for other frames or those of several runs (`concat`).
+    """
+    clock_bound_ns = clock_bound_ns or clock_bound(ops, "ops", "faults")
+    faults = frame_of(ops if faults is None and isinstance(ops, Run) else faults, "faults", "t_start", "t_end")
+    ops = frame_of(ops, "ops", "t_invoke", "t_return")
+    refuse_several_runs(ops, faults)
+    begun, ended = ops["t_invoke"].to_numpy(), ops["t_return"].fillna(INT64_MAX).to_numpy()
+    spans = list(zip(faults["t_start"], faults["t_end"].fillna(faults["t_start"]), strict=True))
+    after_ns = pd.Timedelta(after).value
 
-def _gap(change: LeaderChange, ops: pd.DataFrame, t_end: int) -> dict[str, Any]:
-    acknowledged = is_acknowledged(ops)
-    ok = ops[acknowledged & ops["t_return"].notna()]
-    returned = ok["t_return"].astype("int64")
-    of_new_term = (ok["term"] >= change.term).fillna(False).astype(bool)
-    of_old_term = (ok["term"] < change.term).fillna(False).astype(bool)
+    def found(margin_ns: int) -> tuple[Any, Any]:
+        """Returns which operations are "during" and "after" by this margin. A negative margin admits near misses."""
+        is_after, is_during = np.zeros(len(ops), dtype=bool), np.zeros(len(ops), dtype=bool)
+        for start, end in spans:
+            is_after |= (begun >= end + margin_ns) & (begun <= end + after_ns - margin_ns)
+            is_during |= (begun <= end - margin_ns) & (ended >= start + margin_ns)
+        return is_during, is_after
 
-    first_of_new_term = _earliest(returned[of_new_term])
-    moment = change.t_leader if first_of_new_term is None else min(change.t_leader, first_of_new_term)
-    last_ok = _latest(returned[(returned <= moment) & ~of_new_term])
-    invoked_later = ok["t_invoke"] > (-math.inf if last_ok is None else last_ok)
-    first_ok = _earliest(returned[(returned >= moment) & (of_new_term | (invoked_later & ~of_old_term))])
-
-    begin = _first_waiting(ops, last_ok)
-    end = t_end if first_ok is None else first_ok
-    gap = {"gap_ms": math.nan, "n_unknown": 0, "n_not_done": 0}
-    if begin is not None and begin <= end:
-        under_way = ops[(ops["t_invoke"] <= end) & (_ended(ops) >= begin) & ~acknowledged]
-        gap = {
-            "gap_ms": (end - begin) / 1e6,
-            "n_unknown": int((under_way["status"] == "unknown").sum()),
-            "n_not_done": int((under_way["status"] == "not_done").sum()),
-        }
-    return {
-        "term": change.term,
-        "t_leader": change.t_leader,
-        "leader_before": change.before,
-        "leader_after": change.leader,
-        "last_ok_before": last_ok,
-        "first_ok_after": first_ok,
-        "recovered": first_ok is not None,
-    } | gap
-
-
-def _first_waiting(ops: pd.DataFrame, last_ok: int | None) -> int | None:
-    """When a client first waited for an answer after `last_ok` (rule 3 of `leader_gaps`); None when none did."""
-    if last_ok is not None:
-        if ((ops["t_invoke"] <= last_ok) & (_ended(ops) > last_ok)).any():
-            return last_ok
-        ops = ops[ops["t_invoke"] > last_ok]
-    return _earliest(ops["t_invoke"])
-
-
-def _ended(ops: pd.DataFrame) -> pd.Series[int]:
-    """Returns when each operation ended. An operation that never returned (its client died) ends at its invocation."""
-    return ops["t_return"].fillna(ops["t_invoke"]).astype("int64")
-
-
-def _earliest(times: pd.Series[int]) -> int | None:
-    return None if times.empty else int(times.min())
-
-
-def _latest(times: pd.Series[int]) -> int | None:
-    return None if times.empty else int(times.max())
+    (surely_during, surely_after), (maybe_during, maybe_after) = found(clock_bound_ns), found(-clock_bound_ns)
+    cases = [surely_during, maybe_during, surely_after, maybe_after]
+    codes = np.select(cases, [1, -1, 2, -1], 0)
+    kinds = pd.CategoricalDtype(pd.Index(PHASES), ordered=True)
+    return pd.Series(pd.Categorical.from_codes(codes, dtype=kinds), index=ops.index, name="phase")

@@ -45,8 +45,13 @@ from raft_actors.recording.schema import DIGITS, Fingerprint
 
 
 def write_porcupine(calls: Iterable[Call], file: TextIO) -> int:
-    """Writes the calls, sorted by invocation, and returns the number of lines. Times must be in nanoseconds."""
-    written = sorted((call for call in calls if call.outcome is not Outcome.NOT_DONE), key=lambda call: call.invoked)
+    """Writes the calls, sorted by invocation, and returns the number of lines. Times must be in nanoseconds.
+
+    Raises TypeError for anything but calls."""
+    listed: list[Any] = list(calls) if hasattr(calls, "__iter__") else [calls]
+    if not all(isinstance(call, Call) for call in listed):
+        raise TypeError("pass the calls of a history, as `analysis.run_calls(run)` returns them")
+    written = sorted((call for call in listed if call.outcome is not Outcome.NOT_DONE), key=lambda call: call.invoked)
     moments = [moment for call in written for moment in (call.invoked, call.returned) if moment is not None]
     after_all = max(moments, default=0) + 1
     numbers: dict[tuple[str, int], int] = {}

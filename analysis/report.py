@@ -10,7 +10,6 @@ from __future__ import annotations
 import base64
 import html
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
 from io import BytesIO
 from pathlib import Path
 from string import Template
@@ -18,36 +17,54 @@ from typing import Any, Final
 
 import pandas as pd
 from matplotlib.figure import Figure
-from pandas.api.types import is_integer
+from pandas.api.types import is_bool_dtype, is_integer, is_numeric_dtype
 
+from raft_actors.analysis.arguments import require_run
 from raft_actors.analysis.check import RunVerdict
 from raft_actors.analysis.comparison import compare
-from raft_actors.analysis.figures import conditions, overview, plot_lag, plot_percentiles, plot_tail, plot_tails
+from raft_actors.analysis.figures import (
+    conditions,
+    overview,
+    plot_lag,
+    plot_percentiles,
+    plot_tail,
+    plot_tails,
+    resources,
+)
 from raft_actors.analysis.history import KEYED
 from raft_actors.analysis.linearizability import Judgement, Verdict
-from raft_actors.analysis.load import Run, frame_from_rows
-from raft_actors.analysis.metrics import leader_gaps, summary
-from raft_actors.analysis.outages import unavailability
+from raft_actors.analysis.metrics import summary
+from raft_actors.analysis.outages import leader_gaps, longest_gap, unavailability
 from raft_actors.analysis.replication import elections, rpc_latency
+from raft_actors.analysis.run import Run
 from raft_actors.analysis.timeline import timeline_of
+from raft_actors.analysis.wording import fault_name, in_seconds, measure, number
 from raft_actors.analysis.write_order import OrderVerdict
 from raft_actors.recording.schema import WRITE_OPS
 
-DPI: Final = 110
+DPI: Final = 112
+"""A picture of ten inches then has the 1,120 pixels of the page, and is shown as it was drawn."""
 TIMELINES_MAX: Final = 3
 """Maximum number of timelines of illegal keys."""
 ROWS_MAX: Final = 500
 """Maximum rows of a table."""
-NS_COLUMNS: Final = ("t_start", "t_leader", "last_ok_before", "first_ok_after")
-"""Columns in nanoseconds that are shown in seconds."""
+HEAD_CHARACTERS: Final = 9
+WORD_CHARACTERS: Final = 18
+"""A longer text in a table may break anywhere."""
 AT_ONCE_S: Final = 0.1
 OPERATIONS_NOTE: Final = (
-    "Latencies are of acknowledged operations. A quantile with too few samples is left out: a p99 needs a hundred."
+    "rate: acknowledged operations per second of active_s, the time in which such operations ran. Latencies are of "
+    "acknowledged operations. A quantile with too few samples is left out: a p99 needs a hundred."
 )
+PHASES_NOTE: Final = "during: in flight during a fault. after: invoked within 10 s of a fault's end. steady: the rest."
 FAULTS_NOTE: Final = (
-    "gap: the longest time until the next fault in which writes or reads waited and none was answered. detect, elect, "
-    "first_commit: from the fault until a member campaigned, until one led, and until it had answered a write."
+    "gap: the longest time in which writes or reads waited and none was answered, until the fault was over and a new "
+    "leader had answered, or else until the next fault; it follows the answer at last_ok_before. "
+    "detect, elect, first_commit: from the fault until a member "
+    "campaigned, until one led, and until it had answered a write. longest: the slowest operation meanwhile."
 )
+CHANGES_NOTE: Final = "gap: as for faults. It lies between the answers at last_ok_before and first_ok_after."
+ELECTIONS_NOTE: Final = "campaign: from the start of the winner's campaign until it led."
 INTERNAL: Final = ("boot_id", "format", "monotonic_start_ns", "t_end", "utc_start_ns")
 """Fields of meta.json that the page shows in another form, or that mean nothing to a reader."""
 TONES: Final = {"faster": "good", "slower": "bad"}
@@ -76,9 +93,11 @@ h1 { font-size: 1.3rem; margin: 0; } h2 { font-size: 1.1rem; margin: 2.5rem 0 .5
 img { width: 100%; min-width: 44rem; height: auto; background: #ffffff; border-radius: 4px; }
 img.as-drawn { width: auto; min-width: 0; max-width: none; }
 .note { color: var(--soft); margin: 0 0 .5rem; font-size: .85rem; } .wide { overflow-x: auto; }
-table { border-collapse: collapse; font-size: .85rem; white-space: nowrap; font-variant-numeric: tabular-nums; }
-th, td { padding: .25rem .7rem; border-bottom: 1px solid var(--line); text-align: right; }
-th:first-child, td:first-child { text-align: left; } th button { all: unset; cursor: pointer; font-weight: 600; }
+table { border-collapse: collapse; font-size: .8rem; font-variant-numeric: tabular-nums; }
+th, td { padding: .25rem .45rem; border-bottom: 1px solid var(--line); text-align: right; vertical-align: bottom; }
+.text { text-align: left; } td { white-space: nowrap; }
+td.long { white-space: normal; overflow-wrap: anywhere; min-width: 5rem; }
+th button { all: unset; cursor: pointer; font-weight: 600; }
 th button:focus-visible { outline: 2px solid; }
 th button[data-up="1"]::after { content: " \2191"; } th button[data-up="0"]::after { content: " \2193"; }
 </style>
@@ -106,25 +125,27 @@ for (const table of document.querySelectorAll("table")) {
 """)
 
 
-def write_report(run: Run, verdict: RunVerdict, path: Path) -> None:
-    """Write the page. Raises OSError."""
-    faults = unavailability(run)
-    bounds = run.meta.get("clock_bounds_ns", {})
-    gaps = leader_gaps(run.ops, run.events, t_end=run.meta.get("t_end"), clock_bound_ns=bounds.get("ops", 0))
+def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
+    """Write the page. Raises TypeError for anything but a run and its verdict, OSError."""
+    faults = _named(require_run(run), unavailability(run))
+    if not isinstance(verdict, RunVerdict):
+        raise TypeError("pass the run's verdict, as `analysis.check_run(run)` returns it")
+    gaps, elected = leader_gaps(run), elections(run)
     changes = gaps[gaps["leader_before"].notna()]
-    elected = elections(run.events, clock_bound_ns=bounds.get("events", 0))
     begun = _from_invocation(run.ops[run.ops["t_intended"].notna()])
     parts = [
         *_shown_fault(verdict),
         _picture("What happened", overview(run)),
+        _table("Faults, and what each cost", faults, FAULTS_NOTE) if len(faults) else "",
         _table("Operations", summary(run.ops), OPERATIONS_NOTE) if len(run.ops) else "",
         _table("Open-loop operations, timed from when the client began them", summary(begun)) if len(begun) else "",
-        _table("Faults, and what each cost", faults, FAULTS_NOTE) if len(faults) else "",
-        _table("Changes of leader", changes) if len(changes) else "",
-        _table("Elections", elected) if len(elected) else "",
+        _table("Operations by phase", summary(run, "phase"), PHASES_NOTE) if len(run.ops) and len(faults) else "",
+        _table("Changes of leader", changes, CHANGES_NOTE) if len(changes) else "",
+        _table("Elections", elected, ELECTIONS_NOTE) if len(elected) else "",
         _picture("Latency by quantile", plot_percentiles(run).figure) if len(run.ops) else "",
         _picture("The slowest operations", plot_tail(run).figure) if len(run.ops) else "",
         _picture("How far members were behind", plot_lag(run).figure) if len(run.samples) else "",
+        _picture("What members used", resources(run)) if len(run.samples) else "",
         _table("Calls between processes", rpc_latency(run.rpcs)) if len(run.rpcs) else "",
         _table("Conditions", pd.DataFrame(sorted(_facts(_readable(run.meta))), columns=["what", "value"])),
     ]
@@ -132,14 +153,22 @@ def write_report(run: Run, verdict: RunVerdict, path: Path) -> None:
     _write_page(path, title, conditions(run, named=False), _findings(run, verdict, faults), parts)
 
 
+def _named(run: Run, costs: pd.DataFrame) -> pd.DataFrame:
+    """Returns the faults' costs with each fault's name, as the pictures have it, and its end."""
+    faults = run.faults
+    names = list(map(fault_name, faults["kind"], faults["target"], faults["params"]))
+    shown = costs.drop(columns=["fault_id", "kind", "target", "t_start", "first_ok_after"])
+    return faults.assign(fault=names)[["fault", "t_start", "t_end"]].join(shown)
+
+
 def _from_invocation(ops: pd.DataFrame) -> pd.DataFrame:
     """Recomputes latency from the invocation: the store's part. Users waited longer if a client fell behind."""
     return ops.assign(latency_ms=(ops["t_return"] - ops["t_invoke"]).astype("float64") / 1e6)
 
 
-def write_comparison(one: Run, other: Run, path: Path) -> None:
-    """Write a page that says whether the other run was faster, and shows both. Raises OSError."""
-    runs = {"one": one, "other": other}
+def write_comparison(one: Run, other: Run, path: str | Path) -> None:
+    """Write a page that says whether the other run was faster, and shows both. Raises TypeError, OSError."""
+    runs = {"one": require_run(one), "other": require_run(other)}
     table = compare(one, other)
     findings = [
         (TONES[row["verdict"]], _difference(row))
@@ -165,11 +194,11 @@ def write_comparison(one: Run, other: Run, path: Path) -> None:
 
 def _difference(row: Mapping[Any, Any]) -> str:
     which = "The median" if row["quantile"] == 0.5 else f"The {100 * row['quantile']:g}th percentile"
-    return f"{row['op']}: {row['verdict']}. {which} went from {row['one_ms']:.3g} to {row['other_ms']:.3g} ms."
+    return f"{row['op']}: {row['verdict']}. {which} went from {number(row['one_ms'])} to {number(row['other_ms'])} ms."
 
 
 def _write_page(
-    path: Path, title: str, subtitle: str, findings: Iterable[tuple[str, str]], parts: Iterable[str]
+    path: str | Path, title: str, subtitle: str, findings: Iterable[tuple[str, str]], parts: Iterable[str]
 ) -> None:
     page = PAGE.substitute(
         title=html.escape(title),
@@ -177,7 +206,7 @@ def _write_page(
         findings="\n".join(f'<p class="verdict {tone}">{html.escape(text)}</p>' for tone, text in findings),
         body="\n".join(filter(None, parts)),
     )
-    path.write_text(page, encoding="utf-8")
+    Path(path).write_text(page, encoding="utf-8")
 
 
 def _findings(run: Run, verdict: RunVerdict, faults: pd.DataFrame) -> Iterator[tuple[str, str]]:
@@ -186,7 +215,7 @@ def _findings(run: Run, verdict: RunVerdict, faults: pd.DataFrame) -> Iterator[t
     if not (run.ops["op"].isin(KEYED - WRITE_OPS) & (run.ops["status"] == "ok")).any():
         yield "open", "No client read a key, so whether what was written is still there is not known."
     elif verdict.judgement is Judgement.OK:
-        yield "good", "Nothing was lost of what they read again."
+        yield "good", "Nothing was lost of what clients read again."
     for reason in dict.fromkeys([*verdict.reasons, *run.gaps]):
         yield "open", f"{reason[:1].upper()}{reason[1:]}."
     yield _longest_silence(run, faults)
@@ -197,33 +226,29 @@ def _shown_fault(verdict: RunVerdict) -> Iterator[str]:
     if verdict.judgement is not Judgement.ILLEGAL:
         return
     shown: list[Verdict | OrderVerdict] = [verdict.order] if verdict.order.calls else []
-    for number, each in enumerate([*shown, *verdict.illegal[:TIMELINES_MAX]]):
-        yield _picture("" if number else "The calls that have no order", timeline_of(each), "as-drawn")
+    for count, each in enumerate([*shown, *verdict.illegal[:TIMELINES_MAX]]):
+        yield _picture("" if count else "The calls that have no order", timeline_of(each), "as-drawn")
     yield _table("The same as rows", verdict.failing_rows())
 
 
 def _longest_silence(run: Run, faults: pd.DataFrame) -> tuple[str, str]:
     """The longest silence of the whole run: a store may be silent without a fault, too."""
     if _lacks_operations(run):
-        return "open", "The longest time without an answer to writes or to reads is not available: rows are missing."
-    whole = frame_from_rows("faults", [{"fault_id": "", "kind": "", "target": "", "t_start": 0}])
-    (longest,) = unavailability(replace(run, faults=whole)).to_dict("records")
+        return "open", "The longest gap in the answers to writes or reads is not available: rows are missing."
+    longest = longest_gap(run)
     if not longest["gap_ms"] > 0:
-        return "open", "The longest time without an answer to writes or to reads is not available: no client waited."
-    gap_s = longest["gap_ms"] / 1000
-    tone = "good" if gap_s < 1 else "open"
-    text = f"The longest time without an answer to writes or to reads was {gap_s:.2f} s"
-    same = faults[faults["last_ok_before"].eq(longest["last_ok_before"]).fillna(False) & (faults["gap_ms"] > 0)]
-    if same.empty:
-        until = longest["first_ok_after"]
-        return tone, f"{text}, until {'the run ended' if pd.isna(until) else f'{until / 1e9:.1f} s'}."
-    fault = same.iloc[0]
-    target = "" if pd.isna(fault["target"]) else str(fault["target"])
-    cause = f"{fault['kind']} of {'member ' if target.isdecimal() else ''}{target}" if target else fault["kind"]
-    began_s = longest["last_ok_before"] / 1e9 if pd.notna(longest["last_ok_before"]) else 0.0
-    late_s = began_s - fault["t_start"] / 1e9  # tells a fault's immediate effect from the cost of its repair
+        return "open", "The longest gap in the answers to writes or reads is not available: no client waited."
+    tone = "good" if longest["gap_ms"] < 1000 else "open"
+    text = f"The longest gap in the answers to writes or reads was {number(longest['gap_ms'])} ms"
+    until = longest["first_ok_after"]
+    earlier = faults if until is None else faults[faults["t_start"] < until]
+    if earlier.empty:
+        return tone, f"{text}, until {'the run ended' if until is None else f'{until / 1e9:.1f} s'}."
+    costly = earlier[earlier["gap_ms"] == longest["gap_ms"]]
+    fault = costly.iloc[0] if len(costly) else earlier.iloc[-1]
+    late_s = ((longest["last_ok_before"] or 0) - fault["t_start"]) / 1e9  # an immediate effect, or a later one?
     when = "after" if late_s < AT_ONCE_S else f"{late_s:.1f} s after"
-    return tone, f"{text}, {when} the {cause} at {fault['t_start'] / 1e9:.1f} s."
+    return tone, f"{text}, {when} \u201c{fault['fault']}\u201d at {fault['t_start'] / 1e9:.1f} s."
 
 
 def _lacks_operations(run: Run) -> bool:
@@ -245,11 +270,12 @@ def _picture(title: str, figure: Any, kind: str = "") -> str:
 
 
 def _table(title: str, frame: pd.DataFrame, note: str = "") -> str:
-    seconds = {name: frame[name].astype("Float64") / 1e9 for name in NS_COLUMNS if name in frame}
-    shown = frame.assign(**seconds).rename(columns={name: f"{name}_s" for name in seconds}).head(ROWS_MAX)
-    heads = "".join(f"<th><button>{html.escape(str(name))}</button></th>" for name in shown.columns)
+    shown = in_seconds(frame).head(ROWS_MAX)
+    are_numbers = [is_numeric_dtype(kind) and not is_bool_dtype(kind) for kind in shown.dtypes]
+    heads = "".join(map(_head, shown.columns, are_numbers))
     rows = "".join(
-        f"<tr>{''.join(map(_cell, shown.columns, row))}</tr>\n" for row in shown.itertuples(index=False, name=None)
+        f"<tr>{''.join(map(_cell, shown.columns, row, are_numbers))}</tr>\n"
+        for row in shown.itertuples(index=False, name=None)
     )
     left_out = f"<p>The first {ROWS_MAX} of {len(frame):,} rows.</p>" if len(frame) > ROWS_MAX else ""
     body = f'<div class="wide"><table><thead><tr>{heads}</tr></thead><tbody>\n{rows}</tbody></table></div>{left_out}'
@@ -257,17 +283,23 @@ def _table(title: str, frame: pd.DataFrame, note: str = "") -> str:
     return f"<h2>{html.escape(title)}</h2>\n{said}{body}"
 
 
-def _cell(column: str, value: Any) -> str:
+def _head(name: str, is_number: bool) -> str:
+    """A long name may break near its middle, where the table would be wider than the page otherwise."""
+    cut = name.find("_", len(name) // 2 - 2) + 1 if len(name) > HEAD_CHARACTERS else 0
+    text = "<wbr>".join(html.escape(part) for part in (name[:cut], name[cut:]) if part)
+    kind = "" if is_number else ' class="text"'
+    return f"<th{kind}><button>{text}</button></th>"
+
+
+def _cell(column: str, value: Any, is_number: bool) -> str:
     if pd.isna(value):
-        return '<td data-value="-1">-</td>'
-    if isinstance(value, float):
-        text = f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"
-        if column.endswith("_s"):  # a timestamp keeps its milliseconds, even late in a run
-            text = f"{value:,.3f}"
-        return f'<td data-value="{float(value)!r}">{text}</td>'
+        return '<td data-value="-1">-</td>' if is_number else '<td class="text" data-value="-1">-</td>'
+    if not is_number:
+        kind = "text long" if len(str(value)) > WORD_CHARACTERS else "text"
+        return f'<td class="{kind}">{html.escape(str(value))}</td>'
     if is_integer(value):
         return f'<td data-value="{value}">{value:,}</td>'
-    return f"<td>{html.escape(str(value))}</td>"
+    return f'<td data-value="{float(value)!r}">{measure(column, value)}</td>'
 
 
 def _readable(meta: dict[str, Any]) -> dict[str, Any]:

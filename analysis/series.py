@@ -1,90 +1,107 @@
-"""A run over time, and before, during and after its faults: frames in, frames out.
+"""A run over time, and the distribution of its latencies: a run or its frame in, frames out.
 
 Never:  pictures (figures.py), numbers of a whole run (metrics.py).
 
-A quantile needs enough operations: p99 a hundred, p99.9 a thousand; with fewer it is NaN. Do not average the quantiles
-of several windows: recompute them from the operations.
+An operation counts in the window in which it ended, and a window is labelled with its end: no effect stands before its
+cause. A quantile needs enough operations: p99 a hundred, p99.9 a thousand; with fewer it is NaN. Do not average the
+quantiles of several windows: recompute them from the operations.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Any, Final
 
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.metrics import columns_of, quantiles_by, refuse_several_runs
-from raft_actors.recording.schema import INT64_MAX
+from raft_actors.analysis.arguments import frame_of
+from raft_actors.analysis.metrics import end_of, grouped_ops, quantiles_by
+from raft_actors.analysis.run import Run
 
 QUANTILES: Final = (0.5, 0.9, 0.99, 0.999)
-PHASES: Final = ("steady", "during", "after")
+TIMES: Final = ("t_invoke", "t_return", "time")
 
 
-def rate(ops: pd.DataFrame, window: str = "1s", *, by: str = "status") -> pd.DataFrame:
-    """Returns the operations that ended per second: a row per time window (UTC), a column per value of `by`.
+def rate(ops: Run | pd.DataFrame, window: str = "1s", *, by: str = "status") -> pd.DataFrame:
+    """Returns the operations that ended per second: a row per window, by its end (UTC), a column per value of `by`.
 
-    An operation that never returned counts at its invocation. Empty windows show 0. The run covers the first and the
-    last window only in part, so their rates are lower.
+    An operation that never returned counts at its invocation. Empty windows show 0. The first and the last window count
+    only their time between the first invocation and the last return. Raises TypeError for neither a run nor a frame,
+    ValueError for a column that `ops` does not have.
     """
+    ops, _ = grouped_ops(ops, by, *TIMES)
+    ended, edges, index = _regular_windows(ops, window)
+    return rate_between(edges, ended, ops[by]).set_axis(index)
+
+
+def percentiles(ops: Run | pd.DataFrame, window: str = "1s", quantiles: Sequence[float] = QUANTILES) -> pd.DataFrame:
+    """Returns latency quantiles in ms of the operations that were acknowledged in each window: a row per window, by its
+    end (UTC), and a column per quantile, such as `p99_ms`. A quantile is NaN if its window has too few operations.
+
+    Raises TypeError for neither a run nor a frame, ValueError for another frame than `ops`."""
+    ops = frame_of(ops, "ops", *TIMES, "status", "latency_ms")
+    ended, edges, index = _regular_windows(ops, window)
+    return percentiles_between(edges, ended, ops, quantiles).set_axis(index)
+
+
+def _regular_windows(ops: pd.DataFrame, window: str) -> tuple[Any, Any, pd.DatetimeIndex]:
+    """Returns the operations' ends and the windows' edges in ns since 1970, and the windows' labels."""
     step = pd.Timedelta(window)
-    ended = ops["time"] + pd.to_timedelta((ops["t_return"].fillna(ops["t_invoke"]) - ops["t_invoke"]).astype("int64"))
-    counts = ops.groupby([ended.dt.floor(step).rename("time"), ops[by]], observed=True).size().unstack(fill_value=0)
-    counts.columns = pd.Index(counts.columns.astype("string"), name=by)
-    return _every_window(counts, step).fillna(0.0) / step.total_seconds()
+    begun = ops["time"].astype("int64").to_numpy()
+    ended = begun + (end_of(ops) - ops["t_invoke"]).to_numpy()
+    if ops.empty:
+        return ended, np.zeros(1, dtype="int64"), pd.DatetimeIndex(ops["time"])
+    first, last = (pd.Timestamp(at_ns, tz="UTC").ceil(step) for at_ns in (begun.min() + 1, ended.max()))
+    index = pd.date_range(first, max(first, last), freq=step, name="time", unit="ns")
+    return ended, np.array([begun.min(), *index[:-1].astype("int64"), ended.max()]), index
 
 
-def percentiles(ops: pd.DataFrame, window: str = "1s", quantiles: Sequence[float] = QUANTILES) -> pd.DataFrame:
-    """Returns latency quantiles of acknowledged operations in ms: a row per window of invocation time (UTC), and a
-    column per quantile, such as `p99_ms`. A quantile is NaN if its window has too few operations."""
-    step, ok = pd.Timedelta(window), ops[ops["status"] == "ok"]
-    windows = ok.groupby(ok["time"].dt.floor(step))
-    begins = windows.size().index
-    names = {f"p{100 * share:g}_ms": share for share in quantiles}
-    found = quantiles_by(ok["latency_ms"], windows.ngroup(), len(begins), names)
-    return _every_window(pd.DataFrame(found, index=begins), step)
+def edges_at_faults(run: Run, window: str) -> Any:
+    """Returns the edges of windows of about this length, in ns since the run's start, from the first invocation to the
+    last return. A window begins with each fault, so that none mixes the time before a fault with the time after it;
+    only faults within half a window of another edge share one."""
+    if run.ops.empty:
+        return np.zeros(1, dtype="int64")
+    step_ns, last = pd.Timedelta(window).value, int(end_of(run.ops).max())
+    cuts = [int(run.ops["t_invoke"].min())]
+    for start in run.faults["t_start"]:
+        if cuts[-1] + step_ns // 2 <= start <= last - step_ns // 2:
+            cuts.append(start)
+    edges = cuts[:1]
+    for begin, end in pairwise([*cuts, last]):
+        count = max(1, round((end - begin) / step_ns))
+        edges += [begin + (end - begin) * (number + 1) // count for number in range(count)]
+    return np.array(edges)
 
 
-def _every_window(frame: pd.DataFrame, step: pd.Timedelta) -> pd.DataFrame:
-    if frame.empty:
-        return frame
-    return frame.reindex(pd.date_range(frame.index[0], frame.index[-1], freq=step, name="time"))
+def rate_between(edges: Any, ended: Any, names: pd.Series[Any]) -> pd.DataFrame:
+    """Returns how many of each name ended per second: a row for each window between two edges."""
+    counts = names.groupby([_window_of(edges, ended), names], observed=True).size().unstack(fill_value=0)
+    counts.columns = pd.Index(counts.columns.tolist(), name=names.name)
+    seconds = pd.Series(np.diff(edges) / 1e9)
+    return counts.reindex(seconds.index, fill_value=0).div(seconds.where(seconds > 0), axis="index")
 
 
-def ecdf(ops: pd.DataFrame, by: str | Sequence[str] = "op") -> pd.DataFrame:
+def percentiles_between(edges: Any, ended: Any, ops: pd.DataFrame, quantiles: Sequence[float]) -> pd.DataFrame:
+    """Returns the latency quantiles of acknowledged operations: a row for each window between two edges."""
+    names = {"max_ms" if share == 1 else f"p{100 * share:g}_ms": share for share in quantiles}
+    windows = pd.Series(_window_of(edges, ended), index=ops.index)
+    return pd.DataFrame(quantiles_by(ops["latency_ms"].where(ops["status"] == "ok"), windows, len(edges) - 1, names))
+
+
+def _window_of(edges: Any, ended: Any) -> Any:
+    """Numbers the windows from 0. Each includes its end, and the first one its start too."""
+    return np.searchsorted(edges[1:], ended, side="left")
+
+
+def ecdf(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op") -> pd.DataFrame:
     """The share of acknowledged operations that took no longer, for each latency: columns `by`, latency_ms, share.
 
-    Raises ValueError for a column that `ops` does not have."""
-    by = columns_of(ops, by, "ops")
+    Raises TypeError for neither a run nor a frame, ValueError for a column that `ops` does not have."""
+    ops, by = grouped_ops(ops, by, "status", "latency_ms")
     ok = ops.loc[(ops["status"] == "ok") & ops["latency_ms"].notna(), [*by, "latency_ms"]]
     ordered = ok.sort_values([*by, "latency_ms"], ignore_index=True)
-    groups = ordered.groupby(by, observed=True)["latency_ms"]
-    return ordered.assign(share=(groups.cumcount() + 1) / groups.transform("size"))
-
-
-def phases(ops: pd.DataFrame, faults: pd.DataFrame, *, after: str = "10s", clock_bound_ns: int = 0) -> pd.Series[Any]:
-    """Labels each operation "during" if it was in flight during a fault, "after" if it was invoked within `after` of a
-    fault's end, else "steady". `summary(ops.assign(phase=phases(ops, faults)), "phase")` compares the phases.
-
-    A fault without an end, such as a kill, lasts an instant. `clock_bound_ns`: the possible skew between the clocks of
-    clients and of faults, the sum of `run.meta["clock_bounds_ns"]` for "ops" and "faults"; an operation that close to a
-    boundary has no phase (null). Raises ValueError for frames of several runs (`concat`).
-    """
-    refuse_several_runs(ops, faults)
-    begun, ended = ops["t_invoke"].to_numpy(), ops["t_return"].fillna(INT64_MAX).to_numpy()
-    spans = list(zip(faults["t_start"], faults["t_end"].fillna(faults["t_start"]), strict=True))
-    after_ns = pd.Timedelta(after).value
-
-    def found(margin_ns: int) -> tuple[Any, Any]:
-        """Returns which operations are "during" and "after" by this margin. A negative margin admits near misses."""
-        is_after, is_during = np.zeros(len(ops), dtype=bool), np.zeros(len(ops), dtype=bool)
-        for start, end in spans:
-            is_after |= (begun >= end + margin_ns) & (begun <= end + after_ns - margin_ns)
-            is_during |= (begun <= end - margin_ns) & (ended >= start + margin_ns)
-        return is_during, is_after
-
-    (surely_during, surely_after), (maybe_during, maybe_after) = found(clock_bound_ns), found(-clock_bound_ns)
-    cases = [surely_during, maybe_during, surely_after, maybe_after]
-    codes = np.select(cases, [1, -1, 2, -1], 0)
-    kinds = pd.CategoricalDtype(pd.Index(PHASES), ordered=True)
-    return pd.Series(pd.Categorical.from_codes(codes, dtype=kinds), index=ops.index, name="phase")
+    groups = ordered.groupby(by, observed=True, dropna=False)["latency_ms"]
+    return ordered.assign(share=groups.rank(method="max", pct=True))

@@ -195,9 +195,12 @@ def timeline(calls: Sequence[Call], *, title: str = "", calls_max: int = 30, is_
     return figure
 
 
-def save_timeline(verdict: Verdict | OrderVerdict, path: Path) -> None:
+def save_timeline(verdict: Verdict | OrderVerdict, path: str | Path) -> None:
     """Writes the picture of an illegal history as PNG or SVG, by the suffix. Raises ValueError for another suffix, and
-    for a history that is not illegal."""
+    for a history that is not illegal; TypeError for anything but a part of a `RunVerdict`."""
+    if not isinstance(verdict, Verdict | OrderVerdict):
+        raise TypeError("pass one of `verdict.illegal`, or `verdict.order`, of `verdict = analysis.check_run(run)`")
+    path = Path(path)
     if path.suffix not in (".png", ".svg"):
         raise ValueError(f"{path}: a timeline is written as .png or .svg")
     metadata: dict[str, Any] | None = {"Date": None} if path.suffix == ".svg" else None

@@ -26,6 +26,7 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors import analysis, kv
+from raft_actors.analysis import wording
 from raft_actors.analysis.history import Call, Op, Outcome
 from raft_actors.analysis.linearizability import Judgement
 from raft_actors.cluster.recorder import find_recorder
@@ -57,9 +58,11 @@ TABLE_INTERVAL_S: Final = 0.5
 class LiveView:
     """Shows the members and the operations of a run, about as often as a reader can follow."""
 
-    def __init__(self, clients: Sequence[DemoClient]) -> None:
+    def __init__(self, clients: Sequence[DemoClient], run_s: float = 0.0) -> None:
+        """`run_s`: the seconds since the run began. The view counts on from there, as the run's pictures do."""
         self._clients = clients
-        self._began_s = self._shown_s = time.monotonic()
+        self._shown_s = time.monotonic()
+        self._began_s = self._shown_s - run_s
         self.live = live_screen(sys.stderr)
 
     def show(self, status: kv.Status) -> None:
@@ -69,14 +72,14 @@ class LiveView:
             return
         self._shown_s = now_s
         rows = operations([call for client in self._clients for call in client.calls], before_s, now_s)
-        title = f"{now_s - self._began_s:4.0f} s   {in_words(status)}"
+        title = f"{now_s - self._began_s:5.1f} s   {in_words(status)}"
         if self.live is None:
             click.echo("   ".join([title, *map(_in_a_line, rows)]), err=True)
         else:
             self.live.update(screen(title, rows), refresh=True)
 
     def say(self, sentence: str) -> None:
-        text = f"{time.monotonic() - self._began_s:4.0f} s   {sentence}"
+        text = f"{time.monotonic() - self._began_s:5.1f} s   {sentence}"
         if self.live is None:
             click.echo(text, err=True)
         else:
@@ -170,7 +173,7 @@ def run_demo(
                 )
                 for number in range(clients)
             ]
-            _work_through_a_kill(name, workers, seconds)
+            _work_through_a_kill(name, workers, seconds, ray.get(recorder.now_ns.remote(), timeout=ASK_S) / 1e9)
         say("every member is shut down, and started again on the same data")
         kv.shutdown(name)
         with start(None) as store:
@@ -192,9 +195,9 @@ def _load(store: kv.Client, words: Mapping[str, int]) -> None:
     say(f"loaded and acknowledged: {len(words):,} keys in {seconds:.1f} s, {len(words) / seconds:,.0f} a second")
 
 
-def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: float) -> None:
+def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: float, run_s: float) -> None:
     """Runs the clients for `seconds`, and kills the leader's process halfway through."""
-    view = LiveView(clients)
+    view = LiveView(clients, run_s)
     with (
         StatusPoller(name) as watch,
         view.live or nullcontext(),
@@ -212,13 +215,13 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
             go_on(began_s + seconds / 2)
             killed = _kill(name, watch)
             view.say(
-                f"SIGKILL for the leader of term {killed.term}: member {killed.member}, process {killed.pid} (Ray will "
-                "report its death in its own words)"
+                f"SIGKILL for the leader of term {killed.term}: the peer of member {killed.member}, process "
+                f"{killed.pid} (Ray will report its death in its own words)"
             )
-            killed_s = time.monotonic()
-            go_on(killed_s + NEW_LEADER_S, killed.is_replaced)
+            go_on(time.monotonic() + NEW_LEADER_S, killed.is_replaced)
             new = watch.wait_for(killed.is_replaced, "a new leader", timeout_s=0.0)
-            view.say(f"member {new.leader} leads, seen {_since(killed_s)} after the kill")
+            # No duration: a status waits for the dead member. The run has the times, and they are printed at the end.
+            view.say(f"the status shows member {new.leader} as the new leader")
             go_on(began_s + seconds)
         finally:
             for client in clients:
@@ -242,7 +245,7 @@ def _kill(name: str, watch: StatusPoller) -> Killed:
     killed = kill_leader(status)
     if recorder is not None:
         row = {"fault_id": "kill-1", "kind": "kill", "target": str(killed.member), "t_start": recorder.now_ns()}
-        recorder.record("faults", row)
+        recorder.record("faults", row | {"params": {"only": "peer"}})
         recorder.close()
     return killed
 
@@ -256,17 +259,20 @@ def show_run(path: str) -> bool:
     try:
         analysis.close_run(path)
         run = analysis.load_run(path)
-        summary = analysis.summary(run.ops).to_string(index=False, float_format="{:.2f}".format, na_rep="-")
-        gaps = analysis.leader_gaps(run.ops, run.events, t_end=run.meta.get("t_end"))
+        summary, gaps, faults = analysis.summary(run), analysis.leader_gaps(run), analysis.unavailability(run)
     except ImportError as missing:
         click.echo(f"{missing} Then: raft-analysis report {path}")
         return True
-    changes = gaps[gaps["leader_before"].notna()]
-    click.echo(f"\noperations, latencies in ms\n{summary}\n\nleader changes")
-    for change in changes.to_dict("records"):
-        waited = "no requests" if math.isnan(gap := change["gap_ms"]) else f"writes or reads waited for {gap:,.0f} ms"
+    click.echo(f"\noperations\n{wording.table(summary)}\n\nfaults and leader changes")
+    for fault, params in zip(faults.to_dict("records"), run.faults["params"], strict=True):
+        name = wording.fault_name(fault["kind"], fault["target"], params)
+        elected = "" if math.isnan(ms := fault["elect_ms"]) else f", a leader was elected {wording.number(ms)} ms later"
+        click.echo(f"{name} at {fault['t_start'] / 1e9:.1f} s{elected}")
+    for change in gaps[gaps["leader_before"].notna()].to_dict("records"):
+        gap = "not known" if math.isnan(ms := change["gap_ms"]) else f"{wording.number(ms)} ms"
         click.echo(
-            f"term {change['term']}: from member {change['leader_before']} to member {change['leader_after']}, {waited}"
+            f"term {change['term']}: from member {change['leader_before']} to member {change['leader_after']}; "
+            f"the gap, in which writes or reads had no answer, was {gap}"
         )
     say("checking whether the history is linearizable, and drawing the run")
     verdict, page = analysis.check_run(run, time_budget_s=CHECK_S), Path(path) / "report.html"

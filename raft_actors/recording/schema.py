@@ -66,7 +66,9 @@ class Column:
     since: int = 1
     """The run format that introduced this column; in older runs it is null."""
     is_node: bool = False
-    """Whether the column names members, servers or clients. All such columns of a run share their categories."""
+    """Whether the column may name members. Files hold their numbers as text, loaded frames as ints."""
+    is_member: bool = False
+    """Whether it names members alone: its dtype in a loaded frame is Int64."""
     row_name: str = ""
     """The name in a row, where it differs from the name in the frame."""
 
@@ -92,6 +94,7 @@ class FrameSchema:
 
 
 _node: Final = partial(Column, is_node=True)
+_member: Final = partial(Column, is_node=True, is_member=True)
 _text: Final = partial(Column, kind=ColumnType.TEXT)
 _details: Final = partial(Column, kind=ColumnType.DETAILS)
 _number: Final = partial(Column, kind=ColumnType.FLOAT)
@@ -110,7 +113,7 @@ OPS: Final = FrameSchema(
             "unique within the run; `<who>-<n>` where n counts all that this one asked, from 1",
             required=True,
         ),
-        _node("client", "who asked", required=True),
+        Column("client", "who asked", required=True),
         Column(
             "op",
             "get, put, append, delete, put_many, commit, compare (a commit without changes), scan ...; submit, query "
@@ -128,8 +131,8 @@ OPS: Final = FrameSchema(
             "ms",
         ),
         _count("attempts", "requests sent for it, retries included", "count"),
-        _node("server", "the server whose answer it was"),
-        _node("leader", "the member that led when it was answered"),
+        _member("server", "the server whose answer it was"),
+        _member("leader", "the member that led when it was answered"),
         _count("term", "the term in which it was answered"),
         _count(
             "version",
@@ -172,7 +175,7 @@ RPCS: Final = FrameSchema(
     columns=(
         Column("method", "append_entries, request_vote, ...; of a client submit, query, ...", required=True),
         _node("src", "the member that called, or the client; `client-<pid>` for all of a process", required=True),
-        _node("dst", "the member that was called, or whose server was", required=True),
+        _member("dst", "the member that was called, or whose server was", required=True),
         _time("t_sent", "when it was sent"),
         _number("latency_ms", "until its reply, or until it was known that there is none", "ms"),
         Column(
@@ -194,7 +197,7 @@ EVENTS: Final = FrameSchema(
     clock="t_event",
     columns=(
         _time("t_event", "when it happened", row_name="time"),
-        _node("member", "whom it happened to; null: the group"),
+        _member("member", "whom it happened to; null: the group"),
         Column("kind", "state, role, term, leader, commit, snapshot, restart, config, error, ...", required=True),
         _details("details", "what else is known; kind `leader` has `term`"),
     ),
@@ -220,7 +223,7 @@ SAMPLES: Final = FrameSchema(
     clock="t_sample",
     columns=(
         _time("t_sample", "when it was taken", row_name="time"),
-        _node("member", "whose gauges", required=True),
+        _member("member", "whose gauges", required=True),
         _count("log_bytes", "size of its log files", "bytes"),
         _count("last_index", "index of its newest log entry", since=7),
         _count("commit_index", "index up to which it knows entries to be committed", since=7),
@@ -267,7 +270,7 @@ def _are_numbers(values: Sequence[Any]) -> bool:
 
 
 def _are_names(values: Sequence[Any]) -> bool:
-    """Whether all values are valid names. Ints are allowed: members are numbers in a row and names in a frame."""
+    """Whether all values are valid names. Ints are allowed: members are numbers."""
     kinds = set(map(type, values))
     if kinds - {str}:
         return kinds <= {str, int} and _are_int64(_ints(values)) and _are_names([v for v in values if type(v) is str])

@@ -1,4 +1,4 @@
-"""The silence around a change of leader, rule by rule as analysis/metrics.py numbers them. Times are in ms."""
+"""The silence around a change of leader, as analysis/outages.py defines it. Times are in ms."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ class TestOneChange:
     def test_the_gap_is_from_the_last_to_the_first_acknowledgement(self) -> None:
         tries = [write(100, 400, "unknown"), write(400, 700, "not_done"), write(700, 900, "unknown")]
         row = only(gaps([*STEADY, *tries, *AFTER], [leader(800, 1, 2)]))
-        assert (row["term"], row["leader_after"], row["recovered"]) == (2, "1", True)
+        assert (row["term"], row["leader_after"], row["recovered"]) == (2, 1, True)
         assert (row["last_ok_before"], row["first_ok_after"]) == (95 * MS, 1005 * MS)
-        assert row["gap_ms"] == 905  # from 100, when the next write was invoked (rule 3)
+        assert row["gap_ms"] == 905  # from 100, when the next write was invoked
         assert (row["n_unknown"], row["n_not_done"]) == (2, 1)
 
     def test_it_begins_with_the_last_acknowledgement_when_others_were_under_way_then(self) -> None:
@@ -71,7 +71,8 @@ class TestOneChange:
     def test_who_is_caught_in_a_read_waits_too(self) -> None:
         caught = [write(95, 900, "unknown", op="get"), write(900, 1000, op="get")]
         row = only(gaps([*STEADY, *caught, *AFTER], [leader(800, 1, 2)]))
-        assert (row["gap_ms"], row["write_gap_ms"], row["read_gap_ms"]) == (905, 5, 905)
+        assert (row["gap_ms"], row["read_gap_ms"]) == (905, 905)
+        assert pd.isna(row["write_gap_ms"]), "no write waited meanwhile"
         assert (row["first_ok_after"], row["n_unknown"]) == (1000 * MS, 1)
 
     def test_idle_time_is_no_outage(self) -> None:
@@ -96,13 +97,14 @@ class TestOneChange:
 
 
 class TestWhatEndsAGap:
-    def test_a_late_answer_of_the_former_leader_does_not(self) -> None:
-        late = write(90, 900)
-        assert only(gaps([*STEADY, late, *AFTER], [leader(800, 1, 2)]))["first_ok_after"] == 1005 * MS
+    @pytest.mark.parametrize("late", [write(90, 810), write(200, 810, term=1)], ids=["begun before", "former term"])
+    def test_a_late_answer_of_the_former_leader_hides_no_gap_behind_it(self, late: Any) -> None:
+        row = only(gaps([*STEADY, late, write(300, 3000, term=2)], [leader(800, 1, 2)]))
+        assert (row["first_ok_after"], row["gap_ms"]) == (3000 * MS, 2190)
 
-    def test_nor_does_one_that_names_the_former_term(self) -> None:
-        late = write(200, 900, term=1)
-        assert only(gaps([*STEADY, late, *AFTER], [leader(800, 1, 2)]))["first_ok_after"] == 1005 * MS
+    def test_a_read_that_waited_all_the_time_does_although_it_names_no_term(self) -> None:
+        reads = [write(90, 900, op="get"), write(900, 950, op="get")]
+        assert only(gaps(reads, [leader(800, 1, 2)]))["gap_ms"] == 810
 
     def test_a_write_that_waited_all_the_time_does_when_the_new_term_acknowledged_it(self) -> None:
         waited = write(90, 900, term=2)
@@ -115,9 +117,9 @@ class TestWhatEndsAGap:
         row = only(gaps([*STEADY, early, *AFTER], [leader(950, 1, 2)]))
         assert (row["first_ok_after"], row["gap_ms"]) == (900 * MS, 800)
 
-    def test_acknowledgements_of_both_leaders_at_one_moment_leave_no_gap(self) -> None:
+    def test_acknowledgements_of_both_leaders_at_one_moment_end_one_gap(self) -> None:
         row = only(gaps([write(0, 10, term=1), write(0, 10, term=2), write(50, 55, term=2)], [leader(10, 1, 2)]))
-        assert pd.isna(row["gap_ms"])
+        assert (row["gap_ms"], row["first_ok_after"]) == (10, 10 * MS)
 
 
 class TestTheEdgesOfARun:
@@ -159,8 +161,8 @@ class TestSeveralChanges:
         events = [leader(2000, 2, 3), leader(0, 0, 1), leader(800, 1, 2), leader(801, 1, 2)]
         table = gaps([*STEADY, write(100, 900, "unknown"), *AFTER, write(1100, 2500)], events)
         assert list(table["term"]) == [1, 2, 3]
-        assert list(table["leader_before"].fillna("-")) == ["-", "0", "1"]
-        assert list(table["leader_after"]) == ["0", "1", "2"]
+        assert list(table["leader_before"].fillna(-1)) == [-1, 0, 1]
+        assert list(table["leader_after"]) == [0, 1, 2]
         assert list(table["gap_ms"]) == [5, 905, 1400]
 
     def test_elections_without_an_acknowledgement_between_them_share_one_gap(self) -> None:

@@ -52,7 +52,7 @@ class TestSummary:
         assert ": -" not in result.stdout, "what nobody fills in is no headline"
         *_, names, gap = result.stdout.splitlines()
         values = dict(zip(names.split(), gap.split(), strict=True))
-        assert (values["t_leader_s"], values["gap_ms"], values["leader_before"]) == ("0.25", "210.00", "1")
+        assert (values["t_leader_s"], values["gap_ms"], values["leader_before"]) == ("0.250", "210", "1")
         assert "first leader: member 1, in term 3, 0.02 s before the run began" in result.stdout, "which was no change"
 
     @pytest.mark.parametrize(("output", "parse"), [("json", json.loads), ("yaml", yaml.safe_load)])
@@ -67,9 +67,9 @@ class TestSummary:
         assert put["p99_ms"] is None, "two are too few to tell"
         assert get["op"] == "get"
         [gap] = document["gaps"]
-        assert (gap["term"], gap["leader_before"], gap["leader_after"], gap["gap_ms"]) == (4, "1", "2", 210.0)
+        assert (gap["term"], gap["leader_before"], gap["leader_after"], gap["gap_ms"]) == (4, 1, 2, 210.0)
         assert gap["first_ok_after"] == 310 * MS
-        assert document["first_leader"] == {"term": 3, "leader_after": "1", "t_leader": -20 * MS}
+        assert document["first_leader"] == {"term": 3, "leader_after": 1, "t_leader": -20 * MS}
 
     def test_by_groups_by_any_columns(self, run_path: Path) -> None:
         rows = json.loads(invoke(run_path, "--by", "client", "--by", "status", "--format", "json").stdout)["summary"]

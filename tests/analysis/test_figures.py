@@ -2,32 +2,39 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import math
 import random
 import re
 import time
 from dataclasses import replace
+from io import StringIO
+from itertools import combinations, pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import pandas as pd
 import pytest
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.text import Text
+from matplotlib.lines import Line2D
+from matplotlib.text import Annotation, Text
 
 from raft_actors import analysis
-from raft_actors.analysis import figures
-from raft_actors.analysis.load import Run
+from raft_actors.analysis import figures, wording
 from raft_actors.analysis.report import PAGE
+from raft_actors.analysis.roles import spans_of
+from raft_actors.analysis.run import Run
 from raft_actors.recording.schema import FRAMES
 
 MS = 1_000_000
 S = 1_000 * MS
 
 PICTURES = {
-    name: getattr(figures, f"plot_{name}") for name in ("rate", "latency", "percentiles", "members", "tail", "lag")
+    name: getattr(figures, f"plot_{name}")
+    for name in ("rate", "latency", "percentiles", "members", "tail", "lag", "samples")
 }
 
 
@@ -68,6 +75,21 @@ def event(at_s: float, member: int, kind: str, **details: object) -> dict[str, A
     return {"time": round(at_s * S), "member": member, "kind": kind, "details": details}
 
 
+def legend_of(axes: Axes) -> list[str]:
+    legend = axes.get_legend()
+    assert legend is not None
+    return [text.get_text() for text in legend.get_texts()]
+
+
+def labels_of(axes: Axes) -> dict[str, float]:
+    """The faults' labels, and the seconds at which they stand."""
+    return {text.get_text(): text.xy[0] for text in axes.texts if isinstance(text, Annotation) and text.get_text()}
+
+
+def points_of(line: Line2D) -> list[tuple[float, float]]:
+    return [(x, y) for x, y in np.asarray(line.get_xydata()).tolist()]
+
+
 @pytest.fixture
 def killed() -> Run:
     """A put each 10 ms; the leader is killed at 4 s, and 2 s later the next put is acknowledged."""
@@ -89,7 +111,7 @@ def killed() -> Run:
 
 class TestOverTime:
     def test_a_rate_counts_what_ended_in_each_window(self) -> None:
-        ops = [op(0.9, 200), op(0.1, 100, "unknown"), op(3.5, 1)]
+        ops = [op(0.9, 200), op(0.1, 100, "unknown"), op(3.5, 500), op(0, 1, "not_done")]
         found = analysis.rate(run_of(ops).ops)
         assert found["ok"].tolist() == [0, 1, 0, 1]
         assert found["unknown"].tolist() == [1, 0, 0, 0]
@@ -102,7 +124,7 @@ class TestOverTime:
         assert analysis.summary(run.ops)["max_ms"].tolist() == [1005]
 
     def test_a_quantile_needs_enough_operations(self) -> None:
-        ops = [op(at / 1000, at % 100 + 1) for at in range(999)] + [op(2 + at / 1000, 7) for at in range(99)]
+        ops = [op(at / 2000, at % 100 + 1) for at in range(999)] + [op(2 + at / 1000, 7) for at in range(99)]
         found = analysis.percentiles(run_of(ops).ops)
         assert found["p50_ms"].tolist()[::2] == [50, 7]
         assert found["p99_ms"].isna().tolist() == [False, True, True]
@@ -110,7 +132,7 @@ class TestOverTime:
 
     @pytest.mark.parametrize("count", [100, 101, 1000])
     def test_a_quantile_of_one_window_is_that_of_the_summary(self, count: int) -> None:
-        run = run_of([op(at / 10_000, at + 1) for at in range(count)])
+        run = run_of([op(at / 10_000, (at + 1) / 2) for at in range(count)])
         in_window, in_all = analysis.percentiles(run.ops), analysis.summary(run.ops)
         assert in_window["p99_ms"].tolist() == in_all["p99_ms"].tolist()
         assert in_window["p50_ms"].tolist() == in_all["p50_ms"].tolist()
@@ -200,7 +222,7 @@ class TestUnavailability:
         run = run_of([*ops, *(op(6 + at / 100, 5, name=other) for at in range(400))], faults=[fault(4)])
         (row,) = analysis.unavailability(run).to_dict("records")
         assert row["gap_ms"] == row[f"{'write' if caught == 'put' else 'read'}_gap_ms"] == 2000
-        assert row[f"{'write' if other == 'put' else 'read'}_gap_ms"] == 5
+        assert pd.isna(row[f"{'write' if other == 'put' else 'read'}_gap_ms"]), "none of these waited meanwhile"
         assert (row["first_ok_after"], row["longest_ms"]) == (6 * S, 2000)
 
     def test_stale_reads_hide_no_outage(self) -> None:
@@ -218,6 +240,176 @@ class TestUnavailability:
         gaps = analysis.unavailability(run)["gap_ms"].tolist()
         assert gaps[0] == pytest.approx(100)
         assert gaps[1] == pytest.approx(15_000)
+
+
+class TestOneOutageHasOneLength:
+    @pytest.fixture
+    def run(self) -> Run:
+        """The leader dies at 2 s and all are caught in reads, which name no term. At 6 s the machine stalls."""
+        times = [at / 100 for at in (*range(200), *range(219, 600), *range(630, 900))]
+        ops = [op(at, 10) | {"term": 1 + (at > 2)} for at in times]
+        ops += [op(2, 188, name="get"), op(2.188, 11, name="get"), op(6, 300) | {"term": 2}]
+        events = [event(-1, 1, "leader", term=1), event(2.112, 0, "leader", term=2)]
+        events += [event(2.074, 0, "role", role="candidate", term=2), event(2.112, 0, "role", role="leader", term=2)]
+        return run_of(ops, events=events, faults=[fault(2)])
+
+    def test_for_its_fault_and_for_its_change_of_leader(self, run: Run) -> None:
+        columns = ["gap_ms", "write_gap_ms", "read_gap_ms", "last_ok_before", "first_ok_after"]
+        of_fault, of_change = analysis.unavailability(run)[columns], analysis.leader_gaps(run)[columns]
+        pd.testing.assert_frame_equal(of_fault, of_change[1:].reset_index(drop=True))
+        assert of_fault["gap_ms"].tolist() == [188], "the stall, long after the new leader answered, is not the kill's"
+
+    def test_in_the_headline_the_tables_and_the_picture(self, run: Run, tmp_path: Path) -> None:
+        run = replace(run, ops=run.ops[run.ops["t_invoke"] < 5 * S])
+        run = replace(run, meta=run.meta | {"rows": run.meta["rows"] | {"ops": len(run.ops)}})
+        analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
+        page = (tmp_path / "page.html").read_text()
+        assert "was 188 ms, after" in page
+        for title in ("Faults, and what each cost", "Changes of leader"):
+            assert ">188</td>" in page.split(f"<h2>{title}")[1].split("</table>")[0]
+        assert labels_of(analysis.plot_rate(run)) == {"kill member 1\ngap 188 ms": 2}
+
+    def test_a_time_in_two_tables_has_two_names_if_it_is_measured_in_two_ways(self, run: Run) -> None:
+        cost, election = (of(run).iloc[-1] for of in (analysis.unavailability, analysis.elections))
+        assert (cost["detect_ms"], election["campaign_ms"], cost["elect_ms"]) == (74, 38, 112)
+        assert not [name for name in cost.index.intersection(election.index) if name.endswith("_ms")]
+
+    def test_when_a_second_fault_falls_into_it(self) -> None:
+        run = run_of([op(1, 5), op(4, 2000)], faults=[fault(4), fault(4.1)])
+        assert analysis.unavailability(run)["gap_ms"].tolist() == [2000, 2000]
+
+    def test_and_the_fault_before_is_not_charged_with_it(self) -> None:
+        ops = [*(op(at / 10, 100) for at in range(40)), op(4, 2000)]
+        found = analysis.unavailability(run_of(ops, faults=[fault(1, 2, "isolate"), fault(4.01)]))
+        assert found[["gap_ms", "longest_ms"]].to_numpy().tolist() == [[100, 100], [2000, 2000]]
+
+    @pytest.mark.parametrize(("value", "text"), [(38.44, "38.4"), (188.2, "188"), (999.7, "1,000"), (0.0123, "0.0123")])
+    def test_and_one_spelling(self, value: float, text: str) -> None:
+        assert wording.number(value) == wording.table(pd.DataFrame({"gap_ms": [value]})).split()[1] == text
+
+
+class TestEverythingStandsWhereItHappened:
+    @pytest.fixture
+    def run(self) -> Run:
+        """Member 1 is killed at 4.9 s and runs again at 6.2 s; twenty operations wait for 300 ms."""
+        ops = [op(at / 500, 2) for at in range(5000) if not 2445 <= at < 2600] + [op(4.89, 300)] * 20
+        samples = [
+            {"time": at * S // 2, "member": member, "commit_index": at, "cpu_percent": 10, "fsync_ms": 2}
+            | {"rss_bytes": 130_000_000, "log_bytes": 4_000_000}
+            for at in range(20)
+            for member in range(2)
+            if member == 0 or not 10 <= at <= 12
+        ]
+        events = [event(0, member, "state", state="running") for member in range(2)]
+        return run_of(
+            ops, events=[*events, event(6.2, 1, "state", state="running")], samples=samples, faults=[fault(4.9)]
+        )
+
+    def test_a_spike_and_a_dip_begin_with_their_fault(self, run: Run) -> None:
+        spike = [x for line in analysis.plot_percentiles(run).get_lines() for x, ms in points_of(line) if ms == 300]
+        dip = [x for x, rate in points_of(analysis.plot_rate(run).get_lines()[0]) if rate < 450]
+        assert min(spike) == min(dip) == 4.9
+        assert max(dip) < 6, "nor is there one at the run's end, in a window that it fills in part"
+
+    def test_in_frames_too(self, run: Run) -> None:
+        slowest = analysis.percentiles(run)["p99_ms"].idxmax()
+        assert slowest == analysis.rate(run)["ok"].idxmin() > run.faults["time"][0]
+
+    @pytest.mark.parametrize("is_injected", [True, False])
+    @pytest.mark.parametrize("name", ["lag", "samples"])
+    def test_no_line_crosses_the_time_in_which_its_member_was_down(
+        self, run: Run, name: str, is_injected: bool
+    ) -> None:
+        axes = PICTURES[name](run if is_injected else replace(run, faults=run.faults[:0]))
+        alive, dead = ([(a, b) for (a, _), (b, _) in pairwise(points_of(line))] for line in axes.get_lines()[:2])
+        assert [any(a < 5.6 < b for a, b in segments) for segments in (alive, dead)] == [True, False]
+        assert "down or paused" in legend_of(axes)
+
+    @pytest.mark.parametrize(
+        ("done", "states"),
+        [
+            (fault(4), [(0, "leader"), (4, "down")]),
+            (fault(4, kind="wipe"), [(0, "leader"), (4, "down")]),
+            (fault(4) | {"params": {"only": "server"}}, [(0, "leader")]),
+            (fault(4) | {"params": {"took_effect": False}}, [(0, "leader")]),
+            (fault(4, 6, "pause"), [(0, "leader"), (4, "paused"), (6, "leader")]),
+        ],
+    )
+    def test_a_member_is_down_or_paused_when_its_peer_is(self, done: Any, states: list[tuple[int, str]]) -> None:
+        run = run_of([], events=[event(0, 1, "role", role="leader", term=1)], faults=[done])
+        assert [(span.begin / S, span.state) for span in spans_of(run, 1, 10 * S)] == states
+
+    def test_the_tail_falls_at_each_latency_to_the_share_that_took_longer(self) -> None:
+        (line,) = analysis.plot_tail(run_of([op(1, ms) for ms in (1, 2, 2, 100)])).get_lines()
+        corners = np.asarray(line.get_path().vertices).tolist()
+        assert {share for (a, share), (b, _) in pairwise(corners) if a < 50 < b} == {0.25}
+
+    def test_what_members_used_has_a_panel_each(self, run: Run) -> None:
+        panels = {axes.get_ylabel(): axes.get_lines()[0] for axes in analysis.resources(run).axes}
+        drawn = {unit: points_of(line)[0][1] for unit, line in panels.items()}
+        assert drawn == pytest.approx({"% of one core": 10, "resident MB": 130, "ms": 2, "MB": 4})
+        assert panels["% of one core"].get_drawstyle() == "steps-pre", "it is of the time since the sample before"
+
+    def test_points_of_two_operations_differ_in_colour_and_shape_and_failed_ones_in_colour(self) -> None:
+        axes = analysis.plot_latency(run_of([op(1, 5), op(2, 5, name="get"), op(3, 5, "unknown")]))
+        assert legend_of(axes) == ["get", "put", "unknown"]
+        assert len({np.asarray(points.get_facecolor()).tobytes() for points in axes.collections}) == 3
+        assert len({np.asarray(points.get_paths()[0].vertices).tobytes() for points in axes.collections}) == 2
+
+    def test_labels_of_faults_do_not_cover_each_other(self) -> None:
+        faults = [fault(4) | {"params": {"only": "peer"}}, fault(4.2, 6, "partition") | {"target": "0|1,2"}]
+        figure = run_of([], faults=[*faults, fault(9.9) | {"target": "s2"}]).plot()
+        figure.draw_without_rendering()
+        labels = [text for axes in figure.axes for text in axes.texts if text.get_text()]
+        assert [text.get_text().strip() for text in labels] == ["kill peer 1", "partition 0|1,2", "kill server 2"]
+        boxes = [text.get_window_extent() for text in labels]
+        assert not any(one.overlaps(other) for one, other in combinations(boxes, 2))
+        assert all(box.x1 <= figure.bbox.x1 for box in boxes)
+
+    def test_too_many_faults_for_labels_are_named_by_colour(self) -> None:
+        axes = analysis.plot_rate(
+            run_of([], faults=[fault(at / 10, kind=("kill", "pause")[at % 2]) for at in range(40)])
+        )
+        assert (labels_of(axes), legend_of(axes)) == ({}, ["kill", "pause"])
+
+
+class TestARunOrItsFrame:
+    FRAMES_OF: Final = {
+        **dict.fromkeys(("summary", "rate", "percentiles", "ecdf"), ("ops",)),
+        **dict.fromkeys(("rpc_latency", "batch_sizes"), ("rpcs",)),
+        "phases": ("ops", "faults"),
+        "leader_gaps": ("ops", "events"),
+        "elections": ("events",),
+        "replication_lag": ("samples",),
+    }
+
+    @pytest.mark.parametrize("name", FRAMES_OF)
+    def test_give_the_same(self, name: str, killed: Run) -> None:
+        function = getattr(analysis, name)
+        assert function(killed).equals(function(*(getattr(killed, frame) for frame in self.FRAMES_OF[name])))
+        with pytest.raises(ValueError, match=f"pass a run or `run.{self.FRAMES_OF[name][0]}`.*frame of faults"):
+            function(killed.faults, *[killed.faults] * (len(self.FRAMES_OF[name]) - 1))
+
+    @pytest.mark.parametrize("name", sorted({*analysis.__all__} - {"load_run", "close_run", "frame_from_rows"}))
+    def test_every_function_works_or_says_what_it_wants(self, name: str, killed: Run, tmp_path: Path) -> None:
+        function = getattr(analysis, name)
+        if not inspect.isfunction(function):
+            return
+        required = [each.name for each in inspect.signature(function).parameters.values() if each.default is each.empty]
+        for given in (killed.ops, killed.rpcs, "runs/one", *([] if required[0] == "run" else [killed])):
+            others = {"path": tmp_path / "out.png", "file": StringIO(), "name": "term"}
+            try:
+                function(*(others.get(each, given) for each in required))
+            except (TypeError, ValueError) as refusal:
+                assert str(refusal).startswith("pass "), refusal  # noqa: PT017 - some work, and others refuse
+
+    def test_a_run_knows_its_phases_and_its_clocks(self, killed: Run) -> None:
+        by_hand = analysis.summary(killed.ops.assign(phase=analysis.phases(killed.ops, killed.faults)), "phase")
+        pd.testing.assert_frame_equal(analysis.summary(killed, "phase"), by_hand)
+        skewed = replace(killed, meta=killed.meta | {"clock_bounds_ns": {"ops": 2 * S, "events": S}})
+        assert analysis.leader_gaps(skewed)["gap_ms"].isna().all()
+        assert analysis.elections(skewed)["campaign_ms"].isna().all()
+        assert analysis.phases(skewed).isna().any()
 
 
 class TestCompare:
@@ -278,18 +470,18 @@ class TestPictures:
 
     @pytest.mark.parametrize("name", PICTURES)
     def test_one_alone_says_what_its_numbers_hold_for(self, name: str, killed: Run) -> None:
-        assert PICTURES[name](killed).get_title(loc="left").endswith("\nmade, 3 members, 1 client, closed loop")
+        assert PICTURES[name](killed).figure.get_supxlabel() == "made, 3 members, 1 client, closed loop"
 
     def test_how_clients_asked_is_named(self) -> None:
         due = op(1, 5) | {"t_intended": S, "value_size": 12}
         for ops, said in (([due], "open loop, values of 12 B"), ([due, op(2, 5)], "open and closed loops, values of")):
-            assert said in analysis.plot_rate(run_of(ops)).get_title(loc="left")
+            assert said in analysis.overview(run_of(ops)).get_supxlabel()
 
     def test_a_fault_and_a_new_leader_are_seen_and_named(self, killed: Run) -> None:
         for name in ("rate", "latency", "percentiles", "lag"):
-            legend = PICTURES[name](killed).get_legend()
-            assert legend is not None
-            assert [text.get_text() for text in legend.get_texts()][-2:] == ["new leader", "fault"], name
+            axes = PICTURES[name](killed)
+            assert legend_of(axes)[-1] == "new leader", name
+            assert labels_of(axes) == {"kill member 1\ngap 2,005 ms": 4}, name
 
     def test_long_conditions_stay_within_the_picture(self, killed: Run) -> None:
         run = replace(
@@ -297,7 +489,7 @@ class TestPictures:
         )
         axes = analysis.plot_rate(run)
         axes.figure.canvas.draw()
-        (title,) = [text for text in axes.findobj(Text) if text.get_text() == axes.get_title(loc="left")]
+        (title,) = [text for text in axes.figure.findobj(Text) if "a" * 60 in text.get_text()]
         assert title.get_window_extent().x1 <= axes.figure.bbox.width
 
     def test_a_member_that_is_cut_off_is_behind_and_the_line_of_a_dead_one_breaks(self) -> None:
@@ -330,21 +522,19 @@ class TestPictures:
         assert {900, 3} <= set(drawn)
 
     def test_the_last_window_is_seen_and_the_only_one_too(self) -> None:
-        (area,) = analysis.plot_rate(run_of([op(0.1, 5)], 1)).collections
-        assert area.get_datalim(area.axes.transData).width == pytest.approx(1)
+        (line,) = analysis.plot_rate(run_of([op(0.1, 500)], 1)).get_lines()
+        assert points_of(line) == [(0.1, 2), (0.6, 2)]
 
     def test_a_window_between_silent_ones_is_seen(self) -> None:
-        slow = [op(0.1 + at / 100, 1) for at in range(20)] + [op(5 + at / 100, 4000) for at in range(20)]
-        lines = analysis.plot_percentiles(run_of(slow)).get_lines()
-        assert all(line.get_marker() == "." for line in lines)
+        ops = [op(0, 1), op(2.5, 7), op(4.999, 1)]
+        (line,) = analysis.plot_percentiles(run_of(ops)).get_lines()
+        assert [x for x, ms in points_of(line) if ms == 7] == [2, 3]
 
     def test_a_term_that_began_before_the_run_is_named_within_the_picture(self) -> None:
         events = [event(-90, 0, "role", role="candidate", term=2), event(-80, 0, "role", role="leader", term=2)]
         axes = analysis.plot_members(run_of([], events=events))
         assert [(text.get_text(), text.get_position()[0]) for text in axes.texts] == [("term 2", 5)]
-        legend = axes.get_legend()
-        assert legend is not None
-        assert [text.get_text() for text in legend.get_texts()] == ["leader"]
+        assert legend_of(axes) == ["leader"]
 
     def test_a_run_draws_and_describes_itself(self, killed: Run) -> None:
         killed.plot().canvas.draw()
@@ -359,23 +549,23 @@ class TestTheCommandLine:
         path = tmp_path / "page.html"
         analysis.write_report(killed, analysis.check_run(killed), path)
         page = path.read_text()
-        assert "The longest time without an answer to writes or to reads was 2.0" in page
+        assert "The longest gap in the answers to writes or reads was 2,005 ms" in page
         assert "http" not in page.replace("http-equiv", "")
-        assert page.count("<img") == 4
+        assert page.count("<img") == 5
         assert len(page) < 5_000_000
         json.dumps(page)
 
     def test_the_longest_silence_is_said_without_a_fault_too(self, tmp_path: Path) -> None:
         answered = [op(at / 10, 100) for at in range(30)]
         for ops, faults, said in (
-            ([*answered, op(3, 2500)], [], "answer to writes or to reads was 2.50 s, until 5.5 s."),
+            ([*answered, op(3, 2500)], [], "reads was 2,500 ms, until 5.5 s."),
             (
                 [*answered, op(3, 2500), op(6, 10)],
                 [fault(5.8)],
-                "answer to writes or to reads was 2.50 s, until 5.5 s.",
+                "reads was 2,500 ms, until 5.5 s.",
             ),
-            ([*answered, op(3, 2500, "unknown")], [], "answer to writes or to reads was 7.00 s, until the run ended."),
-            ([op(1, 5, name="get")], [], "answer to writes or to reads was 0.01 s"),
+            ([*answered, op(3, 2500, "unknown")], [], "reads was 7,000 ms, until the run ended."),
+            ([op(1, 5, name="get")], [], "reads was 5 ms"),
         ):
             run = run_of(ops, faults=faults)
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
@@ -405,11 +595,11 @@ class TestTheCommandLine:
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
             page = (tmp_path / "page.html").read_text()
             assert ("No client read a key" in page) == is_told
-            assert ("Nothing was lost of what they read again" in page) != is_told
+            assert ("Nothing was lost of what clients read again" in page) != is_told
 
     def test_a_silence_long_after_a_fault_is_not_said_to_follow_it_at_once(self, tmp_path: Path) -> None:
         answered = [op(at / 10, 100) for at in range(60)]
-        for at_s, said in ((3, "2.50 s, 3.0 s after the kill of member 1 at 3.0 s"), (6, "2.50 s, after the kill")):
+        for at_s, said in ((3, "2,500 ms, 3.0 s after “kill member 1” at 3.0 s"), (6, "2,500 ms, after “kill")):
             run = run_of([*answered, op(6, 2500)], faults=[fault(at_s)])
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
             assert said in (tmp_path / "page.html").read_text()
@@ -417,8 +607,8 @@ class TestTheCommandLine:
     def test_conditions_are_told_as_people_read_them(self, killed: Run, tmp_path: Path) -> None:
         analysis.write_report(killed, analysis.check_run(killed), tmp_path / "page.html")
         told = (tmp_path / "page.html").read_text().split("<h2>Conditions</h2>")[1]
-        assert "<td>10.0 s</td>" in told
-        assert "<td>1970-01-01 00:00:00 UTC</td>" in told
+        assert ">10.0 s</td>" in told
+        assert ">1970-01-01 00:00:00 UTC</td>" in told
         assert "_ns<" not in told
 
     def test_moments_are_told_to_the_millisecond(self, tmp_path: Path) -> None:

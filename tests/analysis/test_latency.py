@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.analysis import frame_from_rows, summary
+from raft_actors.analysis import frame_from_rows, phases, rate, summary
 from raft_actors.analysis.metrics import quantiles_by
 
 MS = 1_000_000
@@ -105,6 +105,56 @@ class TestSummary:
     def test_a_column_that_is_not_there_is_refused(self, by: list[str]) -> None:
         with pytest.raises(ValueError, match="column"):
             summary(frame_from_rows("ops", [op(1)]), by=by)
+
+
+def stretch(begin_ms: int, end_ms: int, **columns: Any) -> list[Any]:
+    """A hundred operations a second, one after the other."""
+    return [op(at, invoke_ms=at, latency_ms=10) | columns for at in range(begin_ms, end_ms, 10)]
+
+
+class TestTheRateOfSeveralStretches:
+    def test_a_phase_that_comes_back(self) -> None:
+        ops = frame_from_rows("ops", stretch(0, 9000))
+        faults = [
+            {"fault_id": at, "kind": "pause", "t_start": at * MS, "t_end": (at + 200) * MS} for at in (2005, 6005)
+        ]
+        phase = phases(ops, frame_from_rows("faults", faults), after="500ms")
+        for by in (["phase"], ["phase", "op"]):
+            table = summary(ops.assign(phase=phase), by)
+            assert table["rate"].tolist() == pytest.approx([100, 100, 100])
+            assert table["active_s"].sum() == pytest.approx(9)
+
+    def test_a_leader_that_comes_back(self) -> None:
+        rows = [*stretch(0, 500, leader=0), *stretch(500, 1000, leader=1), *stretch(1000, 1500, leader=0)]
+        failed = op(1, status="unknown", invoke_ms=205)
+        table = summary(frame_from_rows("ops", [*rows, failed]), "leader")
+        assert table["rate"].tolist() == pytest.approx([100, 100, 0])
+
+    def test_operations_that_pause_or_were_filtered_out(self) -> None:
+        ops = frame_from_rows("ops", [*stretch(0, 1000), *stretch(1000, 5000, op="get"), *stretch(5000, 6000)])
+        assert summary(ops)["rate"].tolist() == pytest.approx([100, 100])
+        assert only_row(summary(ops[ops["op"] == "put"]))["rate"] == pytest.approx(100)
+
+    def test_runs_in_one_frame_have_each_their_time(self) -> None:
+        ops = frame_from_rows("ops", stretch(0, 1000))
+        both = pd.concat([ops.assign(run="one"), ops.assign(run="other")])
+        assert only_row(summary(both))["rate"] == pytest.approx(100)
+
+    def test_operations_that_take_turns_share_their_time(self) -> None:
+        rows = [row | {"op": ("get", "put")[number % 2]} for number, row in enumerate(stretch(0, 10_000))]
+        assert summary(frame_from_rows("ops", rows))["rate"].tolist() == pytest.approx([50, 50], rel=0.01)
+
+    def test_an_outage_is_no_pause_of_those_that_wait_behind_another_operation(self) -> None:
+        rows = [*stretch(0, 1000), op(1, "get", invoke_ms=1000, latency_ms=2000), *stretch(3000, 4000)]
+        assert summary(frame_from_rows("ops", rows))["rate"].tolist()[1] == pytest.approx(50)
+
+    def test_rare_operations_have_no_pauses_and_a_single_one_has_no_rate(self) -> None:
+        rows = [op(at, invoke_ms=2000 * at) for at in range(100)] + [op(1, "scan")]
+        rare, single = summary(frame_from_rows("ops", rows))["rate"]
+        assert (rare, pd.isna(single)) == (pytest.approx(0.5, rel=0.02), True)
+
+    def test_a_window_that_the_run_fills_in_part_has_the_same_rate(self) -> None:
+        assert rate(frame_from_rows("ops", stretch(700, 2200)))["ok"].tolist() == pytest.approx([100, 100, 100])
 
 
 @settings(max_examples=25)

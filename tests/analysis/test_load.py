@@ -56,7 +56,7 @@ def assert_dtypes(run: Run) -> None:
         assert list(loaded.columns) == list(frame.column_names)
         for column in frame.columns:
             expected = "string" if column.kind is ColumnType.DETAILS else column.kind.value
-            assert str(loaded[column.name].dtype) == expected, (name, column.name)
+            assert str(loaded[column.name].dtype) == ("Int64" if column.is_member else expected), (name, column.name)
         assert str(loaded["time"].dtype) == "datetime64[ns, UTC]"
 
 
@@ -71,7 +71,7 @@ class TestARunRoundTrips:
         assert run.ops["key"].isna().tolist() == [False, False, True]
         assert run.ops["key"][1] == "é\n"
         assert run.ops["t_return"].isna().tolist() == [False, False, True]
-        assert run.ops["leader"][0] == run.events["member"][0] == run.rpcs["src"][0] == "0"
+        assert run.ops["leader"][0] == run.events["member"][0] == run.rpcs["src"][0] == 0
 
     def test_latency_is_computed_where_a_row_leaves_it_out(self, tmp_path: Path) -> None:
         latency_ms = load_run(write(tmp_path / "run")).ops["latency_ms"]
@@ -147,7 +147,7 @@ class TestOnlySomeColumns:
         path = write(tmp_path / "run")
         assert not parquet or close_run(path)
         some, whole = load_run(path, ops=["key"]), load_run(path)
-        always = ["t_intended", "t_invoke", "t_return", "latency_ms", "time"]
+        always = ["t_intended", "t_invoke", "t_return", "latency_ms", "term", "consistency", "time"]
         assert list(some.ops.columns) == ["client", "op", "key", "status", *always]
         assert some.ops.astype({"client": str}).equals(whole.ops[some.ops.columns].astype({"client": str}))
         assert some.meta == whole.meta

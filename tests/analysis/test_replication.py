@@ -41,8 +41,8 @@ class TestElections:
         assert found["candidates"].tolist() == [2, 1]
         assert found["t_start"].tolist() == [10 * MS, 200 * MS]
         assert found["leader"].isna().tolist() == [True, False]
-        assert found["leader"][1] == "1"
-        assert found["elect_ms"][1] == 5.0
+        assert found["leader"][1] == 1
+        assert found["campaign_ms"][1] == 5.0
 
     def test_a_member_that_was_cut_off_and_asked_for_the_term_long_before_delays_nothing(self) -> None:
         rows = [
@@ -54,12 +54,12 @@ class TestElections:
             role(9010, 1, "leader", 2),
         ]
         (found,) = analysis.elections(frame_from_rows("events", rows)).to_dict("records")
-        assert (found["t_start"], found["elect_ms"], found["candidates"]) == (9000 * MS, 10, 3)
+        assert (found["t_start"], found["campaign_ms"], found["candidates"]) == (9000 * MS, 10, 3)
 
     def test_what_is_closer_than_the_clocks_agree_is_not_known(self) -> None:
         events = frame_from_rows("events", [role(10, 1, "candidate", 1), role(30, 1, "leader", 1)])
-        assert analysis.elections(events, clock_bound_ns=10 * MS)["elect_ms"].tolist() == [20]
-        assert analysis.elections(events, clock_bound_ns=11 * MS)["elect_ms"].isna().all()
+        assert analysis.elections(events, clock_bound_ns=10 * MS)["campaign_ms"].tolist() == [20]
+        assert analysis.elections(events, clock_bound_ns=11 * MS)["campaign_ms"].isna().all()
 
     def test_without_any_there_are_no_rows(self) -> None:
         assert analysis.elections(frame_from_rows("events", [])).empty
@@ -72,7 +72,7 @@ def test_a_member_is_behind_by_what_others_knew_by_then() -> None:
     ]
     lag = analysis.replication_lag(frame_from_rows("samples", [*rows, {"time": 6000 * MS, "member": 2}]))
     assert lag["behind_entries"].tolist() == [0, 3, 0, 0, 0]
-    assert lag["member"].tolist() == ["0", "1", "2", "1", "0"]
+    assert lag["member"].tolist() == [0, 1, 2, 1, 0]
 
 
 @pytest.mark.parametrize("leader", [0, 1, 2])
@@ -85,7 +85,7 @@ def test_a_follower_is_as_far_behind_whatever_number_its_leader_has(leader: int)
     ]
     lag = analysis.replication_lag(frame_from_rows("samples", samples))
     assert {member: set(rows["behind_entries"]) for member, rows in lag.groupby("member", observed=True)} == {
-        str(member): {0 if member == leader else 300} for member in range(3)
+        member: {0 if member == leader else 300} for member in range(3)
     }
 
 
@@ -97,7 +97,7 @@ class TestSeveralRunsInOneFrame:
         fast = frame_from_rows("events", [role(500, 1, "candidate", 1), role(505, 1, "leader", 1)])
         both = pd.concat([slow.assign(run="slow"), fast.assign(run="fast")])
         found = analysis.elections(both.sample(frac=1, random_state=1))
-        assert found[["run", "term", "elect_ms"]].to_numpy().tolist() == [["fast", 1, 5.0], ["slow", 1, 890.0]]
+        assert found[["run", "term", "campaign_ms"]].to_numpy().tolist() == [["fast", 1, 5.0], ["slow", 1, 890.0]]
 
     def test_lag(self) -> None:
         rows = [{"time": time, "member": time % 2, "commit_index": time // 2 * 5} for time in range(20)]
@@ -153,12 +153,29 @@ class TestFramesFitTogether:
             for member in (10, 2):
                 writer.record("samples", {"member": member, "time": 5, "log_bytes": member})
             writer.record("rpcs", call(src="c", dst=2))
+            writer.record("rpcs", call())
+            for kind, target in (("kill", "2"), ("partition", "0|1,2")):
+                writer.record("faults", {"fault_id": kind, "kind": kind, "target": target, "t_start": 15})
         return analysis.load_run(tmp_path / "run")
 
-    def test_members_and_clients_have_the_same_categories_in_all(self, run: analysis.Run) -> None:
-        assert list(run.ops["leader"].cat.categories) == ["2", "c", "10"]
-        names = run.ops["leader"], run.samples["member"], run.rpcs["src"], run.faults["target"]
-        assert len({column.dtype for column in names}) == 1
+    @pytest.mark.parametrize("as_parquet", [False, True])
+    def test_a_member_is_an_int_in_all(self, run: analysis.Run, as_parquet: bool, tmp_path: Path) -> None:
+        if as_parquet:
+            analysis.close_run(run.path)
+            assert pd.read_parquet(run.path / "ops.parquet")["leader"].tolist() == ["2"] * 3, "files keep their format"
+            run = analysis.load_run(run.path)
+        assert len(run.ops.query("leader == 2")) == 3
+        assert run.samples.query("member > 2")["member"].tolist() == [10]
+        assert (len(run.rpcs.query("src == 'c' and dst == 2")), len(run.rpcs.query("src == 0"))) == (1, 1)
+        assert run.faults.query("target == 2")["kind"].tolist() == ["kill"]
+        assert analysis.unavailability(run)["target"].tolist() == [2, "0|1,2"]
+        run.ops.to_parquet(tmp_path / "mine.parquet")
+
+    def test_a_member_that_was_recorded_by_a_name_keeps_it(self) -> None:
+        rows = [{"time": 1, "member": member} for member in ("n1", 2)]
+        assert frame_from_rows("samples", rows)["member"].tolist() == ["n1", 2]
+
+    def test_they_merge_by_member(self, run: analysis.Run) -> None:
         merged = pd.merge_asof(run.ops, run.samples, on="time", left_by="leader", right_by="member")
         assert merged["log_bytes"].tolist() == [2, 2, 2]
 
@@ -166,6 +183,6 @@ class TestFramesFitTogether:
         both = analysis.concat({"before": run, "after": run})
         assert both.groupby("run", observed=True).size().to_dict() == {"before": 3, "after": 3}
         assert both.dtypes.drop("run").equals(run.ops.dtypes)
-        assert analysis.concat({"a": run}, "rpcs")["src"].tolist() == ["c"]
+        assert analysis.concat({"a": run}, "rpcs")["src"].tolist() == ["c", 0]
         with pytest.raises(ValueError, match="at least one run"):
             analysis.concat({})

@@ -275,7 +275,7 @@ BANS = (
             "raft_actors/faults/__init__.py",
             "kv/__init__.py",
             "analysis/__init__.py",
-            "analysis/load.py",  # Run.plot: who reads runs without drawing them needs no matplotlib
+            "analysis/run.py",  # Run.plot: who reads runs without drawing them needs no matplotlib
         ),
     ),
 )

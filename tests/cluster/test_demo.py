@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from raft_actors import analysis
+from raft_actors.analysis.wording import number
 from raft_actors.kv.app.demo import demo
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -37,7 +38,7 @@ def test_a_killed_leader_and_a_restart_of_all_lose_nothing(
     assert set(run.ops["op"]) == {"put_many", "get", "put", "append"}
     assert list(run.faults["kind"]) == ["kill"]
     (kill,) = run.faults.to_dict("records")
-    gaps = analysis.leader_gaps(run.ops, run.events, t_end=run.meta["t_end"])
+    gaps = analysis.leader_gaps(run)
     (change,) = gaps[gaps["t_leader"] > kill["t_start"]].to_dict("records")
     assert change["leader_before"] == kill["target"]
     events = run.events[(run.events["member"] == kill["target"]) & (run.events["kind"] == "state")]
@@ -45,3 +46,8 @@ def test_a_killed_leader_and_a_restart_of_all_lose_nothing(
     assert not came_back.empty
     assert change["leader_after"] != kill["target"] or came_back["t_event"].min() < change["t_leader"]
     assert change["recovered"]
+    (cost,) = analysis.unavailability(run).to_dict("records")
+    assert f"kill peer {kill['target']} at {kill['t_start'] / 1e9:.1f} s" in output
+    assert f"elected {number(cost['elect_ms'])} ms later" in output
+    assert f"had no answer, was {number(change['gap_ms'])} ms" in output
+    assert "after the kill" not in output, "what a status poll sees is no measure of the fail-over"

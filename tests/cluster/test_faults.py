@@ -388,7 +388,7 @@ class TestWhatIsWritten:
         (directory,) = (tmp_path / "runs").iterdir()
         run = load_run(directory)
         assert [*run.faults.kind] == ["isolate", "pause"]
-        assert [*run.faults.target] == ["0", "1"]
+        assert [*run.faults.target] == [0, 1]
         assert (run.faults.t_end >= run.faults.t_start).all()
         assert run.faults.params.str.contains('"took_effect": true').all()
 

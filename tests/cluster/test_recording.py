@@ -108,10 +108,10 @@ class TestARun:
         assert list(run.ops[run.ops["status"] != "ok"]["error"]) == ["VersionMismatch"]
         assert (run.ops["latency_ms"] > 0).all()
         assert (run.ops["t_return"] >= run.ops["t_invoke"]).all()
-        assert set(run.ops["leader"]) == {"0"}
+        assert set(run.ops["leader"]) == {0}
         assert run.ops["op_id"].is_unique
         assert "leader" in set(run.events["kind"])
-        assert set(run.events["member"]) == {"0"}
+        assert set(run.events["member"]) == {0}
         assert len(run.samples) > 0
         assert actors_of(group_name) == []
 

@@ -21,7 +21,7 @@ MS = 1_000_000
 
 def line(column: Column) -> str:
     """A column as the document's tables have it."""
-    kind = column.kind.value + (f", {column.unit}" if column.unit else "")
+    kind = ("Int64" if column.is_member else column.kind.value) + (f", {column.unit}" if column.unit else "")
     values = f" ({', '.join(column.values)})" if column.values else ""
     return f"| `{column.name}` | {kind} | {column.meaning.replace(' (schema.py)', '')}{values} |"
 

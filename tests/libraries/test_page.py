@@ -19,6 +19,7 @@ from raft_actors.recording.writer import RunFacts, RunWriter
 BROWSER: Final = shutil.which("chromium") or shutil.which("google-chrome")
 pytestmark = pytest.mark.skipif(BROWSER is None, reason="apt-get install chromium")
 MS: Final = 1_000_000
+S: Final = 1000 * MS
 
 LOOK: Final = """<script>
 const table = [...document.querySelectorAll("table")].find(each => each.textContent.includes("p99_ms"));
@@ -30,6 +31,7 @@ said.push([...document.images].every(each => each.naturalWidth > 500 && each.cli
 for (let click = 0; click < 2; click += 1) { button.click(); said.push(counts()); }
 said.push(getComputedStyle(document.body).backgroundColor, performance.getEntriesByType("resource").filter(
   each => !each.name.startsWith("data:")).length);
+said.push([...document.querySelectorAll("table")].every(each => each.offsetWidth <= each.parentNode.clientWidth));
 document.body.replaceChildren("SAID " + said.join("|") + " END");
 </script>"""
 """What a reader would do and see, written into the page."""
@@ -51,6 +53,12 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Path:
             }
             found = {"found": False} if name == "get" else {"version": number + 1}
             writer.record("ops", row | found | {"t_invoke": number * 9 * MS, "t_return": (number * 9 + 2) * MS})
+        for number, target in enumerate(["1", "0,1,client-one,client-two|2,3,4,client-three,client-four"]):
+            times = {"t_start": (1_000_000 + number) * MS, "t_end": 2_000_000 * MS}
+            writer.record("faults", {"fault_id": f"f{number}", "kind": "partition", "target": target} | times)
+            writer.record(
+                "events", {"time": number * S, "member": number, "kind": "leader", "details": {"term": number}}
+            )
     run = analysis.load_run(directory)
     path = directory / "page.html"
     analysis.write_report(run, analysis.check_run(run), path)
@@ -58,7 +66,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-@pytest.mark.parametrize("size", ["1280,900", "390,800"], ids=["desktop", "phone"])
+@pytest.mark.parametrize("size", ["1200,900", "390,800"], ids=["desktop", "phone"])
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 def test_in_a_browser(page: Path, size: str, dark: bool, tmp_path: Path) -> None:
     assert BROWSER is not None
@@ -75,8 +83,9 @@ def test_in_a_browser(page: Path, size: str, dark: bool, tmp_path: Path) -> None
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
     found = re.search(r"SAID (.*) END", done.stdout)
     assert found, done.stderr[-2000:]
-    fits, drawn, up, down, background, asked = found[1].split("|")
+    fits, drawn, up, down, background, asked, are_tables_whole = found[1].split("|")
     assert (fits, drawn, asked) == ("true", "true", "0")
+    assert are_tables_whole == "true" or size == "390,800", "only on a phone does a table scroll"
     assert (up, down) == ("100 200", "200 100")
     assert background == ("rgb(22, 22, 22)" if dark else "rgb(255, 255, 255)")
     assert "CONSOLE" not in done.stderr

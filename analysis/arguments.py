@@ -1,0 +1,58 @@
+"""What the public functions accept: a run, or the frame of it that they need. Anything else is refused in a sentence.
+
+Never:  files (load.py), numbers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pandas as pd
+
+from raft_actors.analysis.run import Run
+from raft_actors.recording.schema import FRAMES
+
+
+def frame_of(source: object, name: str, *columns: str) -> pd.DataFrame:
+    """Returns the frame `name` of a run, or `source` itself if it is a frame.
+
+    Raises TypeError if `source` is neither, ValueError if the frame lacks one of `columns`."""
+    frame = getattr(source, name) if isinstance(source, Run) else source
+    if not isinstance(frame, pd.DataFrame):
+        raise TypeError(f"pass a run, as `analysis.load_run(path)` returns it, or `run.{name}`, not {_kind(source)}")
+    if missing := [column for column in columns if column not in frame]:
+        raise ValueError(f"pass a run or `run.{name}` with the columns {missing}, which {_kind(frame)} lacks")
+    return frame
+
+
+def require_run(source: object) -> Run:
+    """Returns `source`. Raises TypeError if it is not a run."""
+    if not isinstance(source, Run):
+        raise TypeError(f"pass the whole run, as `analysis.load_run(path)` returns it, not {_kind(source)}")
+    return source
+
+
+def clock_bound(source: object, *frames: str) -> int:
+    """Returns by how many ns the clocks of these frames may be off together; 0 unless `source` is a run."""
+    bounds = source.meta.get("clock_bounds_ns", {}) if isinstance(source, Run) else {}
+    return sum(bounds.get(name, 0) for name in frames)
+
+
+def columns_of(frame: pd.DataFrame, by: str | Sequence[str], name: str) -> list[str]:
+    """One column or several, as a list. Raises ValueError for one that the frame does not have."""
+    columns = [by] if isinstance(by, str) else list(by)
+    if missing := [column for column in columns if column not in frame.columns]:
+        raise ValueError(f"{name} has no columns {missing}; it has {list(frame.columns)}")
+    return columns
+
+
+def refuse_several_runs(*frames: pd.DataFrame) -> None:
+    """Raises ValueError if a frame mixes several runs, whose times cannot be compared."""
+    if any("run" in frame and frame["run"].nunique() > 1 for frame in frames):
+        raise ValueError("these rows come from several runs, and each run has its own clock: pass the rows of one run")
+
+
+def _kind(source: object) -> str:
+    if not isinstance(source, pd.DataFrame):
+        return "None" if source is None else f"a value of type {type(source).__name__}"
+    return next((f"this frame of {name}" for name, frame in FRAMES.items() if frame.clock in source), "this frame")

@@ -1,0 +1,120 @@
+"""A loaded run: five frames, and what is known of it.
+
+Never:  files (load.py), what the numbers say (metrics.py).
+"""
+
+from __future__ import annotations
+
+import html
+import json
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import pandas as pd
+
+from raft_actors.recording.schema import FRAMES, RUN_FORMAT
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+GAPS: Final = {
+    "dropped": "rows of {} were dropped when they were recorded",
+    "malformed": "rows of {} were malformed when they were recorded",
+    "lines_unreadable": "lines of {} cannot be read and are left out",
+}
+"""Counts in meta.json by frame, and what they count."""
+REPR_VALUES_MAX: Final = 6
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class Run:
+    """One run: its frames, with the columns and dtypes of the schema, empty ones included, and what is known of it.
+
+    Each frame is sorted by its own time column (ops by `t_invoke`), regardless of the order of writing, and indexed 0
+    to n - 1, so `rolling`, `diff`, `shift` and line plots work directly."""
+
+    path: Path
+    ops: pd.DataFrame
+    rpcs: pd.DataFrame
+    events: pd.DataFrame
+    faults: pd.DataFrame
+    samples: pd.DataFrame
+    meta: dict[str, Any]
+    """meta.json, and `complete` (closed, and every row written is here), `lines_unreadable` (by frame)."""
+
+    def __repr__(self) -> str:
+        """Summarises the run, with a line for each frame."""
+        lines = [f"  .{name:8}{count:>10,} rows   {most}" for name, count, most in self._contents()]
+        end = "  run.plot() draws it, analysis.summary(run) counts and times it>"
+        return "\n".join([f"<Run {self._headline()}", *lines, end])
+
+    def _repr_html_(self) -> str:
+        """The content as a table, for notebooks."""
+        table = pd.DataFrame(self._contents(), columns=["frame", "rows", "most of them"])
+        shown = table.to_html(index=False, border=0, justify="left", formatters={"rows": "{:,}".format})
+        return f"<p>{html.escape(self._headline())}</p>\n{shown}"
+
+    def _headline(self) -> str:
+        end = self.meta.get("t_end")
+        lasted = "cut off, or still being written" if end is None else f"{end / 1e9:,.1f} s"
+        return f"{self.meta.get('name', self.path.name)}: {self.meta.get('cluster_size', '?')} members, {lasted}"
+
+    def _contents(self) -> Iterator[tuple[str, int, str]]:
+        """Name of each frame, how many rows it has, and of which kinds."""
+        for name, of in {
+            "ops": "status",
+            "events": "kind",
+            "faults": "kind",
+            "samples": "member",
+            "rpcs": "method",
+        }.items():
+            counts = getattr(self, name)[of].value_counts()
+            most = ", ".join(f"{value} {count:,}" for value, count in counts[counts > 0].head(REPR_VALUES_MAX).items())
+            yield name, int(counts.sum()), most
+
+    def plot(self) -> Figure:
+        """Returns the figure of `analysis.overview`. Imports matplotlib only when called."""
+        figure: Figure = import_module("raft_actors.analysis.figures").overview(self)
+        return figure
+
+    @property
+    def gaps(self) -> list[str]:
+        """The reasons why the run is incomplete or void, a sentence each; empty if there are none."""
+        return [*gaps_of(self, FRAMES), *void(self)]
+
+    @property
+    def ineffective(self) -> list[str]:
+        """Ids of faults that certainly did nothing: a run with one of them shows nothing, it is void."""
+        name = "bit" if self.meta.get("format", RUN_FORMAT) < 8 else "took_effect"
+        took_effect = entry(self.faults["params"], name)
+        return [
+            str(fault_id) for fault_id, each in zip(self.faults["fault_id"], took_effect, strict=True) if each is False
+        ]
+
+
+def gaps_of(run: Run, names: Iterable[str]) -> Iterator[str]:
+    """Why rows of these frames may be missing."""
+    if not run.meta["closed"]:
+        yield "the run was cut off or is still being written: rows may be missing"
+    for name in names:
+        written, here = run.meta.get("rows", {}).get(name, 0), len(getattr(run, name))
+        if run.meta["closed"] and written != here:
+            yield f"{written} rows of {name} were written, {here} are here"
+        for kind, said in GAPS.items():
+            if count := run.meta.get(kind, {}).get(name):
+                yield f"{count} {said.format(name)}"
+
+
+def void(run: Run) -> Iterator[str]:
+    """Why the run shows nothing, if a fault did nothing."""
+    if run.ineffective:
+        yield f"the run is void: faults that did nothing: {', '.join(run.ineffective)}"
+
+
+def entry(texts: pd.Series[Any], name: str) -> pd.Series[Any]:
+    """One entry of a column of type json, row by row; None where it is not given."""
+    found = [None if pd.isna(text) else json.loads(text).get(name) for text in texts]
+    return pd.Series(found, index=texts.index, dtype=object)
