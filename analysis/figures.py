@@ -68,6 +68,8 @@ LAYERS: Final = 8
 """The points of the operations are drawn in this many turns, so that the last operation does not cover the others."""
 LINE_CHARACTERS: Final = 160
 """Characters in a line of a run's conditions: more are cut off at the picture's edge."""
+LAG_AXIS_MIN: Final = 20
+"""Entries that the axis of the lag spans at least: a busy store is always a few behind, which is no finding."""
 LEGEND_ROWS_MAX: Final = 12
 TERM_WIDTH: Final = 0.06
 """Minimum width of a term that gets a label, as a fraction of the picture's width."""
@@ -229,6 +231,8 @@ def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
     """How many committed entries each member did not know yet. A member that is down or paused has no line."""
     axes = _axes(ax, run)
     named = _member_lines(axes, run, replication_lag(run), "behind_entries")
+    low, high = axes.get_ylim()
+    axes.set_ylim(low * max(1, LAG_AXIS_MIN / high), max(high, LAG_AXIS_MIN))
     axes.yaxis.set_major_locator(MaxNLocator(integer=True, nbins=6))
     axes.set_ylabel("entries behind")
     return _over_time(axes, run, "How far members were behind", named=named)

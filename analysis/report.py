@@ -48,7 +48,8 @@ TIMELINES_MAX: Final = 3
 """Maximum number of timelines of illegal keys."""
 ROWS_MAX: Final = 500
 """Maximum rows of a table."""
-HEAD_CHARACTERS: Final = 9
+HEAD_CHARACTERS: Final = 8
+"""A longer name of a column may break."""
 WORD_CHARACTERS: Final = 18
 """A longer text in a table may break anywhere."""
 AT_ONCE_S: Final = 0.1
@@ -94,7 +95,7 @@ img { width: 100%; min-width: 44rem; height: auto; background: #ffffff; border-r
 img.as-drawn { width: auto; min-width: 0; max-width: none; }
 .note { color: var(--soft); margin: 0 0 .5rem; font-size: .85rem; } .wide { overflow-x: auto; }
 table { border-collapse: collapse; font-size: .8rem; font-variant-numeric: tabular-nums; }
-th, td { padding: .25rem .45rem; border-bottom: 1px solid var(--line); text-align: right; vertical-align: bottom; }
+th, td { padding: .25rem .4rem; border-bottom: 1px solid var(--line); text-align: right; vertical-align: bottom; }
 .text { text-align: left; } td { white-space: nowrap; }
 td.long { white-space: normal; overflow-wrap: anywhere; min-width: 5rem; }
 th button { all: unset; cursor: pointer; font-weight: 600; }
@@ -246,9 +247,10 @@ def _longest_silence(run: Run, faults: pd.DataFrame) -> tuple[str, str]:
         return tone, f"{text}, until {'the run ended' if until is None else f'{until / 1e9:.1f} s'}."
     costly = earlier[earlier["gap_ms"] == longest["gap_ms"]]
     fault = costly.iloc[0] if len(costly) else earlier.iloc[-1]
-    late_s = ((longest["last_ok_before"] or 0) - fault["t_start"]) / 1e9  # an immediate effect, or a later one?
-    when = "after" if late_s < AT_ONCE_S else f"{late_s:.1f} s after"
-    return tone, f"{text}, {when} \u201c{fault['fault']}\u201d at {fault['t_start'] / 1e9:.1f} s."
+    began_s, fault_s = (longest["last_ok_before"] or 0) / 1e9, fault["t_start"] / 1e9
+    if began_s - fault_s < AT_ONCE_S:
+        return tone, f"{text}, after “{fault['fault']}” at {fault_s:.1f} s."
+    return tone, f"{text}, at {began_s:.1f} s: {began_s - fault_s:.1f} s after “{fault['fault']}”."
 
 
 def _lacks_operations(run: Run) -> bool:
@@ -285,7 +287,7 @@ def _table(title: str, frame: pd.DataFrame, note: str = "") -> str:
 
 def _head(name: str, is_number: bool) -> str:
     """A long name may break near its middle, where the table would be wider than the page otherwise."""
-    cut = name.find("_", len(name) // 2 - 2) + 1 if len(name) > HEAD_CHARACTERS else 0
+    cut = name.find("_", len(name) // 2 - 2, -2) + 1 if len(name) > HEAD_CHARACTERS else 0
     text = "<wbr>".join(html.escape(part) for part in (name[:cut], name[cut:]) if part)
     kind = "" if is_number else ' class="text"'
     return f"<th{kind}><button>{text}</button></th>"

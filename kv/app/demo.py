@@ -221,7 +221,7 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
             go_on(time.monotonic() + NEW_LEADER_S, killed.is_replaced)
             new = watch.wait_for(killed.is_replaced, "a new leader", timeout_s=0.0)
             # No duration: a status waits for the dead member. The run has the times, and they are printed at the end.
-            view.say(f"the status shows member {new.leader} as the new leader")
+            view.say(f"member {new.leader} leads (this display is late: the exact times follow at the end)")
             go_on(began_s + seconds)
         finally:
             for client in clients:

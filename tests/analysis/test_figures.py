@@ -374,6 +374,7 @@ class TestEverythingStandsWhereItHappened:
 
 
 class TestARunOrItsFrame:
+    TAKE_NO_RUN: Final = frozenset({"Run", "RunVerdict", "__version__", "load_run", "close_run", "frame_from_rows"})
     FRAMES_OF: Final = {
         **dict.fromkeys(("summary", "rate", "percentiles", "ecdf"), ("ops",)),
         **dict.fromkeys(("rpc_latency", "batch_sizes"), ("rpcs",)),
@@ -390,11 +391,9 @@ class TestARunOrItsFrame:
         with pytest.raises(ValueError, match=f"pass a run or `run.{self.FRAMES_OF[name][0]}`.*frame of faults"):
             function(killed.faults, *[killed.faults] * (len(self.FRAMES_OF[name]) - 1))
 
-    @pytest.mark.parametrize("name", sorted({*analysis.__all__} - {"load_run", "close_run", "frame_from_rows"}))
+    @pytest.mark.parametrize("name", sorted({*analysis.__all__} - TAKE_NO_RUN))
     def test_every_function_works_or_says_what_it_wants(self, name: str, killed: Run, tmp_path: Path) -> None:
         function = getattr(analysis, name)
-        if not inspect.isfunction(function):
-            return
         required = [each.name for each in inspect.signature(function).parameters.values() if each.default is each.empty]
         for given in (killed.ops, killed.rpcs, "runs/one", *([] if required[0] == "run" else [killed])):
             others = {"path": tmp_path / "out.png", "file": StringIO(), "name": "term"}
@@ -599,7 +598,7 @@ class TestTheCommandLine:
 
     def test_a_silence_long_after_a_fault_is_not_said_to_follow_it_at_once(self, tmp_path: Path) -> None:
         answered = [op(at / 10, 100) for at in range(60)]
-        for at_s, said in ((3, "2,500 ms, 3.0 s after “kill member 1” at 3.0 s"), (6, "2,500 ms, after “kill")):
+        for at_s, said in ((3, "2,500 ms, at 6.0 s: 3.0 s after “kill member 1”."), (6, "2,500 ms, after “kill")):
             run = run_of([*answered, op(6, 2500)], faults=[fault(at_s)])
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
             assert said in (tmp_path / "page.html").read_text()

@@ -53,7 +53,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Path:
             }
             found = {"found": False} if name == "get" else {"version": number + 1}
             writer.record("ops", row | found | {"t_invoke": number * 9 * MS, "t_return": (number * 9 + 2) * MS})
-        for number, target in enumerate(["1", "0,1,client-one,client-two|2,3,4,client-three,client-four"]):
+        for number, target in enumerate(["11", "0,1,client-one,client-two|2,3,4,client-three,client-four"]):
             times = {"t_start": (1_000_000 + number) * MS, "t_end": 2_000_000 * MS}
             writer.record("faults", {"fault_id": f"f{number}", "kind": "partition", "target": target} | times)
             writer.record(
