@@ -1,4 +1,4 @@
-"""The README's pictures: of a store whose leader is killed, whose follower is cut off, and whose leader stands still.
+"""The README's pictures, of four faults: the leader's peer killed, a leader killed, a follower cut off, a pause.
 
 `make gallery` runs it. It starts a Ray of its own, takes a minute, and draws beside this file.
 """
@@ -30,18 +30,19 @@ def work(number: int, stopped: threading.Event) -> None:
 
 
 def hurt(inject: faults.Faults) -> None:
-    """Let it work for ten seconds, and again after each fault."""
-    time.sleep(10)
-    inject.kill(kv.status("gallery").leader)
-    time.sleep(10)
-    while any(member.state != "running" for member in kv.status("gallery").members):
-        time.sleep(1)  # else two of three would be missing next
+    """Let it work for eight seconds, and again after each fault."""
+    time.sleep(8)
+    for only in ("peer", None):
+        inject.kill(kv.status("gallery").leader, only=only)
+        time.sleep(8)
+        while any(member.state != "running" for member in kv.status("gallery").members):
+            time.sleep(1)  # else two of three would be missing next
     inject.isolate(next(member for member in range(3) if member != kv.status("gallery").leader))
     time.sleep(6)
     inject.heal()
-    time.sleep(10)
+    time.sleep(8)
     inject.pause(kv.status("gallery").leader, for_s=3)
-    time.sleep(10)
+    time.sleep(8)
     inject.check()
 
 
@@ -62,6 +63,8 @@ def main() -> None:
             kv.shutdown("gallery", delete_data=True)
         run = analysis.load_run(next(Path(directory).iterdir()))
     print(run)
+    print(analysis.unavailability(run)[["kind", "target", "gap_ms"]])
+    analysis.resources(run).savefig(HERE / "resources.png")
     run.plot().savefig(HERE / "run.png")
     for draw in (analysis.plot_percentiles, analysis.plot_lag, analysis.plot_tail):
         draw(run).figure.savefig(HERE / f"{draw.__name__.removeprefix('plot_')}.png")
