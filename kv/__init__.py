@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from raft_actors.kv.encoded import Encoded, ValueKind, Versioned
     from raft_actors.kv.errors import *
     from raft_actors.kv.errors import KVError
-    from raft_actors.kv.lease_commands import QueueItem, QueueState
     from raft_actors.kv.leases import AsyncLease, Lease
     from raft_actors.kv.locks import (
         AsyncBarrier,
@@ -40,6 +39,7 @@ if TYPE_CHECKING:
         Permit,
         Semaphore,
     )
+    from raft_actors.kv.queue_commands import QueueItem, QueueState
     from raft_actors.kv.queues import AsyncClaim, AsyncQueue, Claim, Queue
     from raft_actors.kv.requests import LeaseToken
     from raft_actors.kv.results import Committed, Holder, Place
@@ -155,7 +155,7 @@ _MODULES: Final = {
     "raft_actors.kv.config": ("Config", "Limits"),
     "raft_actors.kv.coordination": ("AsyncCounter", "AsyncRateLimiter", "Counter", "RateLimiter"),
     "raft_actors.kv.encoded": ("Encoded", "ValueKind", "Versioned"),
-    "raft_actors.kv.lease_commands": ("QueueItem", "QueueState"),
+    "raft_actors.kv.queue_commands": ("QueueItem", "QueueState"),
     "raft_actors.kv.requests": ("LeaseToken",),
     "raft_actors.kv.leases": ("AsyncLease", "Lease"),
     "raft_actors.kv.locks": (

@@ -34,15 +34,17 @@ from raft_actors.application.peer_protocol import Apply, ApplyAnswer, NotLeader
 from raft_actors.application.reads import settle
 from raft_actors.application.settings import HostLimits
 from raft_actors.client.operation import ClientSession, Request
+from raft_actors.clock import monotonic_ms
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
 from raft_actors.kv import commands, results
-from raft_actors.kv.change_log import HOLD_MS, Watched, Watchers
+from raft_actors.kv.change_log import Watched, Watchers
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Versioned
 from raft_actors.kv.machine import KVMachine
 from raft_actors.kv.requests import Requests
 from raft_actors.kv.values import opened
+from raft_actors.kv.watch_messages import HOLD_MS
 
 T = TypeVar("T")
 
@@ -99,9 +101,9 @@ class KVServer(ApplicationActor):
         """Returns the changes since the caller's position (change_log.py). Waits a few seconds at most for one."""
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[bytes] = loop.create_future()
-        self._watchers.watch(b"".join(data), _now_ms(), partial(settle, answer))
+        self._watchers.watch(b"".join(data), monotonic_ms(), partial(settle, answer))
         if not answer.done():
-            loop.call_later(HOLD_MS / 1000, lambda: self._watchers.expire(_now_ms()))
+            loop.call_later(HOLD_MS / 1000, lambda: self._watchers.expire(monotonic_ms()))
         return await answer
 
     def _watched(self) -> Watched:
@@ -191,10 +193,6 @@ class KVServer(ApplicationActor):
                 return OperationError(f"{me} does not know the outcome of the operation ({why})", outcome="unknown")
             case _:
                 return OperationError(f"{me} refused, nothing happened ({type(answer).__name__}): try again later")
-
-
-def _now_ms() -> int:
-    return time.monotonic_ns() // 1_000_000
 
 
 def _now_us() -> int:

@@ -1,6 +1,7 @@
 """A store's recent changes, which each server keeps for watchers, outside the replicated state.
 
-Never:  how users see a change, and how a gap is handled (watch.py).
+Never:  how users see a change, and how a gap is handled (watch.py); calls and answers as bytes
+        (watch_messages.py).
 
 Only a server that has applied up to a watcher's position may judge that position (schedule 29). A lagging server first
 catches up to a read index. A position that is still above its counter comes from another life of the store, and one
@@ -13,37 +14,22 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from enum import IntEnum
 from functools import partial
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
-from raft_actors.kv.encoded import Rope, pack_many, unpack_many
+from raft_actors.kv.encoded import Rope
+from raft_actors.kv.watch_messages import HOLD_MS, LINE, Kind, News, Refusal, WatchCall, decode_call, encode_answer
 
 CHANGES_MAX: Final = 100_000
 BYTES_MAX: Final = 16 * 1024 * 1024
 """Limit on the bytes of keys and new values in the changes that a server keeps."""
 ANSWER_BYTES_MAX: Final = 1024 * 1024
 """Size limit of an answer, not counting its last change. The remaining changes come with the next answer."""
-HOLD_MS: Final = 2_000
-"""Milliseconds that a server waits for a change before it answers that there was none."""
-
-
-LINE: Final = b"\xff"
-"""Prefix that marks a change as one to a line. It is invalid UTF-8, so no client's key starts with it."""
 
 
 def concerns(key: bytes, prefixes: tuple[bytes, ...]) -> bool:
     """Whether the key starts with one of the prefixes. The name of a line must match exactly."""
     return key in prefixes if key[:1] == LINE else key.startswith(prefixes)
-
-
-class Kind(IntEnum):
-    """What became of a key."""
-
-    PUT = 0
-    DELETED = 1
-    EXPIRED = 2
-    """The key's lease expired. The keys of a released lease count as `DELETED`."""
 
 
 class Changed(NamedTuple):
@@ -58,6 +44,11 @@ class Changed(NamedTuple):
     """None: the key is gone."""
     size_bytes: int
     """Bytes of the key, and of the part of the value that no older change of it holds."""
+
+    def as_sent(self) -> tuple[int, bytes, int, Kind, bytes | None]:
+        """Returns the change as `News` lists it. The value is joined only here, because most changes are never sent."""
+        value = None if self.stored is None else self.stored.join().parts[0]
+        return self.number, self.key, self.before, self.kind, value
 
 
 class ChangeLog:
@@ -99,79 +90,6 @@ class ChangeLog:
         return reversed(newer)
 
 
-# -- calls and answers -------------------------------------------------------------------------------------------------
-
-
-class WatchCall(NamedTuple):
-    """A request for the changes under some prefixes. A process has one such call in flight per store."""
-
-    process: bytes
-    """16 bytes; a second call of the same process ends the first."""
-    since: int | None
-    """The process has seen every change up to this number. None: it is starting, and asks for the current number."""
-    is_fresh: bool
-    """The answer has to hold everything that was acknowledged before the call."""
-    prefixes: tuple[bytes, ...]
-
-
-class News(NamedTuple):
-    """All matching changes up to the number `until`."""
-
-    until: int
-    changes: list[tuple[int, bytes, int, Kind, bytes | None]]
-    """Number, key, version before, kind, and encoded value of each."""
-    has_more: bool
-    """There were too many for one answer: ask again."""
-
-
-class Refusal(IntEnum):
-    """First byte of an answer that refuses the call. `News` starts with 0."""
-
-    GONE = 1
-    """This server no longer has the changes after `since`: start over."""
-    BUSY = 2
-    """Ask another member."""
-
-
-WatchAnswer: TypeAlias = News | Refusal
-
-
-def encode_call(call: WatchCall) -> bytes:
-    """The one argument of a server's `watch`."""
-    return pack_many((call.process, call.since, call.is_fresh, *call.prefixes))
-
-
-def decode_call(data: bytes) -> WatchCall:
-    """The reverse of `encode_call`. Raises ValueError."""
-    match unpack_many(data):
-        case [bytes(process), None | int() as since, bool(is_fresh), *prefixes] if len(process) == 16:
-            if prefixes and all(type(prefix) is bytes for prefix in prefixes):
-                return WatchCall(process, since, is_fresh, tuple(prefixes))
-    raise ValueError("not a valid watch request")
-
-
-def encode_news(until: int, changes: list[Changed], *, has_more: bool = False) -> bytes:
-    """Encodes `News`. Values are joined only here, because most changes are never sent."""
-    fields: list[int | bytes | None] = [until, has_more]
-    for number, key, before, kind, stored, _ in changes:
-        fields += (number, key, before, kind, None if stored is None else stored.join().parts[0])
-    return b"\0" + pack_many(fields)
-
-
-def decode_answer(data: bytes) -> WatchAnswer:
-    """Decodes the answer of a server's `watch`. Raises ValueError."""
-    if data[:1] != b"\0":
-        return Refusal(data[0] if data else 0)
-    match unpack_many(data[1:]):
-        case [int(until), bool(has_more), *fields] if len(fields) % 5 == 0:
-            pass
-        case _:
-            raise ValueError("no news")
-    rows = zip(*(fields[place::5] for place in range(5)), strict=True)
-    changes = [(number, key, before, Kind(kind), value) for number, key, before, kind, value in rows]
-    return News(until, changes, has_more)
-
-
 # -- waiting calls -----------------------------------------------------------------------------------------------------
 
 
@@ -203,7 +121,7 @@ class Watchers:
         """The waiting call of each process."""
         self._confirming_count = 0
         """Calls that wait for a majority."""
-        self._told = 0
+        self._matched = 0
         """Changes up to this number have been matched against the waiting calls."""
 
     def __len__(self) -> int:
@@ -214,27 +132,27 @@ class Watchers:
         try:
             call = decode_call(data)
         except ValueError:
-            reply(bytes((Refusal.BUSY,)))
+            reply(encode_answer(Refusal.BUSY))
             return
         before = self._waiting.pop(call.process, None)
         if before is not None:
-            before.reply(encode_news(before.call.since or 0, []))
+            before.reply(encode_answer(News(before.call.since or 0, [], False)))
         waiting = _Waiting(call, reply, now_ms + HOLD_MS)
         state = self._state()
         if len(self._waiting) + self._confirming_count >= self._calls_max:
-            reply(bytes((Refusal.BUSY,)))
+            reply(encode_answer(Refusal.BUSY))
         elif call.is_fresh or call.since is None or call.since > state.write_count:
             self._answer_confirmed(waiting)
         elif not self._answer(waiting, state, even_nothing=False):
-            self._told = max(self._told, call.since) if self._waiting else state.write_count
+            self._matched = max(self._matched, call.since) if self._waiting else state.write_count
             self._waiting[call.process] = waiting
 
     def applied(self) -> None:
         if not self._waiting:
             return
         state = self._state()
-        news = [change.key for change in state.changes.after(self._told)]
-        self._told = state.write_count
+        news = [change.key for change in state.changes.after(self._matched)]
+        self._matched = state.write_count
         if news:
             for process, waiting in list(self._waiting.items()):
                 prefixes = waiting.call.prefixes
@@ -258,13 +176,13 @@ class Watchers:
         if is_new:
             self._answer(waiting, self._state(), even_nothing=True)
         else:
-            waiting.reply(bytes((Refusal.BUSY,)))
+            waiting.reply(encode_answer(Refusal.BUSY))
 
     def _answer(self, waiting: _Waiting, state: Watched, *, even_nothing: bool) -> bool:
         """Replies if there are changes or a gap, and always with `even_nothing`. Returns whether it replied."""
         since = state.write_count if waiting.call.since is None else waiting.call.since
         if since > state.write_count or not state.changes.knows(since):
-            waiting.reply(bytes((Refusal.GONE,)))
+            waiting.reply(encode_answer(Refusal.GONE))
             return True
         changes: list[Changed] = []
         until, size_bytes, has_more = state.write_count, 0, False
@@ -276,6 +194,6 @@ class Watchers:
                 changes.append(change)
                 size_bytes += len(change.key) + (0 if change.stored is None else change.stored.size_bytes)
         if changes or even_nothing:
-            waiting.reply(encode_news(until, changes, has_more=has_more))
+            waiting.reply(encode_answer(News(until, [change.as_sent() for change in changes], has_more)))
             return True
         return False

@@ -68,7 +68,7 @@ class Opcode(IntEnum):
     """A query or a command. The command also confirms that a process waiting at a barrier is present."""
     PLACES = 20
     ACKNOWLEDGE = 21
-    TIDY = 22
+    PURGE = 22
     QUEUE = 23
     CLAIMED = 24
     UNCLAIM = 25

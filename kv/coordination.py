@@ -3,7 +3,7 @@
 Counters and rate limiters are one command each, so that any number of callers share them without a conflict.
 
 Never:  how the other primitives work (locks.py, queues.py, leases.py, watch.py), arithmetic and buckets (machine.py,
-        lease_machine.py).
+        rate_limits.py).
 """
 
 from __future__ import annotations

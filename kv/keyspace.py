@@ -10,9 +10,10 @@ from typing import Final
 from weakref import ReferenceType, ref
 
 from raft_actors.application.frozen import Frozen, SortedKeys
-from raft_actors.kv.change_log import LINE, Changed, ChangeLog, Kind, Watched
+from raft_actors.kv.change_log import Changed, ChangeLog, Watched
 from raft_actors.kv.encoded import ITEM, Rope
 from raft_actors.kv.lease_table import LeaseTable
+from raft_actors.kv.watch_messages import LINE, Kind
 
 NUMBER_MAX: Final = 2**53 - 1
 """Skips stop at this number: larger numbers are not exact as floats, which JavaScript and pandas use."""
@@ -120,7 +121,7 @@ class Keyspace:
             self._changes = ChangeLog(self.write_count)
         return Watched(self.write_count, self._changes)
 
-    def tell(self, line: bytes, last_in: int = 0) -> None:
+    def notify(self, line: bytes, last_in: int = 0) -> None:
         """Notifies the waiters of a line or queue. `last_in` is the line's last lease with a permit, so that the
         waiters after it need not ask for their position."""
         if self._changes is not None:

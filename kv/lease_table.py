@@ -148,7 +148,7 @@ class LeaseTable:
                 ended.append(lease_id)
             else:
                 self._count_from(lease_id, lease, now_ms)
-        self._tidy()
+        self._drop_stale_deadlines()
         return ended
 
     def _count_from(self, lease_id: int, lease: _Lease, now_ms: int) -> None:
@@ -158,7 +158,7 @@ class LeaseTable:
     def end(self, lease_id: int) -> EndedLease | None:
         """Forget the lease; None: it has ended already."""
         lease = self._leases.pop(lease_id, None)
-        self._tidy()
+        self._drop_stale_deadlines()
         if lease is None:
             return None
         if lease.line:
@@ -184,7 +184,7 @@ class LeaseTable:
             if (ended := self.end(lease_id)) is not None:
                 yield ended
 
-    def _tidy(self) -> None:
+    def _drop_stale_deadlines(self) -> None:
         """Pops stale deadlines off the heap, and rebuilds the heap when it is mostly stale."""
         while self._deadlines and not self._is_in_force(*self._deadlines[0]):
             heapq.heappop(self._deadlines)

@@ -14,16 +14,17 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final, TypeAlias, assert_never
 
 from raft_actors.application.packing import Malformed, pack_fields
-from raft_actors.kv import commands, results
+from raft_actors.kv import commands, lease_commands, queue_commands, results
 from raft_actors.kv.change_log import Watched
 from raft_actors.kv.commands import ConditionKind, EncodedCondition, Opcode, Scanned
 from raft_actors.kv.config import Limits, check_machine_version, decode_settings, encode_settings
-from raft_actors.kv.encoded import APPENDABLE, INT64_MAX, INT64_MIN, ITEM, Rope, ValueKind, int_in, int_value
+from raft_actors.kv.encoded import APPENDABLE, INT64_MAX, INT64_MIN, ITEM, Field, Rope, ValueKind, int_in, int_value
 from raft_actors.kv.errors import (
+    ClaimLost,
     CommandMalformed,
     CounterOverflow,
     NotANumber,
@@ -33,22 +34,39 @@ from raft_actors.kv.errors import (
     TypeMismatch,
     VersionMismatch,
 )
-from raft_actors.kv.lease_commands import decode_fenced
-from raft_actors.kv.lease_machine import LEASE_ANSWERS, LEASE_CHANGES, LeaseMachine, RateTable
-from raft_actors.kv.lease_table import LeaseTable
+from raft_actors.kv.keyspace import Keyspace
+from raft_actors.kv.lease_commands import PLACES_MAX
+from raft_actors.kv.lease_table import EndedLease, LeaseTable
+from raft_actors.kv.queue_commands import CLAIM_VALUE_BYTES_MAX, DROP_DEAD, RETRY_DEAD, TIDIED_MAX
+from raft_actors.kv.queue_table import QueueTable, is_dead, keys_of
+from raft_actors.kv.rate_limits import RateTable
 from raft_actors.kv.snapshot import SNAPSHOT_FORMAT, read_snapshot
+from raft_actors.kv.watch_messages import Kind
 
 ITEM_OVERHEAD_BYTES: Final = 32
 """Overhead of one key in an answer beyond key and value, rounded up; less than the room that Limits leaves for it."""
 
 
-class KVMachine(LeaseMachine):
-    """The replicated state: values by key, and the number of the newest write. Used by one thread at a time."""
+class KVMachine:
+    """The replicated state: a keyspace, and the tables of leases, queues and rate limiters.
+
+    `_DISPATCH`, below the class, names the method for each opcode. Such a method decodes its request, and returns the
+    encoded result or raises `StoreRefusal`. Used by one thread at a time.
+    """
 
     def __init__(self, limits: Limits) -> None:
         """Raises `VersionDiffers` if the limits name another machine version."""
         check_machine_version(limits.machine_version)
-        super().__init__(limits)
+        self.now_ms = 0
+        """The stamp of the entry that is applied."""
+        self._hold(limits, LeaseTable(), RateTable(), 0, {})
+
+    def _hold(
+        self, limits: Limits, leases: LeaseTable, rates: RateTable, write_count: int, values: dict[bytes, Rope]
+    ) -> None:
+        self._limits, self._leases, self._rates = limits, leases, rates
+        self._keys = Keyspace(leases, write_count, values)
+        self._queues = QueueTable(self._keys)
 
     @classmethod
     def from_settings(cls, settings: bytes) -> KVMachine:
@@ -69,15 +87,38 @@ class KVMachine(LeaseMachine):
         """Bytes of all keys and values, without Python's overhead."""
         return self._keys.size_bytes
 
+    @property
+    def next_due_ms(self) -> int | None:
+        """Log time of the next lease expiry, which needs a log entry (raft_actors/application/machine.py)."""
+        return self._leases.next_due_ms
+
     def __len__(self) -> int:
         """Number of keys, and of items in queues."""
         return len(self._keys.values)
+
+    def gauges(self) -> dict[str, int]:
+        """Returns counts for monitoring."""
+        waiting, claimed, dead = self._queues.totals()
+        return {
+            "keys": len(self._keys.values),
+            "leases": len(self._leases),
+            "locks": self._leases.lock_count,
+            "queued": waiting,
+            "claimed": claimed,
+            "dead_letters": dead,
+        }
 
     def watched(self) -> Watched:
         """Returns the state that a server answers watchers from. The first call starts the change log."""
         return self._keys.watched()
 
-    # -- commands ---------------------------------------------------------------------------------------------------
+    # -- entry points -------------------------------------------------------------------------------------------------
+
+    def begin_entry(self, index: int, stamp_ms: int) -> None:
+        """Starts the entry at `index`. Leases that are due by its stamp expire before its commands run."""
+        self.now_ms = stamp_ms
+        for ended in self._leases.end_due(stamp_ms):
+            self._clear(ended, Kind.EXPIRED)
 
     def apply(self, index: int, command: bytes) -> bytes:
         """Result of the next command (results.py). Never raises on what a client can send.
@@ -91,10 +132,20 @@ class KVMachine(LeaseMachine):
         answers = []
         for command in batch:
             try:
-                answers.append(_CHANGES.get(command[:1], _refuse)(self, command))
+                answers.append(_COMMANDS.get(command[:1], _refuse)(self, command))
             except StoreRefusal as refusal:
                 answers.append(results.encode_refusal(refusal))
         return answers
+
+    def query(self, request: bytes) -> bytes:
+        """Result of a get, scan or comparison of the present state (results.py). Never raises on what a client can
+        send."""
+        try:
+            return _QUERIES.get(request[:1], _refuse)(self, request)
+        except StoreRefusal as refusal:
+            return results.encode_refusal(refusal)
+
+    # -- keys: commands -----------------------------------------------------------------------------------------------
 
     def _put(self, command: bytes) -> bytes:
         key, value, if_version, lease_id = commands.decode_put(command)
@@ -200,15 +251,6 @@ class KVMachine(LeaseMachine):
         version = self._keys.write(key, int_value(before + amount), 0)
         return results.encode_added(version, 0 if stored is None else stored.version, before + amount)
 
-    def _fenced(self, command: bytes) -> bytes:
-        return _CHANGES.get((fenced := self._within_fence(command))[:1], _refuse)(self, fenced)
-
-    def _within_fence(self, command: bytes) -> bytes:
-        lease_id, fenced = decode_fenced(command)
-        if not self._leases.is_in(lease_id):
-            raise NotHeld.of()
-        return fenced
-
     def _skip(self, command: bytes) -> bytes:
         return results.encode_number(self._keys.skip(*commands.decode_skip(command)))
 
@@ -222,15 +264,7 @@ class KVMachine(LeaseMachine):
         if current != if_version:
             raise VersionMismatch.of(current=current, expected=if_version)
 
-    # -- queries ----------------------------------------------------------------------------------------------------
-
-    def query(self, request: bytes) -> bytes:
-        """Result of a get, scan or comparison of the present state (results.py). Never raises on what a client can
-        send."""
-        try:
-            return _ANSWERS.get(request[:1], _refuse)(self, request)
-        except StoreRefusal as refusal:
-            return results.encode_refusal(refusal)
+    # -- keys: queries ------------------------------------------------------------------------------------------------
 
     def _get(self, query: bytes) -> bytes:
         key = commands.decode_get(query)
@@ -238,9 +272,6 @@ class KVMachine(LeaseMachine):
         if stored is None:
             self._limits.check_key(key)
         return results.encode_found(stored)
-
-    def _fenced_query(self, query: bytes) -> bytes:
-        return _ANSWERS.get((fenced := self._within_fence(query))[:1], _refuse)(self, fenced)
 
     def _get_many(self, query: bytes) -> bytes:
         keys = commands.decode_get_many(query)
@@ -269,6 +300,152 @@ class KVMachine(LeaseMachine):
         """Evaluates a commit's conditions, and changes nothing."""
         conditions, _, _ = commands.decode_commit(query)
         return results.encode_committed(self._failed(conditions), self._keys.write_count + 1, ())
+
+    # -- leases -------------------------------------------------------------------------------------------------------
+
+    def _grant(self, command: bytes) -> bytes:
+        ttl_ms, holder = lease_commands.decode_grant(command)
+        self._limits.check_ttl(ttl_ms)
+        self._leases.grant(self._keys.write_count + 1, ttl_ms, holder, self.now_ms)
+        return results.encode_number(self._keys.next_number())
+
+    def _renew(self, command: bytes) -> bytes:
+        return results.encode_fields(self._leases.renew(lease_commands.decode_renew(command), self.now_ms))
+
+    def _end_lease(self, command: bytes) -> bytes:
+        """Ends a lease. The result is like a delete's: the write's number, or 0 if the lease had already ended."""
+        ended = self._leases.end(lease_commands.decode_for_lease(command))
+        return results.encode_number(0 if ended is None else self._clear(ended, Kind.DELETED))
+
+    def _clear(self, ended: EndedLease, kind: Kind, *, is_done: bool = False) -> int:
+        """Cleans up after an ended lease: notifies its line and removes its keys. Returns the write number of its end.
+
+        A claimed item returns to its queue, unless `is_done`."""
+        number = self._keys.next_number()
+        if ended.line:
+            self._keys.notify(ended.line, self._leases.last_in(ended.line))
+        for key in ended.keys:
+            if not key.startswith(ITEM):
+                self._keys.remove(key, kind)
+            elif is_done:
+                self._queues.done(key)
+            else:
+                self._queues.put_back(key)
+        return number
+
+    # -- locks, semaphores and barriers -------------------------------------------------------------------------------
+
+    def _enter(self, command: bytes) -> bytes:
+        line, ttl_ms, permits, resize, holder = lease_commands.decode_enter(command)
+        self._limits.check_ttl(ttl_ms)
+        if not resize:
+            self._leases.check_permits(line, permits)
+        lease_id = self._keys.write_count + 1
+        self._leases.grant(lease_id, ttl_ms, holder, self.now_ms)
+        last_in = self._leases.stand(lease_id, line, permits)
+        self._keys.next_number()
+        if last_in:
+            self._keys.notify(line, last_in)
+        return results.encode_standing(lease_id, *self._leases.standing(lease_id))
+
+    def _confirm(self, command: bytes) -> bytes:
+        """Like `_standing`, but at a barrier also marks the caller as present."""
+        lease_id = lease_commands.decode_for_lease(command)
+        line = self._leases.line(lease_id)
+        if last_in := self._leases.confirm(lease_id):
+            self._keys.next_number()
+            self._keys.notify(line, last_in)
+        return results.encode_standing(lease_id, *self._leases.standing(lease_id))
+
+    def _standing(self, query: bytes) -> bytes:
+        lease_id = lease_commands.decode_for_lease(query)
+        return results.encode_standing(lease_id, *self._leases.standing(lease_id))
+
+    def _places(self, query: bytes) -> bytes:
+        places = self._leases.places(query[1:], self.now_ms, PLACES_MAX + 1)
+        return results.encode_fields(chain.from_iterable(places))
+
+    # -- fences -------------------------------------------------------------------------------------------------------
+
+    def _fenced(self, command: bytes) -> bytes:
+        return _COMMANDS.get((fenced := self._within_fence(command))[:1], _refuse)(self, fenced)
+
+    def _fenced_query(self, query: bytes) -> bytes:
+        return _QUERIES.get((fenced := self._within_fence(query))[:1], _refuse)(self, fenced)
+
+    def _within_fence(self, command: bytes) -> bytes:
+        lease_id, fenced = lease_commands.decode_fenced(command)
+        if not self._leases.is_in(lease_id):
+            raise NotHeld.of()
+        return fenced
+
+    # -- queues -------------------------------------------------------------------------------------------------------
+
+    def _enqueue(self, command: bytes) -> bytes:
+        name, count_max, values = queue_commands.decode_enqueue(command)
+        self._limits.check_batch(len(command))
+        for value in values:
+            self._limits.check_value(len(value) - 1)
+        return results.encode_number(self._queues.put(name, values, self._keys.write_count + 1, count_max))
+
+    def _claim(self, command: bytes) -> bytes:
+        name, ttl_ms, tries_max, done, holder = queue_commands.decode_claim(command)
+        self._limits.check_ttl(ttl_ms)
+        if done:
+            self._finish(done)
+        if not self._queues.has_waiting(name):
+            return queue_commands.encode_claimed(0, None)
+        lease_id = self._keys.write_count + 1
+        self._leases.grant(lease_id, ttl_ms, holder, self.now_ms)  # cannot fail after `_finish`, which made room
+        self._keys.next_number()
+        return queue_commands.encode_claimed(lease_id, self._queues.claim(name, lease_id, tries_max))
+
+    def _acknowledge(self, command: bytes) -> bytes:
+        return results.encode_number(self._finish(lease_commands.decode_for_lease(command)))
+
+    def _finish(self, lease_id: int) -> int:
+        """Acknowledges the claim's item. Only the current claim can do so (schedule 33)."""
+        if self._leases.item(lease_id) is None or (ended := self._leases.end(lease_id)) is None:
+            raise ClaimLost.of()
+        return self._clear(ended, Kind.DELETED, is_done=True)
+
+    def _unclaim(self, command: bytes) -> bytes:
+        lease_id = lease_commands.decode_for_lease(command)
+        if (key := self._leases.item(lease_id)) is not None:
+            self._queues.uncount(key, lease_id)
+        ended = self._leases.end(lease_id)
+        return results.encode_number(0 if ended is None else self._clear(ended, Kind.DELETED))
+
+    def _purge(self, command: bytes) -> bytes:
+        name, how = queue_commands.decode_purge(command)
+        if how == RETRY_DEAD:
+            return results.encode_number(self._queues.retry(name, TIDIED_MAX))
+        return results.encode_number(self._queues.drop(name, TIDIED_MAX, only_dead=how == DROP_DEAD))
+
+    def _queue(self, query: bytes) -> bytes:
+        """Returns a queue's counts and its first items, starting with the dead letters."""
+        name, items_max = queue_commands.decode_queue_query(query)
+        keys = islice((key for prefix in keys_of(name) for key in self._keys.walk(prefix, None)), items_max)
+        return results.encode_fields(chain(self._queues.counts(name), *map(self._queue_row, keys)))
+
+    def _queue_row(self, key: bytes) -> tuple[Field, ...]:
+        """The arguments of `queue_commands._queue_item`."""
+        item, lease_id = self._queues.item(key), self._keys.values[key].lease_id
+        value = item.value if len(item.value) <= CLAIM_VALUE_BYTES_MAX else None
+        claim = (lease_id, *self._leases.holder(lease_id, self.now_ms)) if lease_id else (0, 0, b"")
+        return item.number, is_dead(key), item.tries, value, *claim
+
+    def _claimed(self, query: bytes) -> bytes:
+        """The item of a claim, encoded like the result of a get."""
+        key = self._leases.item(lease_commands.decode_for_lease(query))
+        if key is None:
+            raise ClaimLost.of()
+        return results.encode_found(Rope.of(self._queues.item(key).value, self._keys.values[key].version))
+
+    # -- rate limiters ------------------------------------------------------------------------------------------------
+
+    def _take(self, command: bytes) -> bytes:
+        return results.encode_number(self._rates.take(*commands.decode_take(command), self.now_ms))
 
     # -- snapshots --------------------------------------------------------------------------------------------------
 
@@ -313,30 +490,40 @@ _COMPARED_VERSIONS: Final[dict[int, Callable[[int, int], bool]]] = {
     ConditionKind.VERSION_AT_LEAST: operator.ge,
 }
 
-_Do: TypeAlias = Callable[[KVMachine, bytes], bytes]
+_Handler: TypeAlias = Callable[[KVMachine, bytes], bytes]
 
-_CHANGES: Final[dict[bytes, _Do]] = {
-    **LEASE_CHANGES,
-    bytes((Opcode.PUT,)): KVMachine._put,
-    bytes((Opcode.APPEND,)): KVMachine._append,
-    bytes((Opcode.DELETE,)): KVMachine._delete,
-    bytes((Opcode.PUT_MANY,)): KVMachine._put_many,
-    bytes((Opcode.COMMIT,)): KVMachine._commit,
-    bytes((Opcode.FENCED,)): KVMachine._fenced,
-    bytes((Opcode.SKIP,)): KVMachine._skip,
-    bytes((Opcode.ADD,)): KVMachine._add,
+_DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
+    Opcode.PUT: (KVMachine._put, _refuse),
+    Opcode.APPEND: (KVMachine._append, _refuse),
+    Opcode.DELETE: (KVMachine._delete, _refuse),
+    Opcode.PUT_MANY: (KVMachine._put_many, _refuse),
+    Opcode.COMMIT: (KVMachine._commit, KVMachine._compare),
+    Opcode.ADD: (KVMachine._add, _refuse),
+    Opcode.SKIP: (KVMachine._skip, _refuse),
+    Opcode.GET: (_refuse, KVMachine._get),
+    Opcode.GET_MANY: (_refuse, KVMachine._get_many),
+    Opcode.SCAN: (_refuse, KVMachine._scan),
+    Opcode.GRANT: (KVMachine._grant, _refuse),
+    Opcode.RENEW: (KVMachine._renew, _refuse),
+    Opcode.END_LEASE: (KVMachine._end_lease, _refuse),
+    Opcode.ENTER: (KVMachine._enter, _refuse),
+    Opcode.STANDING: (KVMachine._confirm, KVMachine._standing),
+    Opcode.PLACES: (_refuse, KVMachine._places),
+    Opcode.FENCED: (KVMachine._fenced, KVMachine._fenced_query),
+    Opcode.ENQUEUE: (KVMachine._enqueue, _refuse),
+    Opcode.CLAIM: (KVMachine._claim, _refuse),
+    Opcode.ACKNOWLEDGE: (KVMachine._acknowledge, _refuse),
+    Opcode.UNCLAIM: (KVMachine._unclaim, _refuse),
+    Opcode.PURGE: (KVMachine._purge, _refuse),
+    Opcode.QUEUE: (_refuse, KVMachine._queue),
+    Opcode.CLAIMED: (_refuse, KVMachine._claimed),
+    Opcode.TAKE: (KVMachine._take, _refuse),
 }
-"""Methods by the first byte of a command."""
+"""What each opcode does as a command, and as a query."""
 
-_ANSWERS: Final[dict[bytes, _Do]] = {
-    **LEASE_ANSWERS,
-    bytes((Opcode.GET,)): KVMachine._get,
-    bytes((Opcode.GET_MANY,)): KVMachine._get_many,
-    bytes((Opcode.SCAN,)): KVMachine._scan,
-    bytes((Opcode.COMMIT,)): KVMachine._compare,
-    bytes((Opcode.FENCED,)): KVMachine._fenced_query,
-}
-"""Methods by the first byte of a query."""
+# The two columns by a request's first byte, so that a request costs one lookup.
+_COMMANDS: Final = {bytes((opcode,)): command for opcode, (command, _) in _DISPATCH.items()}
+_QUERIES: Final = {bytes((opcode,)): query for opcode, (_, query) in _DISPATCH.items()}
 
 
 def _label(kind_byte: int) -> str:

@@ -17,15 +17,12 @@ from typing import Final
 from raft_actors.kv.encoded import ITEM
 from raft_actors.kv.errors import Full
 from raft_actors.kv.keyspace import Keyspace
-from raft_actors.kv.lease_commands import TRIES_MAX, Item
+from raft_actors.kv.queue_commands import TRIES_MAX, Item
+from raft_actors.kv.watch_messages import QUEUE_NEWS, ROOM_NEWS
 
 _LIVE, _DEAD = b"\xff", b"\xfe"
 """An item's key is `ITEM`, the queue's name, one of these marks, and the item's number of 8 bytes."""
 _TAIL_BYTES: Final = 9
-QUEUE_NEWS: Final = b"\xfe"
-"""Prefix of a queue's name in the notice that an item is waiting where none was (change_log.py)."""
-ROOM_NEWS: Final = b"\xfd"
-"""Prefix of a queue's name in the notice that the queue has shrunk."""
 
 
 def is_item(key: bytes) -> bool:
@@ -157,7 +154,7 @@ class QueueTable:
     def _offer(self, name: bytes, queue: _Queue, number: int) -> None:
         """Makes an item claimable. Notifies consumers only if no item was waiting: their claims find the rest."""
         if not queue.waiting:
-            self._keys.tell(QUEUE_NEWS + name)
+            self._keys.notify(QUEUE_NEWS + name)
         heapq.heappush(queue.waiting, number)
 
     def _leave(self, name: bytes, count: int) -> None:
@@ -165,7 +162,7 @@ class QueueTable:
         queue.count -= count
         if not queue.count:
             del self._queues[name]
-        self._keys.tell(ROOM_NEWS + name)
+        self._keys.notify(ROOM_NEWS + name)
 
 
 def keys_of(name: bytes) -> Iterator[bytes]:

@@ -19,7 +19,9 @@ from raft_actors.errors import Overloaded, Timeout, TooManyCallbacks
 from raft_actors.kv.commands import Opcode
 from raft_actors.kv.encoded import Encoded
 from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, Empty, Full, KVError
-from raft_actors.kv.lease_commands import (
+from raft_actors.kv.lease_commands import encode_for_lease
+from raft_actors.kv.leases import AsyncLease, Held, Lease, Leases
+from raft_actors.kv.queue_commands import (
     DROP_ALL,
     DROP_DEAD,
     RETRY_DEAD,
@@ -27,10 +29,7 @@ from raft_actors.kv.lease_commands import (
     Claimed,
     QueueState,
     checked_maxsize,
-    encode_for_lease,
 )
-from raft_actors.kv.leases import AsyncLease, Held, Lease, Leases
-from raft_actors.kv.queue_table import QUEUE_NEWS, ROOM_NEWS
 from raft_actors.kv.renewal import clock_s
 from raft_actors.kv.requests import LEASE_TTL_S, LeaseToken, check_count
 from raft_actors.kv.values import plain
@@ -47,6 +46,7 @@ from raft_actors.kv.waiting import (
     run_async,
 )
 from raft_actors.kv.watch import AsyncWatch, Line, Watch
+from raft_actors.kv.watch_messages import QUEUE_NEWS, ROOM_NEWS
 
 TRIES: Final = 5
 """How often an item is claimed before it is a dead letter."""

@@ -14,7 +14,7 @@ from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
 from raft_actors.client.operation import Consistency
-from raft_actors.kv import commands, lease_commands, results
+from raft_actors.kv import commands, lease_commands, queue_commands, results
 from raft_actors.kv import history_rows as rows
 from raft_actors.kv.commands import BURST_MAX, CALL_KEYS_MAX, FULL_NS_MAX, SCAN_LIMIT_MAX, ConditionKind, Opcode
 from raft_actors.kv.conditions import MISSING, Condition, Missing
@@ -22,7 +22,8 @@ from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Encoded, ValueKind, Versioned
 from raft_actors.kv.errors import ArgumentInvalid, NotANumber, ResultTooLarge, TooManyKeys, ValueUnreadable
 from raft_actors.kv.history_rows import Ask
-from raft_actors.kv.lease_commands import ITEMS_SHOWN_MAX, PLACES_MAX, Claimed, QueueState
+from raft_actors.kv.lease_commands import PLACES_MAX
+from raft_actors.kv.queue_commands import ITEMS_SHOWN_MAX, Claimed, QueueState
 from raft_actors.kv.results import Committed, Page, Place, Standing
 from raft_actors.kv.values import decode, encode, plain
 
@@ -275,7 +276,7 @@ class Requests:
         if not isinstance(values, Iterable):
             raise ArgumentInvalid(f"a {type(values).__name__} is not a batch of items, such as a list")
         encoded = map(self.encode, _bounded(values, "items"))
-        data = lease_commands.encode_enqueue(queue, encoded, count_max, limits=self.limits)
+        data = queue_commands.encode_enqueue(queue, encoded, count_max, limits=self.limits)
         return Ask("enqueue", data, results.decode_version)
 
     def claim(
@@ -283,8 +284,8 @@ class Requests:
     ) -> Ask[Claimed | None]:
         """Request to claim the next item. `done`: a claim to acknowledge first."""
         done_id = 0 if done is None else self.lease_id(done)
-        data = lease_commands.encode_claim(queue, self.ttl_ms(ttl_s), tries, done_id, holder, limits=self.limits)
-        return Ask("claim", data, lease_commands.decode_claimed)
+        data = queue_commands.encode_claim(queue, self.ttl_ms(ttl_s), tries, done_id, holder, limits=self.limits)
+        return Ask("claim", data, queue_commands.decode_claimed)
 
     def acknowledge(self, lease_id: int) -> Ask[int]:
         return Ask("ack", lease_commands.encode_for_lease(Opcode.ACKNOWLEDGE, lease_id), results.decode_number)
@@ -294,12 +295,12 @@ class Requests:
         return Ask("claimed", query, results.decode_found, "linearizable")
 
     def queue(self, name: str, items_max: int = ITEMS_SHOWN_MAX) -> Ask[QueueState]:
-        query = lease_commands.encode_queue_query(name, items_max)
-        return Ask("queue", query, lease_commands.decode_queue, "linearizable")
+        query = queue_commands.encode_queue_query(name, items_max)
+        return Ask("queue", query, queue_commands.decode_queue, "linearizable")
 
     def tidy_queue(self, name: str, how: int) -> Ask[int]:
         """Request to retry or drop items. Its result is their count; more may remain."""
-        return Ask("tidy_queue", lease_commands.encode_tidy(name, how), results.decode_number)
+        return Ask("tidy_queue", queue_commands.encode_purge(name, how), results.decode_number)
 
     def lease_id(self, lease: LeaseToken) -> int:
         """Returns the id for a write. Raises `LeaseEnded`, and `ArgumentInvalid` unless it is this store's lease."""

@@ -14,9 +14,9 @@ from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv.config import Limits, decode_settings
 from raft_actors.kv.encoded import ITEM, Rope, is_encoded
 from raft_actors.kv.lease_commands import PERMITS_MAX
-from raft_actors.kv.lease_machine import LIMITERS_MAX
 from raft_actors.kv.lease_table import LEASES_MAX, LeaseRow
 from raft_actors.kv.queue_table import is_item
+from raft_actors.kv.rate_limits import LIMITERS_MAX
 
 SNAPSHOT_FORMAT: Final = "raft-actors kv 2"
 

@@ -24,7 +24,6 @@ from typing import Any, Final, Literal, Self, TypeAlias, TypeVar
 
 from raft_actors.client.operation import Request
 from raft_actors.errors import ClientClosed, NoQuorum, Overloaded, RaftActorsError, Timeout
-from raft_actors.kv.change_log import LINE, Kind, News
 from raft_actors.kv.commands import SCAN_LIMIT_DEFAULT
 from raft_actors.kv.encoded import Encoded, Versioned
 from raft_actors.kv.errors import ArgumentInvalid
@@ -34,6 +33,7 @@ from raft_actors.kv.results import Page
 from raft_actors.kv.values import plain
 from raft_actors.kv.waiting import Calls, run, run_async
 from raft_actors.kv.watch_hub import LOOK_S, Heard, Item, WatchInbox, hub_of
+from raft_actors.kv.watch_messages import LINE, Kind, News
 
 T = TypeVar("T")
 

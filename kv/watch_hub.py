@@ -19,7 +19,7 @@ from typing import Final, TypeAlias
 from raft_actors.client.sender import GroupClient
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed
-from raft_actors.kv.change_log import HOLD_MS, LINE, News, Refusal, WatchCall, decode_answer, encode_call
+from raft_actors.kv.watch_messages import HOLD_MS, LINE, News, Refusal, WatchCall, decode_answer, encode_call
 
 log = logging.getLogger(__name__)
 

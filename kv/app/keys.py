@@ -31,7 +31,8 @@ from raft_actors.kv.app.render import (
 from raft_actors.kv.client import Client
 from raft_actors.kv.commands import SCAN_LIMIT_MAX
 from raft_actors.kv.errors import ResultTooLarge
-from raft_actors.kv.lease_commands import BARRIER, PLACES_MAX, QueueItem
+from raft_actors.kv.lease_commands import BARRIER, PLACES_MAX
+from raft_actors.kv.queue_commands import QueueItem
 from raft_actors.kv.results import Place
 from raft_actors.kv.values import opened
 from raft_actors.questions import No, Question

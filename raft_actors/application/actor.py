@@ -41,6 +41,7 @@ from raft_actors.application.reads import ReadRounds, settle
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
 from raft_actors.application.waits import Waits
+from raft_actors.clock import monotonic_ms
 from raft_actors.connection import detached
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.failures import SUCCESSOR_S, Failures, describe
@@ -306,7 +307,7 @@ class ApplicationActor:
         freeze_what_lasts()
         self._snapshots.expire()
         if self._host is not None:
-            self._host.expire(_now_ms())
+            self._host.expire(monotonic_ms())
             self._deliver()
 
     async def _give_memory_back_for_ever(self) -> None:
@@ -434,7 +435,7 @@ class ApplicationActor:
                 self._ended.add(attempt.key)
                 self._waits.end(ticket, peer_protocol.NotLeader(leader=None))
             else:
-                self._host.submit(ticket, attempt, _now_ms() + timeout_ms)
+                self._host.submit(ticket, attempt, monotonic_ms() + timeout_ms)
         except ApplicationStopped:  # this process proposes nothing any more
             self._waits.end(ticket, peer_protocol.NotLeader(leader=None))
         self._go_on()
@@ -448,7 +449,7 @@ class ApplicationActor:
         except Malformed as malformed:
             self._count_malformed(malformed)
             return QUERY_ANSWER.encode(Unknown(why=str(malformed)))
-        began_s, deadline_ms = time.perf_counter(), _now_ms() + request.timeout_ms
+        began_s, deadline_ms = time.perf_counter(), monotonic_ms() + request.timeout_ms
         index = LogIndex(0)
         if request.linearizable:
             known = self._reads.ask()
@@ -552,10 +553,6 @@ class ApplicationActor:
         self._failures.record(activity, failure)
         self._error = describe(failure)
         return self._error
-
-
-def _now_ms() -> int:
-    return time.monotonic_ns() // 1_000_000
 
 
 def application_actor_options(name: str) -> dict[str, Any]:

@@ -30,9 +30,9 @@ from raft_actors.client.futures import Callbacks, DecodedFuture, Deliveries
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import EndedOperations, Operation, OperationKind, OperationReport, Result
 from raft_actors.client.server_link import is_link_thread
+from raft_actors.clock import Clock, MonotonicClock
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, ConfigError, OperationError
-from raft_actors.peer.environment import Clock, MonotonicClock
 
 
 class Servers(Protocol):

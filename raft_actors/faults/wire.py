@@ -21,7 +21,6 @@ import logging
 import os
 import secrets
 import threading
-import time
 from collections.abc import Iterable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from dataclasses import dataclass
@@ -32,6 +31,7 @@ from typing import Any, Final
 import ray
 from ray.exceptions import ActorDiedError, RayError
 
+from raft_actors.clock import monotonic_ms
 from raft_actors.connection import Begin, Ended, connection, find_actor, require_ray
 from raft_actors.faults.rules import CallLost, Message, Node, Part, Rule
 from raft_actors.faults.transit import Do, HeldCall, Orders, Report, Transit
@@ -112,12 +112,12 @@ class FaultyWire:
 
     def obey(self, rules: Iterable[Rule]) -> None:
         with self._changed:
-            self._transit.obey(rules, _now_ms())
+            self._transit.obey(rules, monotonic_ms())
             self._changed.notify_all()
 
     def end_held(self, number: int, arrive: bool) -> None:
         with self._changed:
-            self._transit.end_held(number, arrive, _now_ms())
+            self._transit.end_held(number, arrive, monotonic_ms())
             self._changed.notify_all()
 
     def held(self) -> tuple[HeldCall, ...]:
@@ -135,7 +135,7 @@ class FaultyWire:
         with self._changed:
             if self.closed:
                 return False
-            at_once = self._transit.depart(message, size_bytes, _now_ms(), arrive, lost_)
+            at_once = self._transit.depart(message, size_bytes, monotonic_ms(), arrive, lost_)
             if not at_once:
                 self._changed.notify_all()
             return at_once
@@ -176,10 +176,12 @@ class FaultyWire:
             with self._changed:
                 if self.closed:
                     return
-                due = self._transit.due(_now_ms())
+                due = self._transit.due(monotonic_ms())
                 if not due:
                     next_ms = self._transit.next_ms
-                    self._changed.wait(IDLE_S if next_ms is None else min(IDLE_S, max(0, next_ms - _now_ms()) / 1000))
+                    self._changed.wait(
+                        IDLE_S if next_ms is None else min(IDLE_S, max(0, next_ms - monotonic_ms()) / 1000)
+                    )
             for do in due:
                 try:
                     do()
@@ -202,10 +204,6 @@ def failed(failure: BaseException) -> Future[Any]:
 
 def lost() -> Future[Any]:
     return failed(CallLost("the call or its answer was lost by an injected fault"))
-
-
-def _now_ms() -> int:
-    return time.monotonic_ns() // 1_000_000
 
 
 # -- the injector that it follows -------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 
 from raft_actors.application import peer_protocol
+from raft_actors.clock import Clock
 from raft_actors.config import RaftConfig
 from raft_actors.core import effects, events
 from raft_actors.core.entries import Genesis
@@ -21,7 +22,7 @@ from raft_actors.core.outbox import Outbox, Outgoing
 from raft_actors.core.state import State
 from raft_actors.core.step import step
 from raft_actors.core.types import LogIndex, MemberId, RequestId, Role, RpcId, WriteSeq
-from raft_actors.peer.environment import Clock, Ports
+from raft_actors.peer.environment import Ports
 from raft_actors.peer.feed import ApplicationFeed
 from raft_actors.peer.leadership import ElectionTimer, LeaderHealth
 from raft_actors.peer.membership import Invitations, standing_in

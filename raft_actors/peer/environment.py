@@ -1,13 +1,12 @@
-"""A peer's environment: options, node, clock, other peers and application, and the engine's view of them (`Ports`).
+"""A peer's environment: options, node, other peers and application, and the engine's view of them (`Ports`).
 
 Never:  Ray (actor.py, transport.py), sockets (application_listener.py), what a peer does with them (peer.py).
 
-These are protocols, so that a peer and its threads can be tested without Ray, and with any clock.
+These are protocols, so that a peer and its threads can be tested without Ray.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
@@ -27,21 +26,6 @@ from raft_actors.peer.snapshots import SnapshotPorts
 from raft_actors.peer.state_hash import ChainPorts
 from raft_actors.storage.interface import OpenStorage, Storage
 from raft_actors.storage.wal import FileStorage
-
-
-class Clock(Protocol):
-    """Monotonic milliseconds; only differences mean anything."""
-
-    def now_ms(self) -> int:
-        """Returns the current time."""
-
-
-class MonotonicClock:
-    """The machine's monotonic clock."""
-
-    def now_ms(self) -> int:
-        return time.monotonic_ns() // 1_000_000
-
 
 Done: TypeAlias = Callable[[bytes | None], None]
 """Called once, in any thread, with the reply's bytes, or None on failure. It must only record the result."""

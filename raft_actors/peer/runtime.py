@@ -20,6 +20,7 @@ from typing import Final, TypedDict, TypeVar
 from raft_actors.application import peer_protocol
 from raft_actors.application.packing import Malformed
 from raft_actors.application.slices import INLINE_BYTES_MAX, SLICE_REQUEST, Slice
+from raft_actors.clock import MonotonicClock
 from raft_actors.codec import CodecError
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import Answer
@@ -33,7 +34,7 @@ from raft_actors.errors import DaemonFailed, SnapshotDamaged, StorageFailed
 from raft_actors.peer.disk import Disk
 from raft_actors.peer.effect_runner import OWNER, TICK_S, EffectRunner, Note, Queues, resolve, result
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.environment import ApplicationLink, MonotonicClock, Transport
+from raft_actors.peer.environment import ApplicationLink, Transport
 from raft_actors.peer.membership import Membership, membership_of
 from raft_actors.peer.snapshot_files import SnapshotSliceReader
 from raft_actors.peer.snapshots import SaveAnswer

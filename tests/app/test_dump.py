@@ -16,7 +16,7 @@ from raft_actors.kv.app.cli import cli
 from raft_actors.kv.app.input_files import BadLine, FileLayout, InputFile, dump_lines
 from raft_actors.kv.backup import QueueName, SavedStore
 from raft_actors.kv.config import encode_settings
-from raft_actors.kv.lease_commands import encode_claim, encode_enqueue
+from raft_actors.kv.queue_commands import encode_claim, encode_enqueue
 from raft_actors.storage.backups import BackupReader
 from tests.kv.store import Store, to_encoded
 from tests.kv.test_backup import LIMITS, saved, settings_of

@@ -23,6 +23,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("raft_actors.core.*",),
     ("raft_actors.faults.rules", "raft_actors.faults.plan"),
     (
+        "raft_actors.clock",
         "raft_actors.errors",
         "raft_actors.names",
         "raft_actors.failures",
@@ -90,7 +91,10 @@ PURE = (
     "raft_actors/envelopes.py",
     "raft_actors/slots.py",
     "raft_actors/application/*",
-    "kv/*machine.py",
+    "kv/machine.py",
+    "kv/rate_limits.py",
+    "kv/change_log.py",
+    "kv/watch_messages.py",
     "kv/keyspace.py",
     "kv/*_table.py",
     "kv/*commands.py",
@@ -114,6 +118,17 @@ ANALYSIS_READS = (
     "raft_actors.recording.*",
     "raft_actors.analysis.*",
 )
+
+
+def _in_kv(names: str) -> tuple[str, ...]:
+    return tuple(f"raft_actors.kv.{name}" for name in names.split())
+
+
+KV_SERVER = _in_kv("actor machine keyspace lease_table queue_table rate_limits change_log snapshot")
+KV_CALLER = _in_kv("client coordination locks leases renewal queues transactions waiting watch watch_hub")
+KV_PROTOCOL = _in_kv("values encoded conditions requests history_rows *commands watch_messages results")
+KV_SIDES = ((KV_SERVER, KV_CALLER), (KV_CALLER, KV_SERVER), (KV_PROTOCOL, KV_SERVER + KV_CALLER))
+"""Each side of the store, and what it may not import."""
 
 
 def matches(name: str, patterns: tuple[str, ...]) -> bool:
@@ -173,6 +188,16 @@ def analysis_reads_more_than_rows(sources: Sources) -> Iterator[str]:
                 target = sources.target(found)
                 if target.split(".")[0] == "raft_actors" and not matches(target, ANALYSIS_READS):
                     yield f"{file.path}:{found.line}: the analysis may not know {target}; read it from the run"
+
+
+def crossed_sides(sources: Sources) -> Iterator[str]:
+    """The store's servers and its callers share the protocol, and import nothing of each other."""
+    for file in sources.files:
+        for side, forbidden in KV_SIDES:
+            if matches(file.module, side):
+                for found in file.imports:
+                    if matches(target := sources.target(found), forbidden):
+                        yield f"{file.path}:{found.line}: {target} is of another side; move it into the protocol"
 
 
 def ray_off_the_rim(sources: Sources) -> Iterator[str]:
@@ -245,6 +270,11 @@ BANS = (
     ),
     Ban(
         names=("time.*", "datetime.*.now", "datetime.*.utcnow", "datetime.*.today"),
+        instead="time arrives in an event or from the Clock that is passed in",
+        pure_only=True,
+    ),
+    Ban(
+        names=("raft_actors.clock.monotonic_ms", "raft_actors.clock.MonotonicClock"),
         instead="time arrives in an event or from the Clock that is passed in",
         pure_only=True,
     ),

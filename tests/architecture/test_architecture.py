@@ -17,6 +17,7 @@ RULES: tuple[Callable[[Sources], Iterator[str]], ...] = (
     rules.outside_of_core,
     rules.upward_imports,
     rules.analysis_reads_more_than_rows,
+    rules.crossed_sides,
     rules.ray_off_the_rim,
     rules.pandas_outside_analysis,
     rules.hidden_imports,

@@ -65,6 +65,10 @@ BROKEN = [
         "raft_actors.kv.app.cli is above",
     ),
     (rules.upward_imports, {"raft_actors/helpers/x.py": ""}, "belongs to no layer"),
+    (rules.crossed_sides, {"kv/watch.py": "from raft_actors.kv.change_log import X"}, "change_log is of another side"),
+    (rules.crossed_sides, {"kv/machine.py": "from raft_actors.kv.locks import X"}, "locks is of another side"),
+    (rules.crossed_sides, {"kv/results.py": "from raft_actors.kv.keyspace import X"}, "keyspace is of another side"),
+    (rules.banned_uses, {"kv/machine.py": "from raft_actors import clock\nclock.monotonic_ms()"}, "time arrives in"),
     (
         rules.analysis_reads_more_than_rows,
         {"analysis/load.py": "from raft_actors.kv.client import Client"},
@@ -180,6 +184,7 @@ PERMITTED = [
     (rules.banned_uses, {"raft_actors/core/timer.py": "def f(random, time):\n return random.random() + time.time()"}),
     (rules.banned_uses, {"raft_actors/peer/peer.py": "import random, time\ndice: random.Random\ntime.monotonic()"}),
     (rules.banned_uses, {"kv/app/cli.py": "print(1)", "kv/server.py": "console.print(1)"}),
+    (rules.crossed_sides, dict.fromkeys(("kv/watch.py", "kv/actor.py"), "import raft_actors.kv.watch_messages")),
     (rules.bare_excepts, {"kv/server.py": "try:\n f()\nexcept ValueError:\n pass"}),
     (rules.missing_docstrings, {"kv/server.py": FINE}),
     (rules.vague_docstrings, {"kv/server.py": 'NAME = "nobody"\n"""The user of one machine."""'}),

@@ -19,9 +19,9 @@ import pytest
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, OperationReport, Result
 from raft_actors.client.sender import GroupClient
+from raft_actors.clock import MonotonicClock
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, ConfigError, OperationError, Overloaded, Timeout
-from raft_actors.peer.environment import MonotonicClock
 from tests.application.builders import Journal
 from tests.client.world import FakeGroup, FakeServers
 from tests.peer.running import wait_for

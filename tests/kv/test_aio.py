@@ -20,8 +20,8 @@ from raft_actors.kv.client import AsyncClient, Client
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Versioned
 from raft_actors.kv.errors import KeyInvalid, TypeMismatch, VersionMismatch
-from raft_actors.kv.lease_commands import CLAIM_VALUE_BYTES_MAX
 from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.queue_commands import CLAIM_VALUE_BYTES_MAX
 from raft_actors.kv.waiting import GIVEN_BACK
 from tests.client.test_sender import ctrl_c_at_each_line
 from tests.client.world import FakeGroup, FakeServers

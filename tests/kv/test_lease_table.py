@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raft_actors.kv import lease_table
-from raft_actors.kv.change_log import LINE
 from raft_actors.kv.commands import Opcode
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import LeaseEnded, LeaseFull, LeaseTtlInvalid, TooManyLeases
@@ -19,6 +18,7 @@ from raft_actors.kv.lease_commands import BARRIER, encode_enter, encode_for_leas
 from raft_actors.kv.lease_table import LeaseTable
 from raft_actors.kv.machine import KVMachine
 from raft_actors.kv.results import decode_standing, decode_version
+from raft_actors.kv.watch_messages import LINE
 from tests.kv.store import GENEROUS, GONE, Store
 
 TTL_MS = 10_000

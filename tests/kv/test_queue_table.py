@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.kv import lease_machine
+from raft_actors.kv import rate_limits
 from raft_actors.kv.commands import Opcode, encode_add, encode_get, encode_put, encode_take
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Encoded
@@ -23,7 +23,8 @@ from raft_actors.kv.errors import (
     RateExceeded,
     TooManyLimiters,
 )
-from raft_actors.kv.lease_commands import (
+from raft_actors.kv.lease_commands import encode_for_lease
+from raft_actors.kv.queue_commands import (
     DROP_ALL,
     DROP_DEAD,
     RETRY_DEAD,
@@ -33,9 +34,8 @@ from raft_actors.kv.lease_commands import (
     decode_queue,
     encode_claim,
     encode_enqueue,
-    encode_for_lease,
+    encode_purge,
     encode_queue_query,
-    encode_tidy,
 )
 from raft_actors.kv.results import Added, decode_added, decode_found, decode_number, decode_version
 from raft_actors.kv.values import decode
@@ -65,8 +65,8 @@ class QueueStore(Store):
     def acknowledge(self, lease_id: int) -> None:
         assert decode_number(self.apply(encode_for_lease(Opcode.ACKNOWLEDGE, lease_id))) > 0
 
-    def tidy(self, how: int, name: str = "q") -> int:
-        return decode_number(self.apply(encode_tidy(name, how)))
+    def purge(self, how: int, name: str = "q") -> int:
+        return decode_number(self.apply(encode_purge(name, how)))
 
     def state(self, name: str = "q") -> QueueState:
         return decode_queue(self.machine.query(encode_queue_query(name)))
@@ -156,7 +156,7 @@ class TestAQueue:
         assert (dead.state, dead.tries, dead.value) == ("dead", 2, to_encoded("poison"))
         with pytest.raises(Full):
             store.enqueue("b", count_max=1)
-        assert store.tidy(RETRY_DEAD) == 1
+        assert store.purge(RETRY_DEAD) == 1
         claimed = store.claim()
         assert (value_of(claimed), claimed and claimed.tries) == ("poison", 1)
 
@@ -166,23 +166,23 @@ class TestAQueue:
         assert dead is not None
         store.end(dead.lease_id)
         claimed = store.claim()
-        assert store.tidy(DROP_DEAD) == 1
+        assert store.purge(DROP_DEAD) == 1
         assert store.state()[:3] == (2, 1, 0)
-        assert store.tidy(DROP_ALL) == 2
-        assert store.tidy(DROP_ALL) == 0
+        assert store.purge(DROP_ALL) == 2
+        assert store.purge(DROP_ALL) == 0
         assert claimed is not None
         store.acknowledge(claimed.lease_id)
         assert len(store.machine) == 0
 
     def test_members_drop_the_same_dead_letters(self, store: QueueStore, monkeypatch: pytest.MonkeyPatch) -> None:
         """They die in another order than they came; a snapshot holds them in that of their keys."""
-        monkeypatch.setattr(lease_machine, "TIDIED_MAX", 1)
+        monkeypatch.setattr("raft_actors.kv.machine.TIDIED_MAX", 1)
         store.enqueue("a", "b")
         for claimed in reversed([store.claim(tries=1), store.claim(tries=1)]):
             assert claimed is not None
             store.end(claimed.lease_id)
         copy = store.copy()
-        assert (store.tidy(DROP_DEAD), copy.tidy(DROP_DEAD)) == (1, 1)
+        assert (store.purge(DROP_DEAD), copy.purge(DROP_DEAD)) == (1, 1)
         assert [decode(item.value) for item in store.state().items if item.value] == ["b"]
         assert copy.snapshot() == store.snapshot()
 
@@ -357,7 +357,7 @@ class TestARateLimiter:
                 assert within <= 5 + (end_ms - begin_ms) / 100 or begin_ms > end_ms
 
     def test_is_forgotten_when_it_is_full(self, store: QueueStore, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(lease_machine, "LIMITERS_MAX", 2)
+        monkeypatch.setattr(rate_limits, "LIMITERS_MAX", 2)
         for name in ("a", "b"):
             self.take(store, name=name)
         with pytest.raises(TooManyLimiters):

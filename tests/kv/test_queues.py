@@ -19,7 +19,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv import lease_machine, lease_table, queues, renewal
+from raft_actors.kv import lease_table, queues, renewal
 from raft_actors.kv.encoded import Encoded
 from tests.kv.test_client import Opaque
 from tests.kv.test_leases import Clocks
@@ -356,7 +356,7 @@ class TestRaysCalls:
             patched.setattr(type(store._requests), "tidy_queue", tidy_beside_a_producer)
             assert items.clear() == 6
         items.put_nowait_batch(range(5))
-        monkeypatch.setattr(lease_machine, "TIDIED_MAX", 2)
+        monkeypatch.setattr("raft_actors.kv.machine.TIDIED_MAX", 2)
         monkeypatch.setattr(queues, "TIDIED_MAX", 2)
         assert items.clear() == 5
 

@@ -14,7 +14,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv import change_log, watch, watch_hub
+from raft_actors.kv import change_log, watch, watch_hub, watch_messages
 from raft_actors.kv.commands import encode_append, encode_get, encode_put, encode_skip
 from raft_actors.kv.config import Limits
 from raft_actors.kv.machine import KVMachine
@@ -584,12 +584,12 @@ class TestAServersSlots:
         confirmations: list[Any] = []
         watchers = change_log.Watchers(machine.watched, confirmations.append, 2)
         for number in range(3):
-            call = change_log.WatchCall(bytes([number] * 16), None, True, (b"",))
-            watchers.watch(change_log.encode_call(call), 0, answers.append)
-        assert list(map(change_log.decode_answer, answers)) == [change_log.Refusal.BUSY]
+            call = watch_messages.WatchCall(bytes([number] * 16), None, True, (b"",))
+            watchers.watch(watch_messages.encode_call(call), 0, answers.append)
+        assert list(map(watch_messages.decode_answer, answers)) == [watch_messages.Refusal.BUSY]
         for confirmed in confirmations:
             confirmed(False)
-        watchers.watch(change_log.encode_call(call), 0, answers.append)
+        watchers.watch(watch_messages.encode_call(call), 0, answers.append)
         assert len(confirmations) == 3
 
 

@@ -7,10 +7,10 @@ Never:  assertions.
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from functools import partial
 
+from raft_actors.clock import monotonic_ms
 from raft_actors.core.types import MemberId
 from raft_actors.kv.change_log import Watched, Watchers
 from raft_actors.kv.config import Limits
@@ -46,7 +46,7 @@ class WatchedServers(FakeServers):
             with self._turn:
                 self.asked.append(member_id)
                 if member_id not in self._silent:
-                    self.watchers[member_id].watch(data, _now_ms(), done)
+                    self.watchers[member_id].watch(data, monotonic_ms(), done)
             return True
         with self._turn:  # as in a server, which does one thing at a time
             began = super().begin(member_id, method, data, done)
@@ -71,7 +71,3 @@ class WatchedServers(FakeServers):
         with self._turn:
             for watchers in self.watchers.values():
                 watchers.expire(1 << 60)
-
-
-def _now_ms() -> int:
-    return time.monotonic_ns() // 1_000_000

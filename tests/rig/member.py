@@ -16,6 +16,7 @@ from raft_actors.application.host import ApplicationHost
 from raft_actors.application.peer_protocol import AskSlice, Attached, Epoch, Restore
 from raft_actors.application.settings import Ticket
 from raft_actors.application.slices import SLICE_REQUEST, SliceRequest
+from raft_actors.clock import Clock
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import Answer, ChangeRefused, ChangeStarted, Compact, Persist, Record, TransferEnded
 from raft_actors.core.entries import Genesis
@@ -25,7 +26,6 @@ from raft_actors.core.types import DirectoryId, Incarnation, LogIndex, MemberId,
 from raft_actors.envelopes import Join, encode_envelope, encode_join
 from raft_actors.peer.effect_runner import METHODS
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.environment import Clock
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.snapshot_files import FileOrder
 from raft_actors.peer.snapshots import SaveAnswer

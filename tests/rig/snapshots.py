@@ -11,10 +11,10 @@ from typing import Final
 
 from raft_actors.application.peer_protocol import Restore, decode_slice, encode_slice
 from raft_actors.application.slices import SLICE_REQUEST, SliceRequest, checked
+from raft_actors.clock import Clock
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.environment import Clock
 from raft_actors.peer.snapshot_files import (
     FileOrder,
     FileStep,

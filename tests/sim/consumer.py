@@ -15,13 +15,8 @@ from raft_actors.errors import OperationError
 from raft_actors.kv.commands import Opcode
 from raft_actors.kv.encoded import Encoded
 from raft_actors.kv.errors import ClaimLost
-from raft_actors.kv.lease_commands import (
-    decode_claimed,
-    encode_claim,
-    encode_enqueue,
-    encode_for_lease,
-)
-from raft_actors.kv.queue_table import TRIES_MAX
+from raft_actors.kv.lease_commands import encode_for_lease
+from raft_actors.kv.queue_commands import TRIES_MAX, decode_claimed, encode_claim, encode_enqueue
 from raft_actors.kv.results import decode_number, decode_version
 from tests.sim.lease_holder import LIMITS, TTL_MS
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from raft_actors.analysis.history import Outcome
 from raft_actors.core.entries import Configuration
 from raft_actors.core.types import Role
-from raft_actors.kv.lease_commands import decode_queue, encode_queue_query
+from raft_actors.kv.queue_commands import decode_queue, encode_queue_query
 from tests.sim.checks import Violation
 from tests.sim.consumer import NAME
 from tests.sim.member import Member

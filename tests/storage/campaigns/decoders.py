@@ -29,7 +29,7 @@ from raft_actors.core.messages import (
 )
 from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Term
 from raft_actors.errors import ConfigError, VersionDiffers
-from raft_actors.kv import change_log, commands, config, lease_commands, results
+from raft_actors.kv import change_log, commands, config, lease_commands, queue_commands, results, watch_messages
 from raft_actors.kv.commands import ConditionKind, Scanned
 from raft_actors.kv.encoded import Encoded, Rope, pack, pack_many, unpack, unpack_many
 from raft_actors.kv.errors import (
@@ -249,12 +249,12 @@ _GRANT: Final = lease_commands.encode_grant(15_000, b"me", limits=_LIMITS)
 _ENTER: Final = lease_commands.encode_enter("line", 15_000, 2, b"me", resize=True, limits=_LIMITS)
 _ADD: Final = commands.encode_add("n", -3, limits=_LIMITS)
 _TAKE: Final = commands.encode_take("limiter", 2, 10**8, 5, 900)
-_ENQUEUE: Final = lease_commands.encode_enqueue("queue", _ENCODED[:3], 9, limits=_LIMITS)
-_CLAIM: Final = lease_commands.encode_claim("queue", 15_000, 5, 0, b"me", limits=_LIMITS)
-_TIDY: Final = lease_commands.encode_tidy("queue", lease_commands.DROP_ALL)
+_ENQUEUE: Final = queue_commands.encode_enqueue("queue", _ENCODED[:3], 9, limits=_LIMITS)
+_CLAIM: Final = queue_commands.encode_claim("queue", 15_000, 5, 0, b"me", limits=_LIMITS)
+_PURGE: Final = queue_commands.encode_purge("queue", queue_commands.DROP_ALL)
 _MEET: Final = lease_commands.encode_enter("line", 15_000, 1, b"me", is_barrier=True, limits=_LIMITS)
-_COORDINATING: Final = (_GRANT, _ENTER, _MEET, _ADD, _TAKE, _ENQUEUE, _CLAIM, _TIDY)
-_CHANGED: Final = change_log.Changed(8, b"k", 7, change_log.Kind.PUT, Rope.of(b"\x01x", 8), 3)
+_COORDINATING: Final = (_GRANT, _ENTER, _MEET, _ADD, _TAKE, _ENQUEUE, _CLAIM, _PURGE)
+_CHANGED: Final = change_log.Changed(8, b"k", 7, watch_messages.Kind.PUT, Rope.of(b"\x01x", 8), 3)
 
 _REFUSED: Final = (StoreRefusal, AnswerMalformed)
 _RESULTS: Final = (
@@ -263,7 +263,7 @@ _RESULTS: Final = (
     results.encode_committed(2, 9, []),
     results.encode_standing(7, 1, 2, 0),
     results.encode_added(8, 7, -3),
-    lease_commands.encode_claimed(7, lease_commands.Item(5, 1, b"\x01x")),
+    queue_commands.encode_claimed(7, queue_commands.Item(5, 1, b"\x01x")),
     results.encode_fields([1, 1, 0, 5, False, 1, b"\x01x", 7, 900, b"me"]),
     results.encode_fields(results.Place(b"line", 1, 0, 7, 900, b"me")),
     results.encode_fields([7, 8]),
@@ -356,19 +356,22 @@ _STORE: Final = (
     ),
     Decoder(
         name="watcher's call",
-        decode=change_log.decode_call,
+        decode=watch_messages.decode_call,
         errors=(ValueError,),
-        encode=change_log.encode_call,
+        encode=watch_messages.encode_call,
         samples=(
-            change_log.encode_call(change_log.WatchCall(bytes(16), 7, True, (b"a", b"b"))),
-            change_log.encode_call(change_log.WatchCall(bytes(16), None, False, (b"",))),
+            watch_messages.encode_call(watch_messages.WatchCall(bytes(16), 7, True, (b"a", b"b"))),
+            watch_messages.encode_call(watch_messages.WatchCall(bytes(16), None, False, (b"",))),
         ),
     ),
     Decoder(
         name="watcher's answer",
-        decode=change_log.decode_answer,
+        decode=watch_messages.decode_answer,
         errors=(ValueError,),
-        samples=(change_log.encode_news(9, [_CHANGED], has_more=True), bytes((change_log.Refusal.GONE,))),
+        samples=(
+            watch_messages.encode_answer(watch_messages.News(9, [_CHANGED.as_sent()], True)),
+            bytes((watch_messages.Refusal.GONE,)),
+        ),
     ),
     _request_decoder(
         "get_many",
@@ -400,28 +403,28 @@ _STORE: Final = (
     ),
     _request_decoder(
         "enqueue",
-        lease_commands.decode_enqueue,
-        lambda name, count_max, values: lease_commands.encode_enqueue(
+        queue_commands.decode_enqueue,
+        lambda name, count_max, values: queue_commands.encode_enqueue(
             name.decode(), map(Encoded, values), count_max, limits=_LIMITS
         ),
         _ENQUEUE,
     ),
     _request_decoder(
         "claim",
-        lease_commands.decode_claim,
-        lambda name, ttl_ms, tries, done, holder: lease_commands.encode_claim(
+        queue_commands.decode_claim,
+        lambda name, ttl_ms, tries, done, holder: queue_commands.encode_claim(
             name.decode(), ttl_ms, tries, done, holder, limits=_LIMITS
         ),
         _CLAIM,
     ),
     _request_decoder(
-        "tidy", lease_commands.decode_tidy, lambda name, how: lease_commands.encode_tidy(name.decode(), how), _TIDY
+        "purge", queue_commands.decode_purge, lambda name, how: queue_commands.encode_purge(name.decode(), how), _PURGE
     ),
     _request_decoder(
         "queue",
-        lease_commands.decode_queue_query,
-        lambda name, items_max: lease_commands.encode_queue_query(name.decode(), items_max),
-        lease_commands.encode_queue_query("queue", 9),
+        queue_commands.decode_queue_query,
+        lambda name, items_max: queue_commands.encode_queue_query(name.decode(), items_max),
+        queue_commands.encode_queue_query("queue", 9),
     ),
     Decoder(name="machine, applying", decode=_apply, samples=(*_COMMANDS, *_COORDINATING)),
     Decoder(name="machine, asked", decode=_query, samples=_QUERIES),
@@ -457,8 +460,8 @@ _STORE: Final = (
     _result_decoder("page", results.decode_page),
     _result_decoder("standing", results.decode_standing),
     _result_decoder("added", results.decode_added),
-    _result_decoder("claimed", lease_commands.decode_claimed),
-    _result_decoder("queue", lease_commands.decode_queue),
+    _result_decoder("claimed", queue_commands.decode_claimed),
+    _result_decoder("queue", queue_commands.decode_queue),
     _result_decoder("places", results.decode_places),
     _result_decoder("ended", results.decode_ended),
     Decoder(name="row of fields", decode=unpack, errors=(ValueError,), samples=(pack(1, b"x", "y", None),)),
