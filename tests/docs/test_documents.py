@@ -17,7 +17,7 @@ from raft_actors.analysis.__main__ import main as raft_analysis
 from raft_actors.kv.app.cli import cli as raft_kv
 
 ROOT = Path(__file__).resolve().parents[2]
-DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "findings" / "README.md"])
 RECORDS = sorted((ROOT / "docs" / "adr").glob("*.md"))
 SECTIONS = ["## Context", "## Decision", "## Consequences", "## What would change our mind"]
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
