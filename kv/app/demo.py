@@ -3,7 +3,7 @@
 Never:  what clients do and what a fault is (demo_setup.py), how the run's numbers are made (analysis).
 
 Progress goes to stderr, measurements and findings to stdout. The exit code is 0 only if every acknowledged write was
-found exactly once.
+found exactly once, and every job was done.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ from raft_actors.analysis.history import Call, Op, Outcome
 from raft_actors.analysis.linearizability import Judgement
 from raft_actors.cluster.recorder import find_recorder
 from raft_actors.errors import RaftActorsError
+from raft_actors.kv.app.demo_jobs import run_jobs
+from raft_actors.kv.app.demo_kills import own_kills_unreported
 from raft_actors.kv.app.demo_setup import (
     DemoClient,
     Killed,
@@ -149,6 +151,7 @@ def run_demo(
     data_dir = data_dir or str(temporary)
     name = fresh_name("demo")
     with ExitStack() as stack:
+        stack.enter_context(own_kills_unreported())
         stack.enter_context(ray_running(address))
         stack.enter_context(ended_afterwards(name))
 
@@ -177,10 +180,13 @@ def run_demo(
         with start(None) as store:
             say("reading everything back")
             faults = list(faults_of(store, words, workers))
+            jobs = run_jobs(store)
+            faults += jobs.faults()
         kv.shutdown(name)
     if temporary is not None and not faults:
         shutil.rmtree(temporary)
     is_in_order = show_run(run_path)
+    click.echo(jobs)
     return max(show_verdict(words, workers, faults, data_dir), int(not is_in_order))
 
 
@@ -317,7 +323,8 @@ def _since(began_s: float) -> str:
 @click.option("--seed", default=1, show_default=True, help="Seed of the clients' random operations.")
 @click.pass_context
 def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
-    """Load real data, kill the leader half way, restart everything, and check that nothing was lost."""
+    """Load real data, kill the leader half way, restart everything, kill a queue's worker, and check that nothing
+    was lost."""
     address = address or context.find_root().params.get("address")
     try:
         require_linux()  # before a Ray is started for nothing

@@ -11,7 +11,6 @@ import os
 import random
 import re
 import secrets
-import signal
 import sysconfig
 import tempfile
 import threading
@@ -25,15 +24,13 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 import ray
-import ray.util
 
 from raft_actors import kv
 from raft_actors.analysis.history import UNSEEN, Call, Found, Op, Outcome, Written
 from raft_actors.analysis.linearizability import Judgement, judge
-from raft_actors.cluster.nodes import pin_to_address
-from raft_actors.connection import IN_NO_GROUP
 from raft_actors.errors import PeerFailed, RaftActorsError, UnknownGroup
-from raft_actors.kv.app.ray_connection import connect_to_ray
+from raft_actors.kv.app.demo_kills import kill_process
+from raft_actors.kv.app.ray_connection import connect_to_ray, create_token_quietly
 
 # -- a store that leaves nothing behind -------------------------------------------------------------------------------
 
@@ -58,6 +55,7 @@ def ray_running(address: str | None) -> Iterator[None]:
     if address is not None:
         connect_to_ray(address)
     else:
+        create_token_quietly()
         ray.init(
             address="local",  # never one that $RAY_ADDRESS happens to name
             num_cpus=RAY_CPUS,
@@ -127,7 +125,6 @@ def _words_of(root: Path, path: str) -> list[tuple[str, int]]:
 # -- members from outside ---------------------------------------------------------------------------------------------
 
 LOOK_INTERVAL_S: Final = 0.2
-KILL_TIMEOUT_S: Final = 30.0
 
 
 class NotInTime(RaftActorsError, TimeoutError):
@@ -205,7 +202,7 @@ class Killed:
 
 
 def kill_leader(status: kv.Status) -> Killed:
-    """Sends SIGKILL to the leader's peer process: directly if it is on this node, else from a task on its node.
+    """Sends SIGKILL to the leader's peer process.
 
     Raises `NotInTime` when there is no leader, ProcessLookupError when its process has just ended by itself.
     """
@@ -213,11 +210,7 @@ def kill_leader(status: kv.Status) -> Killed:
     if leader is None or leader.pid is None or leader.node is None:
         raise NotInTime("there is no leader to be killed at this moment; try again")
     at_ns = time.monotonic_ns()
-    if leader.node == ray.util.get_node_ip_address():
-        os.kill(leader.pid, signal.SIGKILL)
-    else:
-        kill: Any = ray.remote(os.kill).options(num_cpus=0, max_retries=0, **IN_NO_GROUP, **pin_to_address(leader.node))
-        ray.get(kill.remote(leader.pid, signal.SIGKILL), timeout=KILL_TIMEOUT_S)
+    kill_process(leader.pid, leader.node)
     return Killed(member=leader.id, pid=leader.pid, term=leader.term, at_ns=at_ns)
 
 

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 
 import click
 import ray
+from ray._private.authentication.authentication_token_setup import ensure_token_if_auth_enabled
 from ray._private.services import canonicalize_bootstrap_address
 from ray._raylet import (  # type: ignore[attr-defined] # they are there; their stub leaves them out
     AuthenticationMode,
@@ -72,6 +73,18 @@ def connect_to_ray(address: str) -> None:
         ray.init(address=named, namespace=NAMESPACE, log_to_driver=False, logging_level=logging.WARNING)
     except (OSError, RuntimeError, ValueError, RayError) as failure:
         raise NoRay(f"the Ray at {said} does not take this process: {_cause(failure)}") from failure
+
+
+def create_token_quietly() -> None:
+    """Creates the token that a new local Ray needs, if it is missing. `ray.init` would too, and log a line about it.
+
+    Raises `NoRay` if the token cannot be saved.
+    """
+    try:
+        with _ray_is_silent():
+            ensure_token_if_auth_enabled(create_token_if_missing=True)
+    except (OSError, RuntimeError) as failure:
+        raise NoRay(f"Ray cannot save its token ({_cause(failure)}): set $HOME to a writable directory") from failure
 
 
 def token_source(environment: Mapping[str, str], home: Path) -> str | Path | None:

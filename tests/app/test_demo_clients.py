@@ -13,6 +13,7 @@ from raft_actors.analysis.history import UNSEEN, Found, Op, Outcome, Written
 from raft_actors.client import shared_client
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.app.demo import show_verdict
+from raft_actors.kv.app.demo_jobs import JOB_COUNT, JobsOutcome
 from raft_actors.kv.app.demo_setup import DemoClient, faults_of, load
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Limits
@@ -98,3 +99,13 @@ def test_the_exit_code_is_0_only_if_nothing_was_lost(
 ) -> None:
     assert show_verdict(WORDS, [], faults, "/data") == code
     assert said in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("first_done", "left_count", "fault"),
+    [(1, 0, "job 0: enqueued, and never done"), (0, 2, "2 jobs are still in the queue")],
+)
+def test_a_job_that_is_not_done_is_a_fault(first_done: int, left_count: int, fault: str) -> None:
+    outcome = JobsOutcome(held=0, done_by=dict.fromkeys(range(first_done, JOB_COUNT), 1), left_count=left_count)
+    assert list(outcome.faults()) == [fault]
+    assert str(outcome).startswith("JOBS LOST")

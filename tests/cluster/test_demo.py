@@ -1,34 +1,85 @@
-"""The demo, small, on real processes: it kills a leader, restarts everything, finds nothing lost."""
+"""The demo, small, on real processes: it kills a leader, restarts everything, kills a worker, finds nothing lost."""
 
 from __future__ import annotations
 
+import os
+import re
+import signal
+import subprocess
+import sys
 from pathlib import Path
 
+import matplotlib
 import pytest
-from click.testing import CliRunner
+import ray
 
 from raft_actors import analysis
-from raft_actors.kv.app.demo import demo
+from raft_actors.kv.app.demo_kills import kill_process, own_kills_unreported
+from tests.cluster.conftest import STARTS_ARE_NOT_STARVED
+from tests.cluster.world import REPOSITORY, eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
 
 
-def run_small_demo(directory: Path) -> tuple[int, str]:
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory: pytest.TempPathFactory, a_real_disk: None) -> Path:
+    return tmp_path_factory.mktemp("demo")
+
+
+@pytest.fixture(scope="module")
+def output(directory: Path) -> str:
+    """All that one demo prints. It starts its own Ray, as `make demo` does, for a user who has no token yet."""
     arguments = ["--keys=2500", "--seconds=4", "--clients=4"]
     places = [f"--data-dir={directory / 'data'}", f"--record-dir={directory / 'runs'}"]
-    result = CliRunner().invoke(demo, arguments + places)
-    return result.exit_code, result.output
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_AUTH")}
+    environment |= STARTS_ARE_NOT_STARVED | {"HOME": str(directory), "PYTHONPATH": str(REPOSITORY)}
+    environment["MPLCONFIGDIR"] = matplotlib.get_cachedir()  # a new home would list all fonts again
+    command = [sys.executable, "-m", "raft_actors.kv", "demo", *arguments, *places]
+    done = subprocess.run(
+        command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=280, check=False
+    )
+    assert done.returncode == 0, done.stdout
+    return done.stdout
 
 
-def test_a_killed_leader_and_a_restart_of_all_lose_nothing(
-    ray_cluster: None, a_real_disk: None, tmp_path: Path
-) -> None:
-    code, output = run_small_demo(tmp_path)
-    assert code == 0, output
+def test_the_demo_prints_no_line_of_ray(output: str) -> None:
+    assert not re.findall(r".*(?:raylet|A worker died|token|\.cc:\d+|\.py:\d+).*", output)
+
+
+def test_the_job_of_a_killed_worker_is_done_by_another(output: str) -> None:
+    killed = re.search(r"SIGKILL for worker 0, process \d+, which holds job (\d+)", output)
+    assert killed, output
+    assert re.search(rf"no job lost: all 100 are done; worker [12] did job {killed[1]} of the killed worker", output)
+
+
+def test_a_death_that_the_demo_did_not_cause_is_reported(ray_cluster: None, capsys: pytest.CaptureFixture[str]) -> None:
+    @ray.remote(num_cpus=0)
+    class Worker:
+        def pid(self) -> int:
+            return os.getpid()
+
+    workers = [Worker.remote(), Worker.remote()]
+    killed, crashed = ray.get([worker.pid.remote() for worker in workers])
+    printed: list[str] = []
+
+    def is_reported(pid: int) -> bool:
+        printed.append(capsys.readouterr().out)
+        return f"Worker PID: {pid} " in "".join(printed)
+
+    with own_kills_unreported():
+        kill_process(killed, ray.util.get_node_ip_address())
+        with pytest.raises(ray.exceptions.RayActorError):
+            ray.get(workers[0].pid.remote())
+        os.kill(crashed, signal.SIGKILL)
+        eventually(lambda: is_reported(crashed))
+    assert not is_reported(killed)
+
+
+def test_a_killed_leader_and_a_restart_of_all_lose_nothing(output: str, directory: Path) -> None:
     assert "nothing lost: 2,500 loaded keys" in output
     assert "NaN" not in output
 
-    (path,) = (tmp_path / "runs").iterdir()
+    (path,) = (directory / "runs").iterdir()
     assert "linearizable: one order of the operations explains all results" in output
     assert f"the run as a page: {path / 'report.html'}" in output
     assert (path / "report.html").stat().st_size > 50_000
