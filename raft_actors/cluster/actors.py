@@ -42,6 +42,7 @@ from raft_actors.connection import (
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError
 from raft_actors.failures import REPEATS_MIN, last_line
+from raft_actors.head import ask_head
 from raft_actors.names import peer_name, server_name
 from raft_actors.peer.actor import CONCURRENCY_GROUPS, RayPeer, peer_actor_options
 from raft_actors.peer.environment import PeerOptions
@@ -133,7 +134,7 @@ def _last_node(name: str) -> str | None:
         actor = find_actor(name)
         state = None if actor is None else state_of(actor)
         if state is not None:
-            return node_of(state, {row["NodeID"]: row["NodeManagerAddress"] for row in ray.nodes()})
+            return node_of(state, {row["NodeID"]: row["NodeManagerAddress"] for row in ask_head(ray.nodes)})
     return None
 
 

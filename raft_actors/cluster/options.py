@@ -74,7 +74,7 @@ class StartProgress(TypedDict):
     failure: str | None
     """The exceptions that repeat in the keeper itself."""
     stuck: str | None
-    """Of those, the one that keeps it from creating members."""
+    """The exception among those that keeps it from creating members."""
     failure_count: int
     """Exceptions of the keeper and of the `failed` members so far."""
     looks: int

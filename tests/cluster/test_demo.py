@@ -14,6 +14,7 @@ import pytest
 import ray
 
 from raft_actors import analysis
+from raft_actors.analysis.wording import number
 from raft_actors.kv.app.demo_kills import kill_process, own_kills_unreported
 from tests.cluster.conftest import STARTS_ARE_NOT_STARVED
 from tests.cluster.world import REPOSITORY, eventually
@@ -88,7 +89,7 @@ def test_a_killed_leader_and_a_restart_of_all_lose_nothing(output: str, director
     assert set(run.ops["op"]) == {"put_many", "get", "put", "append"}
     assert list(run.faults["kind"]) == ["kill"]
     (kill,) = run.faults.to_dict("records")
-    gaps = analysis.leader_gaps(run.ops, run.events, t_end=run.meta["t_end"])
+    gaps = analysis.leader_gaps(run)
     (change,) = gaps[gaps["t_leader"] > kill["t_start"]].to_dict("records")
     assert change["leader_before"] == kill["target"]
     events = run.events[(run.events["member"] == kill["target"]) & (run.events["kind"] == "state")]
@@ -96,3 +97,8 @@ def test_a_killed_leader_and_a_restart_of_all_lose_nothing(output: str, director
     assert not came_back.empty
     assert change["leader_after"] != kill["target"] or came_back["t_event"].min() < change["t_leader"]
     assert change["recovered"]
+    (cost,) = analysis.unavailability(run).to_dict("records")
+    assert f"kill peer {kill['target']} at {kill['t_start'] / 1e9:.1f} s" in output
+    assert f"elected {number(cost['elect_ms'])} ms later" in output
+    assert f"had no answer, was {number(change['gap_ms'])} ms" in output
+    assert "after the kill" not in output, "what a status poll sees is no measure of the fail-over"
