@@ -222,9 +222,8 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
             began_s = time.monotonic()
             go_on(began_s + seconds / 2)
             killed = _kill(name, watch)
-            view.say(
-                f"SIGKILL for the leader of term {killed.term}: the peer of member {killed.member}, process {killed.pid}"
-            )
+            peer = f"the peer of member {killed.member}, process {killed.pid}"
+            view.say(f"SIGKILL for the leader of term {killed.term}: {peer}")
             go_on(time.monotonic() + NEW_LEADER_S, killed.is_replaced)
             new = watch.wait_for(killed.is_replaced, "a new leader", timeout_s=0.0)
             # No duration: a status waits for the dead member. The run has the times, and they are printed at the end.

@@ -16,7 +16,8 @@ import ray
 import ray.util
 
 from raft_actors import kv
-from raft_actors.connection import IN_NO_GROUP
+from raft_actors.connection import IN_NO_GROUP, head_timeout
+from raft_actors.head import ask_head
 from raft_actors.kv.app.demo_kills import kill_process
 from raft_actors.kv.app.options import say
 
@@ -84,7 +85,8 @@ def run_jobs(store: kv.Client) -> JobsOutcome:
     jobs = store.queue(QUEUE)
     jobs.put_nowait_batch(range(JOB_COUNT))
     actor: Any = ray.remote(JobWorker).options(num_cpus=0, **IN_NO_GROUP)
-    victim, *survivors = (actor.remote(store, number) for number in range(WORKER_COUNT))
+    with head_timeout(TIMEOUT_S):
+        victim, *survivors = ask_head(lambda: [actor.remote(store, each) for each in range(WORKER_COUNT)], once=True)
     with ExitStack() as stack:
         for worker in (victim, *survivors):
             stack.callback(ray.kill, worker)

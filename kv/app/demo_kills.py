@@ -18,7 +18,8 @@ import ray.util
 from ray._private import worker as ray_driver
 
 from raft_actors.cluster.nodes import pin_to_address
-from raft_actors.connection import IN_NO_GROUP
+from raft_actors.connection import IN_NO_GROUP, head_timeout
+from raft_actors.head import ask_head
 
 KILL_TIMEOUT_S: Final = 30.0
 DEATH_REPORT: Final = re.compile(r"A worker died or was killed .* Worker PID: (\d+)")
@@ -34,7 +35,9 @@ def kill_process(pid: int, node: str) -> None:
         os.kill(pid, signal.SIGKILL)
     else:
         kill: Any = ray.remote(os.kill).options(num_cpus=0, max_retries=0, **IN_NO_GROUP, **pin_to_address(node))
-        ray.get(kill.remote(pid, signal.SIGKILL), timeout=KILL_TIMEOUT_S)
+        with head_timeout(KILL_TIMEOUT_S):
+            killing = ask_head(lambda: kill.remote(pid, signal.SIGKILL), once=True)
+        ray.get(killing, timeout=KILL_TIMEOUT_S)
 
 
 @contextmanager

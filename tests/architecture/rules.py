@@ -349,9 +349,8 @@ BOUNDS_THE_HEAD = ("ask_head", "create_or_find", "Head")
 WAITS_FOR_THE_HEAD = (
     "raft_actors/application/snapshot_transfer.py",
     "raft_actors/faults/process_faults.py",
-    "kv/app/demo_setup.py",
 )
-"""What runs only in a server or in the injector, where no public call waits; and the demo's fault."""
+"""What runs only in a server or in the injector, where no public call waits."""
 
 
 def unbounded_head_calls(sources: Sources) -> Iterator[str]:
