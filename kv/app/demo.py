@@ -3,7 +3,7 @@
 Never:  what clients do and what a fault is (demo_setup.py), how the run's numbers are made (analysis).
 
 Progress goes to stderr, measurements and findings to stdout. The exit code is 0 only if every acknowledged write was
-found exactly once.
+found exactly once, and every job was done.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ from raft_actors.analysis.linearizability import Judgement
 from raft_actors.cluster.recorder import find_recorder
 from raft_actors.connection import find_actor
 from raft_actors.errors import RaftActorsError
+from raft_actors.kv.app.demo_jobs import run_jobs
+from raft_actors.kv.app.demo_kills import own_kills_unreported
 from raft_actors.kv.app.demo_setup import (
     DemoClient,
     Killed,
@@ -153,6 +155,7 @@ def run_demo(
     data_dir = data_dir or str(temporary)
     name = fresh_name("demo")
     with ExitStack() as stack:
+        stack.enter_context(own_kills_unreported())
         stack.enter_context(ray_running(address))
         stack.enter_context(ended_afterwards(name))
 
@@ -181,10 +184,13 @@ def run_demo(
         with start(None) as store:
             say("reading everything back")
             faults = list(faults_of(store, words, workers))
+            jobs = run_jobs(store)
+            faults += jobs.faults()
         kv.shutdown(name)
     if temporary is not None and not faults:
         shutil.rmtree(temporary)
     is_in_order = show_run(run_path)
+    click.echo(jobs)
     return max(show_verdict(words, workers, faults, data_dir), int(not is_in_order))
 
 
@@ -216,10 +222,8 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
             began_s = time.monotonic()
             go_on(began_s + seconds / 2)
             killed = _kill(name, watch)
-            view.say(
-                f"SIGKILL for the leader of term {killed.term}: the peer of member {killed.member}, process "
-                f"{killed.pid} (Ray will report its death in its own words)"
-            )
+            peer = f"the peer of member {killed.member}, process {killed.pid}"
+            view.say(f"SIGKILL for the leader of term {killed.term}: {peer}")
             go_on(time.monotonic() + NEW_LEADER_S, killed.is_replaced)
             new = watch.wait_for(killed.is_replaced, "a new leader", timeout_s=0.0)
             # No duration: a status waits for the dead member. The run has the times, and they are printed at the end.
@@ -324,7 +328,8 @@ def _since(began_s: float) -> str:
 @click.option("--seed", default=1, show_default=True, help="Seed of the clients' random operations.")
 @click.pass_context
 def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
-    """Load real data, kill the leader half way, restart everything, and check that nothing was lost."""
+    """Load real data, kill the leader half way, restart everything, kill a queue's worker, and check that nothing
+    was lost."""
     address = address or context.find_root().params.get("address")
     try:
         require_linux()  # before a Ray is started for nothing

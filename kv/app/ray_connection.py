@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 
 import click
 import ray
+from ray._private.authentication.authentication_token_setup import ensure_token_if_auth_enabled
 from ray._private.services import canonicalize_bootstrap_address
 from ray._raylet import (  # type: ignore[attr-defined] # they are there; their stub leaves them out
     AuthenticationMode,
@@ -98,6 +99,18 @@ def exiting_promptly() -> Iterator[None]:
             with suppress(OSError):
                 stream.flush()
         os._exit(end.code if isinstance(end.code, int) else 1)
+
+
+def create_token_quietly() -> None:
+    """Creates the token that a new local Ray needs, if it is missing. `ray.init` would too, and log a line about it.
+
+    Raises `NoRay` if the token cannot be saved.
+    """
+    try:
+        with _ray_is_silent():
+            ensure_token_if_auth_enabled(create_token_if_missing=True)
+    except (OSError, RuntimeError) as failure:
+        raise NoRay(f"Ray cannot save its token ({_cause(failure)}): set $HOME to a writable directory") from failure
 
 
 def token_source(environment: Mapping[str, str], home: Path) -> str | Path | None:
