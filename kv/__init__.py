@@ -17,32 +17,25 @@ if __name__ == "kv":
 if TYPE_CHECKING:
     from raft_actors.errors import ClientClosed, LogFull, NoQuorum, Overloaded, SessionLost, Timeout
     from raft_actors.kv.backup import plan_recovery, recover, restore_snapshot, save_snapshot
+    from raft_actors.kv.barriers import AsyncBarrier, Barrier, BarrierResult
+    from raft_actors.kv.claims import AsyncClaim, Claim
     from raft_actors.kv.client import AsyncClient, Client
     from raft_actors.kv.cluster import Status, connect, membership, shutdown, start, status
     from raft_actors.kv.commands import ConditionKind
     from raft_actors.kv.conditions import MISSING, Condition, value_of, version_of
     from raft_actors.kv.config import Config, Limits
-    from raft_actors.kv.coordination import AsyncCounter, AsyncRateLimiter, Counter, RateLimiter
+    from raft_actors.kv.counters import AsyncCounter, Counter
+    from raft_actors.kv.elections import AsyncElection, Election, Leader
     from raft_actors.kv.encoded import Encoded, ValueKind, Versioned
     from raft_actors.kv.errors import *
     from raft_actors.kv.errors import KVError
     from raft_actors.kv.lease_commands import QueueItem, QueueState
     from raft_actors.kv.leases import AsyncLease, Lease
-    from raft_actors.kv.locks import (
-        AsyncBarrier,
-        AsyncElection,
-        AsyncPermit,
-        AsyncSemaphore,
-        Barrier,
-        Election,
-        Leader,
-        Meeting,
-        Permit,
-        Semaphore,
-    )
-    from raft_actors.kv.queues import AsyncClaim, AsyncQueue, Claim, Queue
+    from raft_actors.kv.locks import AsyncLock, AsyncPermit, AsyncSemaphore, Lock, Permit, Semaphore
+    from raft_actors.kv.queues import AsyncQueue, Queue
+    from raft_actors.kv.rate_limiters import AsyncRateLimiter, RateLimiter
     from raft_actors.kv.requests import LeaseToken
-    from raft_actors.kv.results import Committed, Holder, Place
+    from raft_actors.kv.results import Committed, Contender, Holder
     from raft_actors.kv.transactions import AsyncTransaction, Transaction
     from raft_actors.kv.values import decode
     from raft_actors.kv.watch import AsyncWatch, Change, Watch
@@ -57,6 +50,7 @@ __all__ = [
     "AsyncCounter",
     "AsyncElection",
     "AsyncLease",
+    "AsyncLock",
     "AsyncPermit",
     "AsyncQueue",
     "AsyncRateLimiter",
@@ -64,6 +58,7 @@ __all__ = [
     "AsyncTransaction",
     "AsyncWatch",
     "Barrier",
+    "BarrierResult",
     "BatchTooLarge",
     "Cancelled",
     "Change",
@@ -77,6 +72,7 @@ __all__ = [
     "ConditionKind",
     "Config",
     "Conflict",
+    "Contender",
     "Counter",
     "CounterOverflow",
     "Election",
@@ -94,15 +90,14 @@ __all__ = [
     "LeaseToken",
     "LeaseTtlInvalid",
     "Limits",
+    "Lock",
     "LogFull",
-    "Meeting",
     "NoQuorum",
     "NotANumber",
     "NotHeld",
     "Overloaded",
     "Permit",
     "PermitsDiffer",
-    "Place",
     "Queue",
     "QueueItem",
     "QueueState",
@@ -153,25 +148,18 @@ _MODULES: Final = {
     "raft_actors.kv.cluster": ("Status", "connect", "membership", "shutdown", "start", "status"),
     "raft_actors.kv.conditions": ("Condition", "MISSING", "value_of", "version_of"),
     "raft_actors.kv.config": ("Config", "Limits"),
-    "raft_actors.kv.coordination": ("AsyncCounter", "AsyncRateLimiter", "Counter", "RateLimiter"),
     "raft_actors.kv.encoded": ("Encoded", "ValueKind", "Versioned"),
     "raft_actors.kv.lease_commands": ("QueueItem", "QueueState"),
     "raft_actors.kv.requests": ("LeaseToken",),
     "raft_actors.kv.leases": ("AsyncLease", "Lease"),
-    "raft_actors.kv.locks": (
-        "AsyncBarrier",
-        "AsyncElection",
-        "AsyncPermit",
-        "AsyncSemaphore",
-        "Barrier",
-        "Election",
-        "Leader",
-        "Meeting",
-        "Permit",
-        "Semaphore",
-    ),
-    "raft_actors.kv.queues": ("AsyncClaim", "AsyncQueue", "Claim", "Queue"),
-    "raft_actors.kv.results": ("Committed", "Holder", "Place"),
+    "raft_actors.kv.barriers": ("AsyncBarrier", "Barrier", "BarrierResult"),
+    "raft_actors.kv.claims": ("AsyncClaim", "Claim"),
+    "raft_actors.kv.counters": ("AsyncCounter", "Counter"),
+    "raft_actors.kv.elections": ("AsyncElection", "Election", "Leader"),
+    "raft_actors.kv.locks": ("AsyncLock", "AsyncPermit", "AsyncSemaphore", "Lock", "Permit", "Semaphore"),
+    "raft_actors.kv.queues": ("AsyncQueue", "Queue"),
+    "raft_actors.kv.rate_limiters": ("AsyncRateLimiter", "RateLimiter"),
+    "raft_actors.kv.results": ("Committed", "Holder", "Contender"),
     "raft_actors.kv.transactions": ("AsyncTransaction", "Transaction"),
     "raft_actors.kv.values": ("decode",),
     "raft_actors.kv.watch": ("AsyncWatch", "Change", "Watch"),

@@ -10,8 +10,8 @@ loop's thread), because unpickling runs the writer's code.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
-from functools import partial
 from typing import Any, Self, TypeVar
 
 from raft_actors.client.operation import Consistency
@@ -21,23 +21,29 @@ from raft_actors.client.shared_client import SharedClient, shared_caller
 from raft_actors.cluster.lifecycle import Began
 from raft_actors.cluster.recorder import find_recorder
 from raft_actors.errors import UnknownGroup
+from raft_actors.kv.barriers import AsyncBarrier, Barrier
 from raft_actors.kv.commands import SCAN_LIMIT_DEFAULT, encode_name
 from raft_actors.kv.conditions import Condition
 from raft_actors.kv.config import Limits
-from raft_actors.kv.coordination import AsyncCoordination, Coordination
+from raft_actors.kv.counters import AsyncCounter, Counter
+from raft_actors.kv.elections import AsyncElection, Election
 from raft_actors.kv.encoded import Versioned
-from raft_actors.kv.leases import Leases
-from raft_actors.kv.requests import NOTHING, LeaseToken, Requests
-from raft_actors.kv.results import Committed
+from raft_actors.kv.leases import AsyncLease, HeldLease, Lease, Leases
+from raft_actors.kv.locks import AsyncLock, AsyncSemaphore, Lock, Semaphore
+from raft_actors.kv.queues import TRIES, AsyncQueue, Queue
+from raft_actors.kv.rate_limiters import AsyncRateLimiter, RateLimiter
+from raft_actors.kv.requests import LEASE_TTL_S, NOTHING, LeaseToken, Requests
+from raft_actors.kv.results import Committed, Contender
 from raft_actors.kv.transactions import AsyncTransaction, Transaction, transact, transact_async
-from raft_actors.kv.waiting import Asked, Calls, awaited, blocking, submitted
+from raft_actors.kv.waiting import Asked, Calls, LoopWaiter, ThreadWaiter, awaited, blocking, submitted
+from raft_actors.kv.watch import SILENCE_S, AsyncWatch, Watch, is_there, wait_for_value
 from raft_actors.names import check_group
 from raft_actors.recording.recorder import Recorder
 
 T = TypeVar("T")
 
 
-class Client(Coordination):
+class Client:
     """A client of one store. Thread-safe; a pickle or copy carries only the store's name and the client's options.
 
     Every call takes `timeout_s` (seconds; the client's own by default), and either returns, or raises a `KVError` whose
@@ -84,9 +90,9 @@ class Client(Coordination):
             shared = SharedClient(group, make_client)
         self._calls = Calls(self._requests, shared, records, timeout_s)
         self._leases = Leases(self._calls, label)
+        self._waiter = ThreadWaiter(self._calls)
         self.aio = AsyncClient(self)
         """The calls of this client for coroutines: `await store.aio.put("a", 1)`."""
-        self.aio.anew = partial(getattr, self, "aio")
 
     # -- blocking calls -------------------------------------------------------------------------------------------
 
@@ -223,12 +229,12 @@ class Client(Coordination):
         outcome is not retried. An exception from the function aborts the transaction, and nothing is written. A
         transaction may name 10,000 keys and scan 10,000; the call in it that goes beyond raises `TooManyKeys`.
         """
-        return transact(self._calls, function, self._calls.until_s(timeout_s), fence)
+        return transact(self._waiter, function, self._calls.until_s(timeout_s), fence)
 
     def transaction(self, *, fence: LeaseToken | None = None, timeout_s: float | None = None) -> Transaction:
         """`with store.transaction() as t:`: like `transact`, without retries. Leaving the block raises `Conflict` if
         anything read has changed, and `Timeout` if the block took longer than `timeout_s`; then nothing is written."""
-        return Transaction(self._calls, self._calls.until_s(timeout_s), fence)
+        return Transaction(self._waiter, self._calls.until_s(timeout_s), fence)
 
     @blocking
     def commit(
@@ -248,6 +254,115 @@ class Client(Coordination):
         `TooManyKeys` above 10,000 keys or conditions.
         """
         return self._requests.fenced(self._requests.commit(compare, then, otherwise, lease), fence), timeout_s
+
+    # -- watching -----------------------------------------------------------------------------------------------------
+
+    def watch(self, prefix: str = "", *, since: int | None = None, silence_s: float = SILENCE_S) -> Watch:
+        """`for change in store.watch("engines/")`: yields the current keys, then every change, in order, for ever.
+
+        since: resume after the change with this version instead. If the store no longer has those changes, the current
+        keys follow with `after_gap`, and deletions in the gap are not reported. Raises `NoQuorum` if the store is
+        silent for `silence_s` seconds, and `ValueUnreadable` for a bad value; iteration can continue after that value.
+        """
+        return Watch(self._waiter, prefix, since, silence_s)
+
+    @blocking
+    async def wait_for(
+        self, key: str, predicate: Callable[[Any], bool] = is_there, *, timeout_s: float | None = None
+    ) -> Any:
+        """Waits until `predicate(value)` is true, and return that value. None stands for a missing key, and without a
+        predicate any other value will do. Raises `Timeout`."""
+        return await wait_for_value(self._waiter, key, predicate, self._calls.until_s(timeout_s))
+
+    # -- leases, locks and elections ----------------------------------------------------------------------------------
+
+    def lease(self, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None) -> Lease:
+        """Acquires a lease, for keys that should disappear with this process: `store.put(key, value, lease=lease)`.
+
+        This process renews the lease until `end()`, the end of a `with` block, or process exit. If the process crashes,
+        freezes or is cut off, the lease expires `ttl_s` plus 3 % after its last renewal. `ttl_s` may be from 5 s to a
+        day.
+        """
+        held = HeldLease(self._leases, ttl_s)
+        self._calls.run(held.acquire(self._waiter, timeout_s))
+        return Lease(held)
+
+    def lock(self, name: str, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None) -> Lock:
+        """`with store.lock("weights") as held:`: one holder at a time, served in order.
+
+        If the holder crashes, freezes or is cut off, the next waiter acquires the lock after `ttl_s`. Acquiring raises
+        `Timeout` if the lock is not free in time.
+        """
+        return Lock(self, name, ttl_s, timeout_s)
+
+    def semaphore(
+        self,
+        name: str,
+        *,
+        permits: int,
+        resize: bool = False,
+        ttl_s: float = LEASE_TTL_S,
+        timeout_s: float | None = None,
+    ) -> Semaphore:
+        """`with store.semaphore("gpu", permits=4):`: at most `permits` holders at a time.
+
+        Acquiring raises `PermitsDiffer` if the semaphore is in use with another count; `resize` changes it instead.
+        """
+        return Semaphore(self, name, permits, ttl_s, timeout_s, resize)
+
+    def election(self, name: str, *, ttl_s: float = LEASE_TTL_S) -> Election:
+        """`with store.election("scheduler").lead() as term:`: one leader at a time, others take over.
+
+        If the leader crashes, freezes or is cut off, the next candidate leads after `ttl_s`. Uses the lock `name`.
+        """
+        return Election(self.lock(name, ttl_s=ttl_s, timeout_s=math.inf))
+
+    def barrier(
+        self, name: str, *, parties: int, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
+    ) -> Barrier:
+        """`store.barrier("trainers", parties=4).wait()`: all callers continue once `parties` of them have arrived.
+
+        A process that dies while it waits does not count. Raises `PermitsDiffer` if others wait for another number of
+        parties.
+        """
+        return Barrier(self, name, parties, ttl_s, timeout_s)
+
+    @blocking
+    def contenders(
+        self, prefix: str = "", *, limit: int | None = None, timeout_s: float | None = None
+    ) -> Asked[list[Contender]]:
+        """Lists the holders and waiters of the locks and semaphores with this name prefix, each name's in order.
+
+        With an empty prefix, the leases in no wait queue follow. Raises `ResultTooLarge` if there are more than
+        1,000, unless `limit` (1 to 1,000) asks for the first ones.
+        """
+        return self._requests.contenders(prefix, limit), timeout_s
+
+    @blocking
+    def end_lease(self, lease_id: int, *, timeout_s: float | None = None) -> Asked[bool]:
+        """Revokes a lease or a lock; its holder may not notice at once. Returns whether the lease was still active."""
+        return self._requests.end_lease(lease_id), timeout_s
+
+    # -- queues, counters and rate limiters ---------------------------------------------------------------------------
+
+    def queue(self, name: str, maxsize: int = 0, *, tries: int = TRIES) -> Queue:
+        """`store.queue("jobs")`: the calls of `ray.util.queue.Queue`; and `claim`, for items that must not be lost with
+        their consumer.
+
+        maxsize: the capacity in items; 0: unbounded. tries: the number of claims before an item becomes a dead letter.
+        """
+        return Queue(self, name, maxsize, tries)
+
+    def counter(self, key: str) -> Counter:
+        """`store.counter("requests").add(1)`: a counter that any number of callers can update concurrently."""
+        return Counter(self, key)
+
+    def rate_limiter(self, name: str, *, per_s: float, burst: int | None = None) -> RateLimiter:
+        """`store.rate_limiter("llm", per_s=10).take()`: returns when the next call may be made.
+
+        burst: how many calls may be made at once after a pause; by default one second's worth.
+        """
+        return RateLimiter(self, name, per_s, burst)
 
     # -- the same calls without waiting ---------------------------------------------------------------------------
 
@@ -275,7 +390,7 @@ class Client(Coordination):
         return handles
 
     def close(self) -> None:
-        """Closes this client and ends its leases, and the places and claims that it has requested; waits at most a
+        """Closes this client and ends its leases, permits and claims, also those it has only requested; waits at most a
         second for that. Operations in flight fail with `ClientClosed` if no other client of the store remains in this
         process."""
         self._leases.end_all()
@@ -308,7 +423,7 @@ def _rebuild(group: str, options: dict[str, Any], records: bool) -> Client:
     return Client(group, **options, record=find_recorder(group) if records else None)
 
 
-class AsyncClient(AsyncCoordination):
+class AsyncClient:
     """`Client.aio`: what a `Client` does, for the coroutines of any number of event loops. Thread-safe.
 
     Each call has the arguments, result and errors of its blocking twin. A cancelled call (also by `asyncio.timeout`) is
@@ -321,6 +436,11 @@ class AsyncClient(AsyncCoordination):
         self._calls = client._calls
         self._requests = client._requests
         self._leases = client._leases
+        self._waiter = LoopWaiter(client._calls)
+        self._client = client
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (self._client, "aio")
 
     get = awaited(Client.get)
     get_versioned = awaited(Client.get_versioned)
@@ -331,6 +451,9 @@ class AsyncClient(AsyncCoordination):
     get_many = awaited(Client.get_many)
     scan = awaited(Client.scan)
     commit = awaited(Client.commit)
+    wait_for = awaited(Client.wait_for)
+    contenders = awaited(Client.contenders)
+    end_lease = awaited(Client.end_lease)
 
     async def scan_iter(
         self,
@@ -359,8 +482,55 @@ class AsyncClient(AsyncCoordination):
         timeout_s: float | None = None,
     ) -> T:
         """Like `Client.transact`, for a coroutine function; its reads are awaited."""
-        return await transact_async(self._calls, function, self._calls.until_s(timeout_s), fence)
+        return await transact_async(self._waiter, function, self._calls.until_s(timeout_s), fence)
 
     def transaction(self, *, fence: LeaseToken | None = None, timeout_s: float | None = None) -> AsyncTransaction:
         """`async with store.aio.transaction() as t:`, as `Client.transaction`."""
-        return AsyncTransaction(self._calls, self._calls.until_s(timeout_s), fence)
+        return AsyncTransaction(self._waiter, self._calls.until_s(timeout_s), fence)
+
+    def watch(self, prefix: str = "", *, since: int | None = None, silence_s: float = SILENCE_S) -> AsyncWatch:
+        """`async for change in store.aio.watch("engines/")`, as `Client.watch`."""
+        return AsyncWatch(self._waiter, prefix, since, silence_s)
+
+    def lease(self, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None) -> AsyncLease:
+        """`async with store.aio.lease() as lease:` or `await store.aio.lease()`: as `Client.lease`. If the lease is
+        lost, the body of the block is cancelled, and the block raises `LeaseEnded`."""
+        return AsyncLease(HeldLease(self._leases, ttl_s), timeout_s)
+
+    def lock(self, name: str, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None) -> AsyncLock:
+        """Like `Client.lock`."""
+        return AsyncLock(self, name, ttl_s, timeout_s)
+
+    def semaphore(
+        self,
+        name: str,
+        *,
+        permits: int,
+        resize: bool = False,
+        ttl_s: float = LEASE_TTL_S,
+        timeout_s: float | None = None,
+    ) -> AsyncSemaphore:
+        """Like `Client.semaphore`."""
+        return AsyncSemaphore(self, name, permits, ttl_s, timeout_s, resize)
+
+    def election(self, name: str, *, ttl_s: float = LEASE_TTL_S) -> AsyncElection:
+        """Like `Client.election`."""
+        return AsyncElection(self.lock(name, ttl_s=ttl_s, timeout_s=math.inf))
+
+    def barrier(
+        self, name: str, *, parties: int, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
+    ) -> AsyncBarrier:
+        """Like `Client.barrier`."""
+        return AsyncBarrier(self, name, parties, ttl_s, timeout_s)
+
+    def queue(self, name: str, maxsize: int = 0, *, tries: int = TRIES) -> AsyncQueue:
+        """Like `Client.queue`."""
+        return AsyncQueue(self, name, maxsize, tries)
+
+    def counter(self, key: str) -> AsyncCounter:
+        """Like `Client.counter`."""
+        return AsyncCounter(self, key)
+
+    def rate_limiter(self, name: str, *, per_s: float, burst: int | None = None) -> AsyncRateLimiter:
+        """Like `Client.rate_limiter`."""
+        return AsyncRateLimiter(self, name, per_s, burst)

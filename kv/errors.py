@@ -186,7 +186,7 @@ class TooManyKeys(ArgumentInvalid):
 
 
 class ResultTooLarge(KVError, ValueError):
-    """What a `scan` or `places` asks for does not fit in one answer. The call raises this instead of returning a
+    """What a `scan` or `contenders` asks for does not fit in one answer. The call raises this instead of returning a
     part."""
 
 

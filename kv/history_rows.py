@@ -1,4 +1,4 @@
-"""A client's request, and how it is recorded: the columns of a run's `ops` (raft_actors/recording/schema.py).
+"""How a client's request is recorded: the columns of a run's `ops` (raft_actors/recording/schema.py).
 
 Columns are computed lazily, by functions: every call makes a request, but few calls are recorded.
 
@@ -9,41 +9,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Final
 
-from raft_actors.client.operation import Consistency, Request
+from raft_actors.client.operation import Consistency
 from raft_actors.kv import results
 from raft_actors.kv.encoded import Encoded, ValueKind, Versioned, int_value
 from raft_actors.kv.results import Committed
 from raft_actors.recording.schema import Fingerprint, Row
-
-T = TypeVar("T")
 
 PARTS_MAX: Final = 1_000
 """The most keys that a row lists. The row of an operation with more keys lists none."""
 PARTS_KEY_CHARS_MAX: Final = 100_000
 """Limit on the total characters of those keys. A row beyond it also lists none."""
 _KIND_NAMES: Final = {int(kind): kind.name.lower() for kind in ValueKind}
-
-
-@dataclass(slots=True)
-class Ask(Request[T]):
-    """One operation on the store, ready to be sent."""
-
-    op: str
-    data: bytes
-    decode: Callable[[bytes], T]
-    read: Consistency | None = None
-    row: Callable[..., Row] = dict
-    """Builds, from `known`, the columns that are known when the request is sent."""
-    known: tuple[Any, ...] = ()
-    measure: Callable[[bytes], Row] = lambda _: {}
-    is_urgent: bool = False
-    found: Callable[[bytes], dict[str, Encoded]] | None = None
-    """Extracts the encoded values of a multi-key read, by key, so that they can be decoded one at a time."""
-
-    def asked(self) -> Row:
-        return self.row(*self.known)
 
 
 # -- one key ----------------------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from raft_actors.kv.commands import HOLDER_BYTES_MAX, NAME_BYTES_MAX, Opcode, en
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Encoded, Field, is_encoded, pack_many
 from raft_actors.kv.errors import ArgumentInvalid, CommandMalformed
-from raft_actors.kv.results import OK, Place, malformed, refusal_in
+from raft_actors.kv.results import OK, Contender, malformed, refusal_in
 
 # -- leases, and lines of them ----------------------------------------------------------------------------------------
 
@@ -175,7 +175,7 @@ class QueueItem(NamedTuple):
     """How often it was claimed."""
     value: Encoded | None
     """None: the value is larger than 4 KiB."""
-    claim: Place | None
+    claim: Contender | None
     """The lease that claims the item, if any."""
 
 
@@ -260,7 +260,7 @@ def decode_queue(result: bytes) -> QueueState:
 def _queue_item(
     number: int, is_dead: bool, tries: int, value: bytes | None, lease_id: int, remaining_ms: int, holder: bytes
 ) -> QueueItem:
-    claim = Place(b"", 0, 0, lease_id, remaining_ms, holder) if lease_id else None
+    claim = Contender(b"", 0, 0, lease_id, remaining_ms, holder) if lease_id else None
     state = "dead" if is_dead else "claimed" if claim else "waiting"
     return QueueItem(number, state, tries, None if value is None else Encoded(value), claim)
 

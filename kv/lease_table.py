@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from raft_actors.kv.encoded import ITEM
 from raft_actors.kv.errors import LeaseEnded, LeaseFull, PermitsDiffer, TooManyLeases
 from raft_actors.kv.lease_commands import BARRIER
-from raft_actors.kv.results import Place
+from raft_actors.kv.results import Contender
 
 GRACE_PERCENT: Final = 3
 LEASES_MAX: Final = 100_000
@@ -268,13 +268,13 @@ class LeaseTable:
         before_count, permits, _ = self.standing(lease_id)
         return before_count < permits
 
-    def places(self, prefix: bytes, now_ms: int, count_max: int) -> list[Place]:
+    def places(self, prefix: bytes, now_ms: int, count_max: int) -> list[Contender]:
         """Lists the places in the lines with this prefix, in order. An empty prefix adds leases in no line, last."""
         found = [(lease.line, lease_id) for lease_id, lease in self._leases.items() if lease.line.startswith(prefix)]
         places = []
         for name, lease_id in heapq.nsmallest(count_max, found, key=lambda each: (not each[0], *each)):
             before_count, permits, _ = self.standing(lease_id) if name else (0, 0, 0)
-            places.append(Place(name, permits, before_count, lease_id, *self.holder(lease_id, now_ms)))
+            places.append(Contender(name, permits, before_count, lease_id, *self.holder(lease_id, now_ms)))
         return places
 
     # -- keys ---------------------------------------------------------------------------------------------------------

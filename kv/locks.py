@@ -1,9 +1,13 @@
-"""Locks, semaphores, barriers and elections that expire: each place in a line is a lease; the first hold the permits.
+"""Locks and semaphores that expire.
 
-Never:  which places hold a permit (lease_table.py), renewing (renewal.py), waiting for a change (watch.py).
+See also: who holds a permit (lease_table.py), the life cycle of a lease (leases.py), notifications (subscriptions.py).
 
-Each acquisition has its own place, so many threads and tasks may share one object. An abandoned place is released as
-soon as the store answers; a place whose outcome stays unknown is not renewed, and expires (schedule 24). Data under a
+A name has a wait queue in the store. Each contender in it is a lease, and the first `permits` of them hold the permits.
+To acquire is to enter the queue with one command and, unless that already grants a permit, to ask for the position
+again after each notification. To release is to end the lease. `WaitQueue._contend` is the whole algorithm.
+
+Each acquisition has its own lease, so many threads and tasks may share one object. A contender that gives up is removed
+as soon as the store answers; one whose outcome stays unknown is not renewed, and expires (schedule 24). Data under a
 lock is safe only if writes carry the lock's fence: a stalled holder may keep writing after another process has acquired
 the lock (schedule 28).
 """
@@ -15,28 +19,195 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from concurrent.futures import Future
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeAlias, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 from weakref import ReferenceType, ref
 
 from raft_actors.errors import LogFull, NoQuorum, Overloaded, SessionLost, Timeout
-from raft_actors.kv.commands import encode_name
+from raft_actors.kv import renewal
 from raft_actors.kv.errors import ArgumentInvalid, Cancelled, LeaseEnded, UseAio
-from raft_actors.kv.lease_commands import BARRIER
-from raft_actors.kv.leases import AsyncLease, Lease, Leases
-from raft_actors.kv.renewal import LOOK_S, clock_s
-from raft_actors.kv.results import Holder, Place, Standing
-from raft_actors.kv.values import plain
-from raft_actors.kv.waiting import Answer, Handle, Late, Steps, awaited, blocking, gives_back, pause, run_async
-from raft_actors.kv.watch import AsyncWatch, Line, Watch
+from raft_actors.kv.handles import Handle, Store
+from raft_actors.kv.leases import AsyncLease, BaseLease, HeldLease, Lease
+from raft_actors.kv.requests import StoreRequest
+from raft_actors.kv.results import Position
+from raft_actors.kv.subscriptions import Notifications
+from raft_actors.kv.waiting import Late, LoopWaiter, note_release
+
+T = TypeVar("T")
+P = TypeVar("P", bound=BaseLease)
 
 OUTAGES: Final = (LogFull, NoQuorum, Overloaded, SessionLost, Timeout)
 """Errors after which a caller without a timeout retries."""
 PAUSE_S: Final = 1.0
 """Seconds to wait before a retry after such an error."""
+
+
+# -- acquiring --------------------------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True, eq=False)
+class _Attempt:
+    """One call that acquires."""
+
+    seconds: float
+    """How long it may wait for its turn; infinite: until it is cancelled; 0: not at all."""
+    lease: HeldLease
+    """Its contender. A new one replaces one that is lost."""
+
+
+class WaitQueue(Handle):
+    """Base class of locks, semaphores and barriers."""
+
+    def __init__(
+        self, store: Store, name: str, permits: int, ttl_s: float, timeout_s: float | None, resize: bool = False
+    ) -> None:
+        super().__init__(store)
+        self._name = name
+        self._permits = permits
+        self._ttl_s = ttl_s
+        self._timeout_s = timeout_s
+        self._resize = resize
+        self._attempts: set[_Attempt] = set()
+        """The attempts in progress. Removing an attempt cancels it."""
+
+    async def _acquire(self, timeout_s: float | None, hand_over: Callable[[HeldLease, Position], T]) -> T:
+        """Acquires a permit, and returns what `hand_over` makes of it. Any exception, Ctrl-C and a cancellation too,
+        leaves nothing in the wait queue."""
+        attempt = _Attempt(self._seconds(timeout_s), self._new_contender())
+        try:
+            self._attempts.add(attempt)
+            position = await self._contend(attempt)
+            return hand_over(attempt.lease, position)
+        except BaseException as failure:
+            attempt.lease.withdraw()  # first: Ctrl-C may come again
+            self._attempts.discard(attempt)
+            note_release(failure)
+            raise
+
+    async def _contend(self, attempt: _Attempt) -> Position:
+        """Returns once the attempt's lease holds a permit."""
+        until_s = time.monotonic() + attempt.seconds
+        answer_by_s = until_s if attempt.seconds else time.monotonic() + self._calls.timeout_s
+        while True:
+            try:
+                position = await self._enter(attempt, answer_by_s)
+                if not position.holds:
+                    position = await self._wait_for_turn(attempt.lease, until_s)
+                await self._begin_holding(attempt.lease, until_s)
+                self._finish(attempt)
+                return position
+            except LeaseEnded:  # the contender has expired or was revoked, or the attempt was cancelled
+                self._start_over(attempt)
+            except (Late, *OUTAGES) as failure:
+                if attempt.seconds != math.inf:
+                    self._give_up(attempt, failure)
+                self._start_over(attempt)
+                await self._waiter.sleep(PAUSE_S)
+
+    async def _enter(self, attempt: _Attempt, until_s: float) -> Position:
+        """Joins the end of the wait queue. From then on the contender is renewed."""
+        entering = attempt.lease.request(self._enter_request(), until_s)
+        position = await self._waiter.result(entering, until_s, partial(self._require_not_cancelled, attempt))
+        attempt.lease.mark_granted(position.lease_id)
+        self._require_not_cancelled(attempt)  # `cancel` may have come before this contender existed
+        return position
+
+    async def _wait_for_turn(self, lease: HeldLease, until_s: float) -> Position:
+        """Asks for the contender's position after each notification, until it holds a permit."""
+        with Notifications(self._waiter, self._stored_name(), until_s, lease) as notifications:
+            while True:
+                position = await notifications.wait_and_call(partial(self._position_request, lease.id))
+                if position.holds:
+                    return position
+
+    async def _begin_holding(self, lease: HeldLease, until_s: float) -> None:
+        """Puts the lease under the local clock, because a holder must know of its expiry before the store acts on it.
+
+        If an outage has outlasted the TTL, waits for the renewal in flight: the store has kept the contender's turn.
+        """
+        until_s = min(until_s, time.monotonic() + lease.ttl_s)
+        while lease.is_overdue() and time.monotonic() < until_s:
+            await self._waiter.sleep(renewal.POLL_S)
+        lease.expires_locally = True
+        lease.require_alive()
+
+    def _finish(self, attempt: _Attempt) -> None:
+        """Takes the attempt out of the reach of `cancel`. Whichever of the two removes it has won."""
+        try:
+            self._attempts.remove(attempt)
+        except KeyError:
+            raise LeaseEnded.of() from None
+
+    # -- not acquiring ------------------------------------------------------------------------------------------------
+
+    def _start_over(self, attempt: _Attempt) -> None:
+        """Withdraws the contender and prepares a new one. Raises `Cancelled`."""
+        attempt.lease.withdraw()
+        attempt.lease = self._new_contender()
+        if attempt not in self._attempts:
+            raise Cancelled(f"the attempt to get into {self._name!r} was cancelled, and nothing is held") from None
+
+    def _give_up(self, attempt: _Attempt, failure: Exception) -> NoReturn:
+        """Raises the error of an attempt that has a deadline. Only here does a deadline become an outcome."""
+        if not isinstance(failure, Late | Timeout):
+            raise failure
+        entering = attempt.lease.granting
+        if entering is not None and not entering.done():
+            late = Timeout(
+                f"the store has not answered within {attempt.seconds or self._calls.timeout_s:g} s, and a place in the "
+                f"wait queue of {self._name!r} is given back as soon as it does: see `raft-kv status`",
+                outcome="unknown",
+            )
+        else:
+            late = Timeout(
+                f"{self._obstacle()} within {attempt.seconds:g} s: `raft-kv locks` says who is there",
+                outcome="not_done",
+            )
+        raise late from None
+
+    def cancel(self) -> None:
+        """Makes every call that waits on this object, in any thread or task, raise `Cancelled`. Holders keep their
+        permits, and later attempts are not affected."""
+        with contextlib.suppress(KeyError):  # the set is empty
+            while True:
+                self._attempts.pop().lease.mark_ended()
+
+    def _require_not_cancelled(self, attempt: _Attempt) -> None:
+        if attempt not in self._attempts:
+            raise LeaseEnded.of()
+
+    def _new_contender(self) -> HeldLease:
+        """A contender excludes no other holder yet, so a local expiry would only cost it its turn."""
+        return HeldLease(self._leases, self._ttl_s, expires_locally=False)
+
+    # -- what a barrier does differently ------------------------------------------------------------------------------
+
+    def _seconds(self, timeout_s: float | None) -> float:
+        given = self._timeout_s if timeout_s is None else timeout_s
+        return 0.0 if given == 0 else self._calls.seconds(given)
+
+    def _enter_request(self) -> StoreRequest[Position]:
+        return self._requests.enter(self._name, self._ttl_s, self._permits, self._leases.holder(), resize=self._resize)
+
+    def _position_request(self, lease_id: int) -> StoreRequest[Position]:
+        return self._requests.position(lease_id)
+
+    def _stored_name(self) -> bytes:
+        return str(self._name).encode()
+
+    def _obstacle(self) -> str:
+        return f"no permit of {self._name!r} was free"
+
+    def __repr__(self) -> str:
+        return f"<kv.{type(self).__name__} {self._name!r} of group {self._leases.group!r}, permits={self._permits}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._store, self._name, self._permits, self._ttl_s, self._timeout_s, self._resize)
+
+
+# -- what a user holds ------------------------------------------------------------------------------------------------
 
 
 class Permit(Lease):
@@ -58,212 +229,73 @@ class AsyncPermit(AsyncLease):
         await self.end()
 
 
-T = TypeVar("T")
-P = TypeVar("P", Permit, AsyncPermit)
-_Permit: TypeAlias = Permit | AsyncPermit
-
-
-class _Given:
-    """The permits that threads or tasks acquired through one object and have not yet released through it."""
-
-    def __init__(self) -> None:
-        self._lock = threading.RLock()
-        self._permits: list[tuple[ReferenceType[Any], _Permit]] = []
-
-    def add(self, who: object, permit: _Permit) -> None:
-        self._permits.append((ref(who), permit))
-
-    def take(self, who: object) -> Any:
-        """Pops the caller's newest permit. A caller without one (the end of a generator or an `ExitStack`, say) gets
-        another's, so that the count stays right. Permits of finished threads and tasks go first: before Python 3.12,
-        `asyncio.wait_for(lock.acquire(), 1)` acquires in a task of its own."""
-        with self._lock:
-            owners = [entered() for entered, _ in self._permits]
-            own = [place for place, owner in enumerate(owners) if owner is who]
-            left = [place for place, owner in enumerate(owners) if _is_over(owner)]
-            return self._permits.pop((own or left or [-1])[-1])[1]
-
-    def forget(self, who: object, count: int) -> None:
-        """Drops permits that were released directly or lost by a vanished owner; `who` keeps `count` lost ones.
-
-        Other lost permits stay, or their owner's release would take another's permit. Removes entries one by one: a
-        rebuilt list would miss what another thread or a signal handler adds meanwhile.
-        """
-        over = [given for given in self._permits if not given[1].may_last()]  # `alive` would end it by the clock
-        lost = [given for given in over if given[0]() is who and not given[1].is_given_back]
-        for given in over:
-            if given[1].is_given_back or given[0]() is None or given in lost[:-count]:
-                with contextlib.suppress(ValueError):  # another thread removed it first
-                    self._permits.remove(given)
-
-
-def _is_over(who: Any) -> bool:
-    """Whether this thread or task has ended. None stands for one that was garbage-collected."""
-    return who is None or (who.done() if isinstance(who, asyncio.Task) else not who.is_alive())
-
-
-class _Attempt:
-    """One attempt to acquire a permit. It takes a new place whenever its current place is lost."""
-
-    permit: _Permit
-
-
-class _Line(Handle):
-    """Base class of the blocking and async semaphores and barriers."""
-
-    _watch: type[Watch | AsyncWatch]
-    _is_barrier = False
+class _Semaphore(WaitQueue):
+    """Base class of `Semaphore` and `AsyncSemaphore`: remembers which thread or task has which permit."""
 
     def __init__(
-        self, leases: Leases, name: str, permits: int, ttl_s: float, timeout_s: float | None, resize: bool = False
+        self, store: Store, name: str, permits: int, ttl_s: float, timeout_s: float | None, resize: bool = False
     ) -> None:
-        """`timeout_s`: how long an attempt may take; infinite: until it is cancelled; 0: it does not wait."""
-        self._leases = leases
-        self._calls = leases.calls
-        self._name = name
-        self._permits = permits
-        self._resize = resize
-        self._ttl_s = ttl_s
-        self._timeout_s = timeout_s
-        self._waiting: set[_Attempt] = set()
-        """The attempts in progress. Removing an attempt cancels it."""
-        self._entered, self._acquired = _Given(), _Given()
+        super().__init__(store, name, permits, ttl_s, timeout_s, resize)
+        self._entered = _PermitsByOwner()
+        """The permits of `with` blocks."""
+        self._acquired = _PermitsByOwner()
+        """The permits that `acquire` has returned."""
 
-    def cancel(self) -> None:
-        """Makes every call that waits on this object, in any thread or task, raise `Cancelled`. Holders keep their
-        permits, and later attempts are not affected."""
-        with contextlib.suppress(KeyError):  # the set is empty
-            while True:
-                self._waiting.pop().permit.end_here()
+    def _remember(self, owner: object, permit: P) -> P:
+        self._acquired.prune(owner, self._permits)
+        return self._acquired.add(owner, permit)
 
-    def _seconds(self, timeout_s: float | None) -> float:
-        given = self._timeout_s if timeout_s is None else timeout_s
-        return 0.0 if given == 0 and not self._is_barrier else self._calls.seconds(given)
-
-    def _line(self, permit: _Permit) -> Line:
-        """Returns what to watch to learn when this place gets its turn."""
-        name, ask = str(self._name).encode(), self._leases.requests.standing
-        if self._is_barrier:
-            name, ask = BARRIER + name, self._leases.requests.confirm
-        return Line(name, partial(ask, permit.id), lambda standing: standing.is_in, permit)
-
-    @gives_back
-    def _getting_in(self, kind: type[P], timeout_s: float | None) -> Steps[tuple[P, Standing]]:
-        """Acquires a permit. Returns it with its position in the line."""
-        seconds, attempt = self._seconds(timeout_s), _Attempt()
-        attempt.permit = kind(self._leases, self._ttl_s)
+    def _take_back(self, owner: object) -> Any:
         try:
-            self._waiting.add(attempt)
-            return (yield from self._trying(attempt, kind, seconds))
-        except BaseException:
-            self._waiting.discard(attempt)
-            raise
-
-    def _trying(self, attempt: _Attempt, kind: type[P], seconds: float) -> Steps[tuple[P, Standing]]:
-        until_s = time.monotonic() + seconds
-        answered_s = until_s if seconds else time.monotonic() + self._calls.timeout_s
-        while True:
-            permit, sent_s = kind(self._leases, self._ttl_s), clock_s()
-            permit.ends_when_told = True  # not a holder yet: a local expiry would only cost its turn or meeting
-            attempt.permit = permit
-            how = {"resize": self._resize, "is_barrier": self._is_barrier}
-            request = self._calls.requests.enter(self._name, self._ttl_s, self._permits, self._leases.holder(), **how)
-            entering = self._leases.begin(request, answered_s, permit)
-            try:
-                standing: Standing = yield Answer(entering, answered_s, partial(self._require_waiting, attempt))
-                permit.granted(standing.lease_id, sent_s)
-                self._require_waiting(attempt)  # the attempt may have been cancelled before it had a place
-                if not standing.is_in:
-                    watch = self._watch(self._calls, "", None, math.inf, line=self._line(permit))
-                    with contextlib.closing(watch):
-                        standing = yield partial(watch.run, watch.turn(), until_s)
-                yield from self._renewed(permit, until_s)
-                permit.ends_when_told = self._is_barrier
-                permit.require(permit.group)
-                try:
-                    self._waiting.remove(attempt)
-                except KeyError:
-                    raise LeaseEnded.of() from None
-                return permit, standing
-            except BaseException as failure:
-                self._failed(attempt, entering, failure, seconds)
-                if isinstance(failure, LeaseEnded):
-                    continue
-            yield from pause(PAUSE_S)
-
-    def _renewed(self, permit: _Permit, until_s: float) -> Steps[None]:
-        """Waits for a renewal if an outage outlasted the place's TTL. The place keeps its turn: the store has not ended
-        it, and its renewal is in flight."""
-        until_s = min(until_s, time.monotonic() + permit.ttl_s)
-        while not self._is_barrier and permit.awaits_renewal() and time.monotonic() < until_s:
-            yield from pause(LOOK_S)
-
-    def _require_waiting(self, attempt: _Attempt) -> None:
-        """Raises `LeaseEnded` if the attempt was cancelled."""
-        if attempt not in self._waiting:
-            raise LeaseEnded.of()
-
-    def _failed(self, attempt: _Attempt, entering: Future[Standing], failure: BaseException, seconds: float) -> None:
-        """Releases the attempt's place, now or once it is granted. Returns if the caller should retry, else raises."""
-        is_cancelled = attempt not in self._waiting
-        self._leases.forsake(attempt.permit, entering)  # first: Ctrl-C may come again
-        if isinstance(failure, LeaseEnded) or (seconds == math.inf and isinstance(failure, OUTAGES)):
-            if is_cancelled:
-                raise Cancelled(f"the attempt to get into {self._name!r} was cancelled, and nothing is held") from None
-            return
-        if isinstance(failure, Late | Timeout):
-            raise self._late(seconds, entering) from None
-        raise failure
-
-    def _late(self, seconds: float, entering: Future[Standing]) -> Timeout:
-        if not entering.done():
-            waited_s = seconds or self._calls.timeout_s
-            return Timeout(
-                f"the store has not answered within {waited_s:g} s, and a place in the line of {self._name!r} is given "
-                "back as soon as it does: see `raft-kv status`",
-                outcome="unknown",
-            )
-        if self._is_barrier:
-            why = f"fewer than {self._permits} came to the barrier {self._name!r}"
-        else:
-            why = f"no permit of {self._name!r} was free"
-        return Timeout(f"{why} within {seconds:g} s: `raft-kv locks` says who is there", outcome="not_done")
-
-    def _taken_back(self, who: object) -> Any:
-        try:
-            return self._acquired.take(who)
+            return self._acquired.take(owner)
         except IndexError:
             raise ArgumentInvalid(
                 f"{self._name!r} is not held by an acquire() of this object, so nothing was released: a `with` block "
                 "releases it by itself"
             ) from None
 
+
+class _Lock(_Semaphore):
+    """A lock is a semaphore of one permit."""
+
+    def __init__(self, store: Store, name: str, ttl_s: float, timeout_s: float | None) -> None:
+        super().__init__(store, name, 1, ttl_s, timeout_s)
+
     def __repr__(self) -> str:
-        return f"<kv.{type(self).__name__} {self._name!r} of group {self._leases.group!r}, permits={self._permits}>"
+        return f"<kv.{type(self).__name__} {self._name!r} of group {self._leases.group!r}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._store, self._name, self._ttl_s, self._timeout_s)
 
 
-class Semaphore(_Line):
-    """`with store.lock("weights") as held:`, `with store.semaphore("gpu", permits=4):`. Serves waiters in order. Not
-    reentrant: a holder that acquires a lock again waits for itself."""
+class Semaphore(_Semaphore):
+    """At most `permits` holders at a time, served in order. Any number of threads may share one object.
 
-    _watch = Watch
+    Example:
+        with store.semaphore("gpu", permits=4):
+            train()
+    """
 
     def acquire(self, *, timeout_s: float | None = None) -> Permit:
-        """Waits for a permit. Raises `Timeout`; with `timeout_s=0` at once, if none is free. A caller that loses its
-        place while waiting rejoins at the end of the line."""
-        permit = self._calls.run(self._getting_in(Permit, timeout_s))[0]
-        self._acquired.add(threading.current_thread(), permit)
-        self._acquired.forget(threading.current_thread(), self._permits)
-        return permit
+        """Waits for a permit. A caller whose lease is lost while it waits rejoins at the end of the wait queue.
+
+        Args:
+            timeout_s: Seconds to wait; by default this object's. 0: only if a permit is free. `math.inf`: for ever.
+
+        Raises:
+            Timeout: No permit was free in time.
+            Cancelled: `cancel` was called.
+        """
+        thread = threading.current_thread()
+        return self._calls.run(self._acquire(timeout_s, lambda lease, _: self._remember(thread, Permit(lease))))
 
     def release(self) -> None:
-        """Releases the permit that `acquire` last returned in this thread."""
-        self._taken_back(threading.current_thread()).release()
+        """Releases the permit that `acquire` last returned in this thread. Raises `ArgumentInvalid` without one."""
+        self._take_back(threading.current_thread()).release()
 
     def __enter__(self) -> Permit:
-        permit = self._calls.run(self._getting_in(Permit, None))[0]
-        self._entered.add(threading.current_thread(), permit)
-        return permit
+        thread = threading.current_thread()
+        return self._calls.run(self._acquire(None, lambda lease, _: self._entered.add(thread, Permit(lease))))
 
     def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
         permit = self._entered.take(threading.current_thread())
@@ -277,160 +309,83 @@ class Semaphore(_Line):
         """Never called."""
 
 
-class AsyncSemaphore(_Line):
-    """`async with store.aio.lock("weights") as held:`, as `Semaphore`. If the lock is lost, the body is cancelled, and
-    the block raises `LeaseEnded`. That includes an outage of the store that outlasts `ttl_s` from the last renewal:
-    the holder cannot tell it from being cut off while another process takes the lock."""
+class Lock(_Lock, Semaphore):
+    """One holder at a time, served in order. Not reentrant: a holder that acquires it again waits for itself.
 
-    _watch = AsyncWatch
+    Example:
+        with store.lock("weights") as held:
+            store.put("weights/latest", path, fence=held)
+    """
+
+
+class AsyncSemaphore(_Semaphore):
+    """`async with store.aio.semaphore("gpu", permits=4):`, as `Semaphore`. If the permit is lost, the body is
+    cancelled, and the block raises `LeaseEnded`. That includes an outage of the store that outlasts `ttl_s` from the
+    last renewal: the holder cannot tell it from being cut off while another process takes the permit."""
+
+    _waiter_class = LoopWaiter
 
     async def acquire(self, *, timeout_s: float | None = None) -> AsyncPermit:
-        """Like `Semaphore.acquire`. A cancellation leaves no place in the line."""
-        permit = (await run_async(self._getting_in(AsyncPermit, timeout_s)))[0]
-        self._acquired.add(asyncio.current_task(), permit)
-        self._acquired.forget(asyncio.current_task(), self._permits)
-        return permit
+        """Like `Semaphore.acquire`. A cancellation leaves nothing in the wait queue."""
+        task = asyncio.current_task()
+        return await self._acquire(timeout_s, lambda lease, _: self._remember(task, AsyncPermit(lease)))
 
     async def release(self) -> None:
         """Like `Semaphore.release`, for what this task acquired."""
-        await self._taken_back(asyncio.current_task()).release()
+        await self._take_back(asyncio.current_task()).release()
 
     async def __aenter__(self) -> AsyncPermit:
-        permit = (await run_async(self._getting_in(AsyncPermit, None)))[0]
-        await permit.__aenter__()
-        self._entered.add(asyncio.current_task(), permit)
-        return permit
+        permit = await self._acquire(None, lambda lease, _: AsyncPermit(lease))
+        return self._entered.add(asyncio.current_task(), await permit.__aenter__())
 
     async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
         permit = self._entered.take(asyncio.current_task())
         await permit.__aexit__(kind, failure, traceback)
 
 
-class Meeting(NamedTuple):
-    """The result of passing a barrier."""
-
-    rank: int
-    """The caller's position among the parties, from 0, in order of arrival."""
-    number: int
-    """Identifies the meeting: equal for all its parties, and higher than for any earlier meeting."""
+class AsyncLock(_Lock, AsyncSemaphore):
+    """`async with store.aio.lock("weights") as held:`, as `Lock`. If the lock is lost, the body is cancelled, and the
+    block raises `LeaseEnded`."""
 
 
-class Barrier(_Line):
-    """`rank, group = store.barrier("trainers", parties=4).wait()`: returns once all parties have arrived.
-
-    When the last party arrives, all confirm their presence. So a process that gives up, crashes or freezes while
-    waiting does not count, and a restarted process counts once. The barrier can be reused at once.
-    """
-
-    _watch = Watch
-    _is_barrier = True
-
-    @blocking
-    def wait(self, *, timeout_s: float | None = None) -> Steps[Meeting]:
-        """Wait for the others. Raises `Timeout` if they do not come in time."""
-        permit, standing = yield from self._getting_in(Permit, timeout_s)
-        permit.forsake()
-        return Meeting(standing.before_count, standing.cohort)
+# -- which permit a release means -------------------------------------------------------------------------------------
 
 
-class AsyncBarrier(_Line):
-    """A `Barrier` for coroutines."""
+class _PermitsByOwner:
+    """The permits that threads or tasks acquired through one object and have not yet released through it."""
 
-    _watch = AsyncWatch
-    _is_barrier = True
-    wait = awaited(Barrier.wait)
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._permits: list[tuple[ReferenceType[Any], BaseLease]] = []
 
+    def add(self, owner: object, permit: P) -> P:
+        self._permits.append((ref(owner), permit))
+        return permit
 
-# -- elections --------------------------------------------------------------------------------------------------------
+    def take(self, owner: object) -> Any:
+        """Pops the caller's newest permit. A caller without one (the end of a generator or an `ExitStack`, say) gets
+        another's, so that the count stays right. Permits of finished threads and tasks go first: before Python 3.12,
+        `asyncio.wait_for(lock.acquire(), 1)` acquires in a task of its own."""
+        with self._lock:
+            owners = [entered() for entered, _ in self._permits]
+            own = [at for at, each in enumerate(owners) if each is owner]
+            left = [at for at, each in enumerate(owners) if _is_over(each)]
+            return self._permits.pop((own or left or [-1])[-1])[1]
 
+    def prune(self, owner: object, count: int) -> None:
+        """Drops permits that were released directly or lost by a vanished owner; `owner` keeps `count` lost ones.
 
-L = TypeVar("L", bound=_Line)
-
-
-@dataclass(frozen=True, slots=True)
-class Leader:
-    """The leader of an election."""
-
-    fence: int
-    """Higher for each later leader."""
-    holder: Holder
-    """Its host, process and label."""
-
-
-class _Observed:
-    """The state of `observe`, which reports each leader once."""
-
-    def __init__(self, line: _Line) -> None:
-        self._name = encode_name(plain(line._name))
-        self.line = Line(self._name, partial(line._calls.requests.places, line._name, 1), lambda _: True)
-        self._told: Leader | None = None
-        self._has_told = False
-
-    def news(self, places: list[Place]) -> list[Leader | None]:
-        """Returns the current leader in a list, or an empty list if the leader is unchanged."""
-        first = next((place for place in places if place.line == self._name and place.is_in), None)
-        leader = None if first is None else Leader(first.lease_id, first.held_by)
-        if self._has_told and leader == self._told:
-            return []
-        self._has_told, self._told = True, leader
-        return [leader]
+        Other lost permits stay, or their owner's release would take another's permit. Removes entries one by one: a
+        rebuilt list would miss what another thread or a signal handler adds meanwhile.
+        """
+        over = [entry for entry in self._permits if not entry[1]._held.should_renew()]  # `alive` would end it
+        lost = [entry for entry in over if entry[0]() is owner and not entry[1]._held.is_released]
+        for entry in over:
+            if entry[1]._held.is_released or entry[0]() is None or entry in lost[:-count]:
+                with contextlib.suppress(ValueError):  # another thread removed it first
+                    self._permits.remove(entry)
 
 
-class _Election(Handle, Generic[L]):
-    """Base class of `Election` and `AsyncElection`."""
-
-    def __init__(self, line: L) -> None:
-        self._line = line
-
-    def lead(self) -> L:
-        """`with election.lead() as term:` (`async with` in a coroutine) waits without a timeout until this process
-        leads, and leads until the block ends. `term` is a lock's permit: `term.alive`, `fence=term`."""
-        return self._line
-
-    def cancel(self) -> None:
-        """Withdraws the candidacy: waiting `run` calls return None, and waiting `lead()` blocks raise `Cancelled`. A
-        leader continues until its function returns. The election can be reused at once."""
-        self._line.cancel()
-
-
-class Election(_Election[Semaphore]):
-    """`store.election("scheduler")`: elects one leader at a time. Thread-safe."""
-
-    def run(self, function: Callable[[Permit], T]) -> T | None:
-        """Waits until this process leads, calls `function(term)`, then steps down. Returns the function's result, or
-        None if `cancel` came first. Raises `LeaseEnded` if leadership was lost meanwhile: check `term.alive`."""
-        try:
-            term = self._line.acquire()
-        except Cancelled:
-            return None
-        with term:
-            return function(term)
-
-    def observe(self) -> Iterator[Leader | None]:
-        """Yields the current leader, then each new leader, for ever; None when there is no leader. May skip a leader
-        that led only briefly."""
-        observed = _Observed(self._line)
-        with Watch(self._line._calls, "", None, math.inf, line=observed.line) as watch:
-            while True:
-                yield from observed.news(watch.run(watch.turn(), math.inf))
-
-
-class AsyncElection(_Election[AsyncSemaphore]):
-    """An `Election` for coroutines. The body of a leader that is replaced is cancelled, which raises `LeaseEnded`."""
-
-    async def run(self, function: Callable[[AsyncPermit], Awaitable[T]]) -> T | None:
-        """Like `Election.run`, for a coroutine function."""
-        try:
-            term = await self._line.acquire()
-        except Cancelled:
-            return None
-        async with term:
-            return await function(term)
-
-    async def observe(self) -> AsyncIterator[Leader | None]:
-        """Like `Election.observe`."""
-        observed = _Observed(self._line)
-        async with AsyncWatch(self._line._calls, "", None, math.inf, line=observed.line) as watch:
-            while True:
-                for leader in observed.news(await watch.run(watch.turn(), math.inf)):
-                    yield leader
+def _is_over(owner: Any) -> bool:
+    """Whether this thread or task has ended. None stands for one that was garbage-collected."""
+    return owner is None or (owner.done() if isinstance(owner, asyncio.Task) else not owner.is_alive())

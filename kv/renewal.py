@@ -1,6 +1,6 @@
-"""How long a holder may rely on its lease, and the thread that renews all leases of a process.
+"""The clock of leases, and the thread that renews all leases of a process.
 
-Never:  taking and releasing a lease (leases.py), when it ends in the store (lease_table.py).
+See also: the life cycle of a lease (leases.py), and when it ends in the store (lease_table.py).
 
 A holder counts from before it sent the request that granted or renewed its lease, and the store counts longer
 (lease_table.py), so the holder knows of an expiry before the store acts on it. Every check reads a clock that keeps
@@ -10,29 +10,27 @@ running while the machine sleeps (schedule 21). No clock reveals that a virtual 
 from __future__ import annotations
 
 import logging
-import math
 import os
 import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterable
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 from weakref import ReferenceType, ref
 
 from raft_actors.client.operation import OperationKind, OperationReport, Result
 from raft_actors.client.sender import GroupClient
+from raft_actors.client.shared_client import SharedClient
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.errors import KVError
 from raft_actors.kv.lease_commands import encode_renew
-from raft_actors.kv.requests import RENEWED_PER_TTL, LeaseToken
+from raft_actors.kv.requests import RENEWED_PER_TTL
 from raft_actors.kv.results import decode_ended
-from raft_actors.kv.values import plain
-from raft_actors.kv.waiting import Calls
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 """Seconds between two checks by the renewal thread. A late check also reveals that this process stalled."""
 STALL_S: Final = 1.0
 """A check that is this many seconds late counts as a stall, which the error for a lost lease mentions."""
@@ -55,70 +53,34 @@ def clock_s() -> float:
     return time.clock_gettime(CLOCK)
 
 
-class RenewedLease(LeaseToken):
-    """A lease that this process renews until the lease ends or the process exits."""
+class Renewable(Protocol):
+    """What the renewal thread needs of a lease."""
 
-    is_kept = True
-    """Whether renewal continues when nothing refers to this object any more."""
+    id: int
+    ttl_s: float
+    shared: SharedClient
+    renew_at_s: float
+    is_kept: bool
 
-    def __init__(self, calls: Calls, ttl_s: float) -> None:
-        super().__init__(calls.requests.group, 0)
-        self.ttl_s: Final[float] = plain(ttl_s)
-        self.shared: Final = calls.shared
-        self.ends_when_told = False
-        """Whether to ignore the local clock and let the store decide. Suits a place that excludes no other holder."""
-        self.renew_at_s = 0.0
-        self._until_s = 0.0
-        self._is_over = False
-        """Whether this process has seen the lease end, by its clock or from the store."""
+    def should_renew(self) -> bool: ...
 
-    @property
-    def alive(self) -> bool:
-        """Whether the lease is still valid. Checks the clock; once False, it stays False."""
-        return self.remaining_s > 0
+    def mark_renewed(self, sent_s: float) -> None: ...
 
-    @property
-    def remaining_s(self) -> float:
-        """Seconds until the lease expires unless it is renewed; 0: it has ended."""
-        until_s = math.inf if self.ends_when_told else self._until_s
-        remaining_s = 0.0 if self._is_over else max(0.0, until_s - clock_s())
-        self._is_over = self._is_over or not remaining_s
-        return remaining_s
+    def mark_ended(self) -> None: ...
 
-    def may_last(self) -> bool:
-        """Whether the lease may still exist in the store, and so should be renewed."""
-        return not self._is_over
 
-    def awaits_renewal(self) -> bool:
-        """Whether the lease is overdue by the local clock, but not yet known to have ended."""
-        return self.may_last() and clock_s() >= self._until_s
+def start(lease: Renewable) -> None:
+    """Renews the lease from now on."""
+    _renewer.add(lease)
 
-    def stalled_s(self) -> float:
-        """Returns the seconds of this process's latest stall since the last renewal; 0: none worth reporting."""
-        return _renewer.stalled_s(self._until_s - self.ttl_s)
 
-    def granted(self, lease_id: int, sent_s: float) -> None:
-        """Records the grant for a request sent at `sent_s`, and starts renewing the lease."""
-        self.id = lease_id
-        self._until_s = sent_s + self.ttl_s
-        self.renew_at_s = sent_s + self.ttl_s / RENEWED_PER_TTL
-        _renewer.add(self)
+def stop(lease: Renewable) -> None:
+    _renewer.drop(lease)
 
-    def renewed(self, sent_s: float) -> None:
-        """Extends the lease, even past its local deadline: if the store stalled, so did log time, and no other process
-        took over. But a lease that was already reported as ended stays ended."""
-        if not self._is_over:
-            self._until_s = max(self._until_s, sent_s + self.ttl_s)
 
-    def end_here(self) -> None:
-        """Marks the lease as ended and stops renewing it. The store has ended it, or will."""
-        self._is_over = True
-        _renewer.drop(self)
-
-    def resume(self) -> None:
-        """Undoes `end_here`, for a release that was never sent."""
-        self._is_over = False
-        _renewer.add(self)
+def stalled_s(since_s: float) -> float:
+    """Returns the length in seconds of this process's latest stall after `since_s`; 0: none worth reporting."""
+    return _renewer.stalled_s(since_s)
 
 
 class _Renewer:
@@ -127,14 +89,14 @@ class _Renewer:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         """Guards the start and exit of the thread. Reentrant, like the lock of a `GroupClient`."""
-        self._held: dict[ReferenceType[RenewedLease], RenewedLease | None] = {}
+        self._held: dict[ReferenceType[Renewable], Renewable | None] = {}
         """The leases to renew. The value is a strong reference if the lease `is_kept`."""
         self._thread: threading.Thread | None = None
-        self._looked_s = 0.0
+        self._polled_s = 0.0
         self._stall_s, self._stalled_until_s = 0.0, 0.0
         """Duration and end time of this process's latest stall."""
 
-    def held(self) -> list[RenewedLease]:
+    def held(self) -> list[Renewable]:
         held = []
         for reference in list(self._held):
             if (lease := reference()) is None:
@@ -143,48 +105,47 @@ class _Renewer:
                 held.append(lease)
         return held
 
-    def add(self, lease: RenewedLease) -> None:
+    def add(self, lease: Renewable) -> None:
         with self._lock:
             if self._thread is None:
-                self._looked_s = clock_s()
+                self._polled_s = clock_s()
                 thread = threading.Thread(target=self._run, name="raft-leases", daemon=True)
                 thread.start()
                 self._thread = thread  # set after the start: if that fails, the next lease tries again
             self._held[ref(lease)] = lease if lease.is_kept else None
 
-    def drop(self, lease: RenewedLease) -> None:
+    def drop(self, lease: Renewable) -> None:
         """Stops renewing the lease. Lock-free: a signal handler may be waiting for the calling sender thread."""
         self._held.pop(ref(lease), None)
 
     def stalled_s(self, since_s: float) -> float:
-        """Returns the length in seconds of this process's latest stall after `since_s`; 0: none worth reporting."""
-        late_s = clock_s() - self._looked_s - LOOK_S
+        late_s = clock_s() - self._polled_s - POLL_S
         if self._thread is not None and late_s > STALL_S:  # the renewal thread has not run since the stall
             return late_s
         return self._stall_s if self._stalled_until_s > since_s else 0.0
 
     def _run(self) -> None:
         while True:
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
             with self._lock:
                 if not self._held:
                     self._thread = None
                     return
             try:
-                self._look()
+                self._poll()
             except Exception:  # leases must not end because one client of several cannot be used
                 log.exception("leases could not be renewed; they are tried again")
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         now_s = clock_s()
-        if now_s - self._looked_s > LOOK_S + STALL_S:
-            self._stall_s, self._stalled_until_s = now_s - self._looked_s - LOOK_S, now_s
-        self._looked_s = now_s
+        if now_s - self._polled_s > POLL_S + STALL_S:
+            self._stall_s, self._stalled_until_s = now_s - self._polled_s - POLL_S, now_s
+        self._polled_s = now_s
         for client, leases in _by_client(self.held()).items():
             if any(lease.renew_at_s <= now_s for lease in leases):
                 self._renew(client, leases)
 
-    def _renew(self, client: GroupClient, leases: list[RenewedLease]) -> None:
+    def _renew(self, client: GroupClient, leases: list[Renewable]) -> None:
         """Renews these leases with one request, which times out when the next renewal is due."""
         sent_s = clock_s()
         for lease in leases:
@@ -196,7 +157,7 @@ class _Renewer:
         )
 
     @staticmethod
-    def _answered(leases: Iterable[RenewedLease], sent_s: float, result: Result, report: OperationReport) -> None:
+    def _answered(leases: Iterable[Renewable], sent_s: float, result: Result, report: OperationReport) -> None:
         """Handles the result of a renewal. Runs in the sender thread."""
         try:
             if isinstance(result, KVError):
@@ -208,20 +169,20 @@ class _Renewer:
             return
         for lease in leases:
             if lease.id in ended:
-                lease.end_here()
+                lease.mark_ended()
             else:
-                lease.renewed(sent_s)
+                lease.mark_renewed(sent_s)
 
 
-def _by_client(leases: Iterable[RenewedLease]) -> dict[GroupClient, list[RenewedLease]]:
+def _by_client(leases: Iterable[Renewable]) -> dict[GroupClient, list[Renewable]]:
     """Groups the renewable leases by the client that sends for them. A closed client's leases are left to expire."""
-    by_client: defaultdict[GroupClient, list[RenewedLease]] = defaultdict(list)
+    by_client: defaultdict[GroupClient, list[Renewable]] = defaultdict(list)
     for lease in leases:
         try:
-            if lease.may_last():
+            if lease.should_renew():
                 by_client[lease.shared.get()].append(lease)
             else:
-                lease.end_here()
+                lease.mark_ended()
         except RaftActorsError:
             _renewer.drop(lease)
     return by_client
@@ -230,10 +191,10 @@ def _by_client(leases: Iterable[RenewedLease]) -> dict[GroupClient, list[Renewed
 _renewer = _Renewer()
 
 
-def _begin_anew() -> None:
+def _reset_after_fork() -> None:
     """Resets the renewer in a forked child, which has no renewal thread and must not renew its parent's leases."""
     global _renewer  # noqa: PLW0603 - a fork is what makes a second one
     _renewer = _Renewer()
 
 
-os.register_at_fork(after_in_child=_begin_anew)
+os.register_at_fork(after_in_child=_reset_after_fork)

@@ -13,7 +13,7 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
-from raft_actors.client.operation import Consistency
+from raft_actors.client.operation import Consistency, Request
 from raft_actors.kv import commands, lease_commands, results
 from raft_actors.kv import history_rows as rows
 from raft_actors.kv.commands import BURST_MAX, CALL_KEYS_MAX, FULL_NS_MAX, SCAN_LIMIT_MAX, ConditionKind, Opcode
@@ -21,10 +21,10 @@ from raft_actors.kv.conditions import MISSING, Condition, Missing
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Encoded, ValueKind, Versioned
 from raft_actors.kv.errors import ArgumentInvalid, NotANumber, ResultTooLarge, TooManyKeys, ValueUnreadable
-from raft_actors.kv.history_rows import Ask
 from raft_actors.kv.lease_commands import ITEMS_SHOWN_MAX, PLACES_MAX, Claimed, QueueState
-from raft_actors.kv.results import Committed, Page, Place, Standing
+from raft_actors.kv.results import Committed, Contender, Page, Position
 from raft_actors.kv.values import decode, encode, plain
+from raft_actors.recording.schema import Row
 
 T = TypeVar("T")
 
@@ -39,6 +39,26 @@ NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})
 """No changes."""
 
 
+@dataclass(slots=True)
+class StoreRequest(Request[T]):
+    """One operation on the store, ready to be sent."""
+
+    op: str
+    data: bytes
+    decode: Callable[[bytes], T]
+    read: Consistency | None = None
+    row: Callable[..., Row] = dict
+    """Builds, from `known`, the columns that are known when the request is sent."""
+    known: tuple[Any, ...] = ()
+    measure: Callable[[bytes], Row] = lambda _: {}
+    is_urgent: bool = False
+    found: Callable[[bytes], dict[str, Encoded]] | None = None
+    """Extracts the encoded values of a multi-key read, by key, so that they can be decoded one at a time."""
+
+    def asked(self) -> Row:
+        return self.row(*self.known)
+
+
 class LeaseToken:
     """Names a lease in writes. A lease becomes a token when it is pickled, for example as a task's argument: the
     receiver can write with it, but cannot renew or end it."""
@@ -46,8 +66,9 @@ class LeaseToken:
     def __init__(self, group: str, lease_id: int) -> None:
         """Raises `ArgumentInvalid` for an id that no lease can have."""
         if type(lease_id) is not int or not 0 <= lease_id < 2**63:
-            raise ArgumentInvalid(f"{lease_id!r:.80} is not the id of a lease: store.places() lists them")
+            raise ArgumentInvalid(f"{lease_id!r:.80} is not the id of a lease: store.contenders() lists them")
         self.group = group
+        """The name of the store."""
         self.id = lease_id
         """Unique among all leases of the store."""
 
@@ -56,13 +77,8 @@ class LeaseToken:
         """A fencing token for external systems: higher for each later holder of a lock or an item."""
         return self.id
 
-    def require(self, group: str) -> int:
-        """The id, for a write to this group. Raises `ArgumentInvalid` for a lease of another store."""
-        if self.group != group:
-            raise ArgumentInvalid(
-                f"this lease is of the store {self.group!r}, nothing was sent: take one with lease() of {group!r}"
-            )
-        return self.id
+    def _require_alive(self) -> None:
+        """Raises `LeaseEnded` if this process knows that the lease has ended. A mere token cannot know."""
 
     def __repr__(self) -> str:
         return f"<kv.{type(self).__name__} {self.id} of group {self.group!r}>"
@@ -99,54 +115,56 @@ class Requests:
         except ValueUnreadable as broken:
             raise ValueUnreadable(f"key {key!r}: {broken}") from broken
 
-    def get(self, key: str, default: Any, consistency: Consistency) -> Ask[Any]:
+    def get(self, key: str, default: Any, consistency: Consistency) -> StoreRequest[Any]:
         def opened(result: bytes) -> Any:
             found = results.decode_found(result)
             return default if found is None else self.decode(found.value)
 
         return self._read(key, opened, _checked(consistency))
 
-    def get_versioned(self, key: str) -> Ask[Versioned[Any] | None]:
+    def get_versioned(self, key: str) -> StoreRequest[Versioned[Any] | None]:
         def opened(result: bytes) -> Versioned[Any] | None:
             found = results.decode_found(result)
             return None if found is None else Versioned(self.decode(found.value), found.version)
 
         return self._read(key, opened)
 
-    def _read(self, key: str, decode: Callable[[bytes], T], consistency: Consistency = "linearizable") -> Ask[T]:
+    def _read(
+        self, key: str, decode: Callable[[bytes], T], consistency: Consistency = "linearizable"
+    ) -> StoreRequest[T]:
         key = plain(key)
         data = commands.encode_get(key, limits=self.limits)
-        return Ask("get", data, decode, consistency, rows.sought, (key, consistency), rows.value_told)
+        return StoreRequest("get", data, decode, consistency, rows.sought, (key, consistency), rows.value_told)
 
-    def put(self, key: str, value: Any, if_version: int | None, lease: LeaseToken | None = None) -> Ask[int]:
+    def put(self, key: str, value: Any, if_version: int | None, lease: LeaseToken | None = None) -> StoreRequest[int]:
         key, encoded = plain(key), self.encode(value)
         if if_version is not None:
             if_version = plain(if_version)
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_put(key, encoded, if_version=if_version, lease_id=lease_id, limits=self.limits)
         known = key, encoded, if_version, lease_id
-        return Ask("put", data, results.decode_version, None, rows.written, known, rows.version_told)
+        return StoreRequest("put", data, results.decode_version, None, rows.written, known, rows.version_told)
 
-    def append(self, key: str, value: Any, lease: LeaseToken | None = None) -> Ask[int]:
+    def append(self, key: str, value: Any, lease: LeaseToken | None = None) -> StoreRequest[int]:
         key, encoded = plain(key), self.encode(value)
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_append(key, encoded, lease_id=lease_id, limits=self.limits)
         known = key, encoded, None, lease_id
-        return Ask("append", data, results.decode_version, None, rows.written, known, rows.version_told)
+        return StoreRequest("append", data, results.decode_version, None, rows.written, known, rows.version_told)
 
-    def delete(self, key: str, if_version: int | None) -> Ask[bool]:
+    def delete(self, key: str, if_version: int | None) -> StoreRequest[bool]:
         key, if_version = plain(key), plain(if_version)
         data = commands.encode_delete(key, if_version=if_version, limits=self.limits)
         known = key, if_version
-        return Ask("delete", data, results.decode_removed, None, rows.removed, known, rows.removal_told)
+        return StoreRequest("delete", data, results.decode_removed, None, rows.removed, known, rows.removal_told)
 
-    def put_many(self, values: Mapping[str, Any], lease: LeaseToken | None = None) -> Ask[dict[str, int]]:
+    def put_many(self, values: Mapping[str, Any], lease: LeaseToken | None = None) -> StoreRequest[dict[str, int]]:
         encoded = {plain(key): self.encode(value) for key, value in _items(values)}
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_put_many(encoded, lease_id=lease_id, limits=self.limits)
         decode = partial(results.decode_versions, keys=tuple(encoded))
         record = rows.BatchRecord(encoded, bool(lease_id), decode)
-        return Ask("put_many", data, decode, row=record.asked, measure=record.told)
+        return StoreRequest("put_many", data, decode, row=record.asked, measure=record.told)
 
     def commit(
         self,
@@ -154,7 +172,7 @@ class Requests:
         then: Mapping[str, Any],
         otherwise: Mapping[str, Any],
         lease: LeaseToken | None = None,
-    ) -> Ask[Committed]:
+    ) -> StoreRequest[Committed]:
         """Request for a commit. Its result says whether all conditions held, and gives the new versions."""
         compared = _bounded(compare if isinstance(compare, Iterable) else (compare,), "conditions")
         conditions = [self._encode_condition(condition) for condition in compared]
@@ -170,7 +188,7 @@ class Requests:
         otherwise: Mapping[str, Encoded | None],
         found: Mapping[str, int],
         leases: Mapping[str, int],
-    ) -> Ask[Committed]:
+    ) -> StoreRequest[Committed]:
         """Like `commit`, for encoded values. `found`: the versions that the conditions imply, for the record. `leases`
         maps a written key to its lease."""
         data = commands.encode_commit(conditions, then, otherwise, leases=leases, limits=self.limits)
@@ -178,10 +196,10 @@ class Requests:
         decode = partial(results.decode_committed, then=tuple(then), otherwise=tuple(otherwise))
         record = rows.CommitRecord({**found, **versions}, then, otherwise, bool(leases), decode)
         if then or otherwise:
-            return Ask("commit", data, decode, row=record.asked, measure=record.told)
-        return Ask("compare", data, decode, "linearizable", record.asked, measure=record.told)
+            return StoreRequest("commit", data, decode, row=record.asked, measure=record.told)
+        return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.told)
 
-    def count(self, key: str) -> Ask[int]:
+    def count(self, key: str) -> StoreRequest[int]:
         """A counter's value. Raises `NotANumber`."""
 
         def counted(result: bytes) -> int:
@@ -193,12 +211,12 @@ class Requests:
 
         return self._read(key, counted)
 
-    def add(self, key: str, amount: int) -> Ask[int]:
+    def add(self, key: str, amount: int) -> StoreRequest[int]:
         key, amount = plain(key), plain(amount)
         data = commands.encode_add(key, amount, limits=self.limits)
-        return Ask("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_told)
+        return StoreRequest("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_told)
 
-    def take(self, name: str, count: int, per_s: float, burst: int | None, wait_s: float) -> Ask[int]:
+    def take(self, name: str, count: int, per_s: float, burst: int | None, wait_s: float) -> StoreRequest[int]:
         """Request for tokens; its result is the wait in milliseconds. `burst` defaults to one second's worth."""
         per_s = plain(per_s)
         if type(per_s) not in (int, float) or not NS_PER_S / FULL_NS_MAX <= per_s <= NS_PER_S:
@@ -207,11 +225,11 @@ class Requests:
         data = commands.encode_take(
             plain(name), plain(count), round(NS_PER_S / per_s), burst, math.floor(wait_s * 1000)
         )
-        return Ask("take", data, results.decode_number)
+        return StoreRequest("take", data, results.decode_number)
 
-    def grant(self, ttl_s: float, holder: bytes) -> Ask[int]:
+    def grant(self, ttl_s: float, holder: bytes) -> StoreRequest[int]:
         data = lease_commands.encode_grant(self.ttl_ms(ttl_s), holder, limits=self.limits)
-        return Ask("grant_lease", data, results.decode_version, is_urgent=True, measure=rows.version_told)
+        return StoreRequest("grant_lease", data, results.decode_version, is_urgent=True, measure=rows.version_told)
 
     def ttl_ms(self, ttl_s: float) -> int:
         """Converts a lease's TTL to milliseconds. Raises `ArgumentInvalid`."""
@@ -229,77 +247,77 @@ class Requests:
         *,
         resize: bool = False,
         is_barrier: bool = False,
-    ) -> Ask[Standing]:
+    ) -> StoreRequest[Position]:
         how: dict[str, Any] = {"resize": resize, "is_barrier": is_barrier, "limits": self.limits}
         data = lease_commands.encode_enter(plain(line), self.ttl_ms(ttl_s), plain(permits), holder, **how)
-        return Ask("enter", data, results.decode_standing, is_urgent=True, measure=rows.place_told)
+        return StoreRequest("enter", data, results.decode_standing, is_urgent=True, measure=rows.place_told)
 
-    def standing(self, lease_id: int) -> Ask[Standing]:
+    def position(self, lease_id: int) -> StoreRequest[Position]:
         query = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
-        return Ask("standing", query, results.decode_standing, "linearizable")
+        return StoreRequest("standing", query, results.decode_standing, "linearizable")
 
-    def confirm(self, lease_id: int) -> Ask[Standing]:
-        """Like `standing`, but also confirms that the holder of a place at a barrier is present."""
+    def confirm(self, lease_id: int) -> StoreRequest[Position]:
+        """Like `position`, but also confirms that the holder of a place at a barrier is present."""
         data = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
-        return Ask("confirm", data, results.decode_standing, is_urgent=True)
+        return StoreRequest("confirm", data, results.decode_standing, is_urgent=True)
 
-    def places(self, prefix: str, limit: int | None) -> Ask[list[Place]]:
-        """The first `limit` places; with None all of them, or `ResultTooLarge`."""
+    def contenders(self, prefix: str, limit: int | None) -> StoreRequest[list[Contender]]:
+        """The first `limit` contenders; with None all of them, or `ResultTooLarge`."""
         limit = plain(limit)
         if limit is not None and not (type(limit) is int and 1 <= limit <= PLACES_MAX):
             raise ArgumentInvalid(f"limit={limit!r:.80} must be a whole number from 1 to {PLACES_MAX}, or None")
 
-        def listed(result: bytes) -> list[Place]:
+        def listed(result: bytes) -> list[Contender]:
             places = results.decode_places(result)
             if limit is None and len(places) > PLACES_MAX:
                 raise ResultTooLarge(
-                    f"more than {PLACES_MAX:,} places have this prefix: give a longer prefix, or a limit"
+                    f"more than {PLACES_MAX:,} holders and waiters have this prefix: give a longer prefix, or a limit"
                 )
             return places[:limit]
 
-        return Ask("places", lease_commands.encode_places_query(plain(prefix)), listed, "linearizable")
+        return StoreRequest("places", lease_commands.encode_places_query(plain(prefix)), listed, "linearizable")
 
-    def fenced(self, request: Ask[T], fence: LeaseToken | None) -> Ask[T]:
+    def fenced(self, request: StoreRequest[T], fence: LeaseToken | None) -> StoreRequest[T]:
         """Makes the request conditional on `fence` still being held, if a fence is given."""
         if fence is not None:
             request.data = lease_commands.encode_fenced(self.lease_id(fence), request.data)
         return request
 
-    def end_lease(self, lease_id: int) -> Ask[bool]:
+    def end_lease(self, lease_id: int) -> StoreRequest[bool]:
         """Request to end a lease. Its result says whether the lease was still active."""
         data = lease_commands.encode_for_lease(Opcode.END_LEASE, LeaseToken(self.group, plain(lease_id)).id)
-        return Ask("end_lease", data, results.decode_removed, is_urgent=True, measure=rows.removal_told)
+        return StoreRequest("end_lease", data, results.decode_removed, is_urgent=True, measure=rows.removal_told)
 
-    def enqueue(self, queue: str, values: Iterable[Any], count_max: int) -> Ask[int]:
+    def enqueue(self, queue: str, values: Iterable[Any], count_max: int) -> StoreRequest[int]:
         """Request to append all values, or none if the queue would exceed `count_max` items; 0: no bound."""
         if not isinstance(values, Iterable):
             raise ArgumentInvalid(f"a {type(values).__name__} is not a batch of items, such as a list")
         encoded = map(self.encode, _bounded(values, "items"))
         data = lease_commands.encode_enqueue(queue, encoded, count_max, limits=self.limits)
-        return Ask("enqueue", data, results.decode_version)
+        return StoreRequest("enqueue", data, results.decode_version)
 
     def claim(
         self, queue: str, ttl_s: float, tries: int, done: LeaseToken | None, holder: bytes
-    ) -> Ask[Claimed | None]:
+    ) -> StoreRequest[Claimed | None]:
         """Request to claim the next item. `done`: a claim to acknowledge first."""
         done_id = 0 if done is None else self.lease_id(done)
         data = lease_commands.encode_claim(queue, self.ttl_ms(ttl_s), tries, done_id, holder, limits=self.limits)
-        return Ask("claim", data, lease_commands.decode_claimed)
+        return StoreRequest("claim", data, lease_commands.decode_claimed)
 
-    def acknowledge(self, lease_id: int) -> Ask[int]:
-        return Ask("ack", lease_commands.encode_for_lease(Opcode.ACKNOWLEDGE, lease_id), results.decode_number)
+    def acknowledge(self, lease_id: int) -> StoreRequest[int]:
+        return StoreRequest("ack", lease_commands.encode_for_lease(Opcode.ACKNOWLEDGE, lease_id), results.decode_number)
 
-    def claimed(self, lease_id: int) -> Ask[Versioned[Encoded] | None]:
+    def claimed(self, lease_id: int) -> StoreRequest[Versioned[Encoded] | None]:
         query = lease_commands.encode_for_lease(Opcode.CLAIMED, lease_id)
-        return Ask("claimed", query, results.decode_found, "linearizable")
+        return StoreRequest("claimed", query, results.decode_found, "linearizable")
 
-    def queue(self, name: str, items_max: int = ITEMS_SHOWN_MAX) -> Ask[QueueState]:
+    def queue(self, name: str, items_max: int = ITEMS_SHOWN_MAX) -> StoreRequest[QueueState]:
         query = lease_commands.encode_queue_query(name, items_max)
-        return Ask("queue", query, lease_commands.decode_queue, "linearizable")
+        return StoreRequest("queue", query, lease_commands.decode_queue, "linearizable")
 
-    def tidy_queue(self, name: str, how: int) -> Ask[int]:
+    def purge_queue(self, name: str, how: int) -> StoreRequest[int]:
         """Request to retry or drop items. Its result is their count; more may remain."""
-        return Ask("tidy_queue", lease_commands.encode_tidy(name, how), results.decode_number)
+        return StoreRequest("tidy_queue", lease_commands.encode_tidy(name, how), results.decode_number)
 
     def lease_id(self, lease: LeaseToken) -> int:
         """Returns the id for a write. Raises `LeaseEnded`, and `ArgumentInvalid` unless it is this store's lease."""
@@ -307,11 +325,16 @@ class Requests:
             raise ArgumentInvalid(
                 "lease must be a result of store.lease(), and fence a held lock or permit: nothing was sent"
             )
-        return lease.require(self.group)
+        if lease.group != self.group:
+            raise ArgumentInvalid(
+                f"this lease is of the store {lease.group!r}, nothing was sent: take one with lease() of {self.group!r}"
+            )
+        lease._require_alive()
+        return lease.id
 
-    def look(
+    def get_encoded(
         self, keys: Iterable[str], consistency: Consistency = "linearizable"
-    ) -> Ask[dict[str, Versioned[Encoded] | None]]:
+    ) -> StoreRequest[dict[str, Versioned[Encoded] | None]]:
         """Version and encoded value of each key; None: it is missing."""
         keys = _bounded(keys, "keys")
 
@@ -319,24 +342,26 @@ class Requests:
             return dict(zip(keys, results.decode_found_many(result, keys), strict=True))
 
         data, told = commands.encode_get_many(keys, limits=self.limits), partial(rows.found_told, decode)
-        return Ask("get_many", data, decode, consistency, partial(dict, consistency=consistency), measure=told)
+        return StoreRequest("get_many", data, decode, consistency, partial(dict, consistency=consistency), measure=told)
 
-    def get_many(self, keys: Iterable[str], consistency: Consistency) -> Ask[dict[str, Any]]:
-        looked = self.look(each_once(keys), _checked(consistency))
-        return self._opened(looked, looked.decode)
+    def get_many(self, keys: Iterable[str], consistency: Consistency) -> StoreRequest[dict[str, Any]]:
+        read = self.get_encoded(each_once(keys), _checked(consistency))
+        return self._opened(read, read.decode)
 
     def page(
         self, prefix: str, start_after: str | None, limit: int, consistency: Consistency = "linearizable"
-    ) -> Ask[Page]:
+    ) -> StoreRequest[Page]:
         """One page of a scan as it came, its values not decoded."""
         prefix, start_after, consistency = plain(prefix), plain(start_after), _checked(consistency)
         data = commands.encode_scan(prefix, start_after=start_after, limit=plain(limit), limits=self.limits)
         told = partial(rows.page_told, prefix, start_after)
-        return Ask("scan", data, results.decode_page, consistency, partial(dict, consistency=consistency), measure=told)
+        return StoreRequest(
+            "scan", data, results.decode_page, consistency, partial(dict, consistency=consistency), measure=told
+        )
 
     def scan(
         self, prefix: str, start_after: str | None, limit: int | None, consistency: Consistency
-    ) -> Ask[dict[str, Any]]:
+    ) -> StoreRequest[dict[str, Any]]:
         """The first `limit` keys, with None all of them. Raises `ResultTooLarge` if one page does not hold them."""
 
         def complete(result: bytes) -> dict[str, Versioned[Encoded]]:
@@ -352,8 +377,8 @@ class Requests:
         return self._opened(page, complete)
 
     def _opened(
-        self, ask: Ask[Any], decode: Callable[[bytes], Mapping[str, Versioned[Encoded] | None]]
-    ) -> Ask[dict[str, Any]]:
+        self, ask: StoreRequest[Any], decode: Callable[[bytes], Mapping[str, Versioned[Encoded] | None]]
+    ) -> StoreRequest[dict[str, Any]]:
         """Wraps a read so that its result has decoded values and omits missing keys."""
 
         def found(result: bytes) -> dict[str, Encoded]:
@@ -362,7 +387,7 @@ class Requests:
         def opened(result: bytes) -> dict[str, Any]:
             return {key: self.decode_one_of(key, value) for key, value in found(result).items()}
 
-        return Ask(ask.op, ask.data, opened, ask.read, ask.row, ask.known, ask.measure, found=found)
+        return StoreRequest(ask.op, ask.data, opened, ask.read, ask.row, ask.known, ask.measure, found=found)
 
     def _encode_condition(self, condition: object) -> tuple[ConditionKind, str, Any]:
         if not isinstance(condition, Condition):

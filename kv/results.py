@@ -51,7 +51,7 @@ _OK: Final = bytes((OK,))
 _VERSION: Final = Struct("<BQ")
 """OK and a version: all that most results hold."""
 _STANDING: Final = Struct("<BQQIQ")
-"""OK, then a `Standing`."""
+"""OK, then a `Position`."""
 _ADDED: Final = Struct("<BQQq")
 """OK, the version, the version before, and the counter."""
 
@@ -72,8 +72,8 @@ class Committed:
         return self.failed is None
 
 
-class Standing(NamedTuple):
-    """A lease's position in its line, or in the cohort with which it passed a barrier."""
+class Position(NamedTuple):
+    """A lease's position in its wait queue, or in the cohort with which it passed a barrier."""
 
     lease_id: int
     before_count: int
@@ -83,17 +83,17 @@ class Standing(NamedTuple):
     """A number shared by all leases that passed a barrier together; 0: this lease has passed none."""
 
     @property
-    def is_in(self) -> bool:
+    def holds(self) -> bool:
         return self.before_count < self.permits
 
 
-class Place(NamedTuple):
-    """A lease, with its place in a line if it has one."""
+class Contender(NamedTuple):
+    """A holder of a lock or a semaphore, a waiter for one or at a barrier, or a lease that is none of these."""
 
-    line: bytes
-    """The line's name; empty: the lease is in no line."""
+    name: bytes
+    """The name of the lock or semaphore, in UTF-8; a barrier's has the byte 0xff in front. Empty: a plain lease."""
     permits: int
-    """0: the line is a barrier, or there is no line."""
+    """0: it waits at a barrier, or is a plain lease."""
     before_count: int
     lease_id: int
     remaining_ms: int
@@ -101,7 +101,7 @@ class Place(NamedTuple):
     holder: bytes
 
     @property
-    def is_in(self) -> bool:
+    def holds(self) -> bool:
         return self.before_count < self.permits
 
     @property
@@ -245,14 +245,14 @@ def decode_added(result: bytes) -> Added:
     return Added(*_numbers(_ADDED, result))
 
 
-def decode_standing(result: bytes) -> Standing:
-    return Standing(*_numbers(_STANDING, result))
+def decode_standing(result: bytes) -> Position:
+    return Position(*_numbers(_STANDING, result))
 
 
-def decode_places(result: bytes) -> list[Place]:
+def decode_places(result: bytes) -> list[Contender]:
     """Places line by line, each line in its order."""
     fields = fields_of(result)
-    places = [Place._make(fields[at : at + 6]) for at in range(0, len(fields) - 5, 6)]
+    places = [Contender._make(fields[at : at + 6]) for at in range(0, len(fields) - 5, 6)]
     if len(fields) % 6 or any(tuple(map(type, place)) != (bytes, int, int, int, int, bytes) for place in places):
         raise malformed()
     return places

@@ -20,7 +20,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
 from itertools import islice
 from typing import Any, Final, NoReturn, Self, TypeVar
 
@@ -30,9 +29,9 @@ from raft_actors.kv.commands import SCAN_LIMIT_MAX, ConditionKind, Scanned
 from raft_actors.kv.encoded import Encoded, Versioned
 from raft_actors.kv.errors import ArgumentInvalid, Conflict, KVError, TooManyKeys, UseAio
 from raft_actors.kv.requests import LeaseToken, check_count, each_once
-from raft_actors.kv.results import Committed, Page, range_of
+from raft_actors.kv.results import Page, range_of
 from raft_actors.kv.values import plain
-from raft_actors.kv.waiting import Calls, Steps, awaited, blocking, left_s, run, run_async
+from raft_actors.kv.waiting import Calls, Waiter, awaited, blocking, left_s, run
 
 T = TypeVar("T")
 
@@ -80,18 +79,16 @@ class _Attempts:
 class _Transaction:
     """A transaction's reads and buffered writes. Writes never block."""
 
-    _send: Callable[[Request[Any], float], Any]
-    """Sends a request: blocking in `Transaction`, a coroutine in `AsyncTransaction`."""
-
-    def __init__(self, calls: Calls, until_s: float, fence: LeaseToken | None) -> None:
+    def __init__(self, waiter: Waiter, until_s: float, fence: LeaseToken | None) -> None:
         """Refuses to nest inside a function that `transact` runs. The inner commit would survive an abort, repeat with
         every retry, and might itself cause the conflict."""
-        running = _RUNNING.get()
-        if running is not None and running._calls.shared is calls.shared and running.is_open:
+        running, calls = _RUNNING.get(), waiter.calls
+        if running is not None and running._calls.shared is calls.shared and running._is_open:
             raise ArgumentInvalid(
                 "transactions cannot be nested, nothing was done: pass the outer transaction to the inner function"
             )
         self._calls: Calls = calls
+        self._waiter = waiter
         self._until_s = until_s
         """The deadline for all requests of the transaction."""
         self._requests = calls.requests
@@ -102,7 +99,7 @@ class _Transaction:
         self._found: dict[str, Versioned[Encoded] | None] = {}
         """What each read or scanned key held. If several reads are in flight, the first answer wins, because the caller
         may already have used it."""
-        self._looked_at: set[str] = set()
+        self._read_by_name: set[str] = set()
         """Keys that were read by name."""
         self._named: set[str] = set()
         """Keys that were read by name or written: those that the commit carries."""
@@ -116,7 +113,7 @@ class _Transaction:
         """The write number of each changed key, set by the commit. 0: there was nothing to delete."""
 
     @property
-    def is_open(self) -> bool:
+    def _is_open(self) -> bool:
         return self._has_begun and not self._is_over
 
     def put(self, key: str, value: Any, *, lease: LeaseToken | None = None) -> None:
@@ -154,10 +151,10 @@ class _Transaction:
             raise ArgumentInvalid("this transaction has begun already, nothing was done: use it without another `with`")
         self._has_begun = True
 
-    def _end(self, failure: BaseException | None) -> Steps[None]:
+    async def _end(self, failure: BaseException | None) -> None:
         """Commits or aborts at the block's end. Raises `Conflict` if inconsistent reads may have caused `failure`."""
         if failure is None:
-            self.versions = yield from self._commit()
+            self.versions = await self._commit()
             return
         if isinstance(failure, asyncio.CancelledError):
             failure.add_note("the transaction was cancelled before its commit: nothing of it was done")
@@ -165,10 +162,10 @@ class _Transaction:
         self._changes.clear()
         self._fence = None
         if _may_come_of_reads(failure):
-            yield from self._commit()
+            await self._commit()
         self._is_over = True
 
-    def _ask(self, request: Request[T]) -> Steps[T]:
+    async def _call(self, request: Request[T]) -> T:
         if time.monotonic() >= self._until_s:
             raise Timeout(
                 "the transaction took longer than its timeout_s, nothing was done: give it more time, or compute "
@@ -176,24 +173,23 @@ class _Transaction:
                 outcome="not_done",
             )
         try:
-            answer: T = yield partial(self._send, request, left_s(self._until_s))
-            return answer
+            return await self._waiter.call(request, left_s(self._until_s))
         except KVError as failure:
             if request.read is not None:
                 failure.outcome = "not_done"  # the transaction's outcome: nothing is written yet
             raise
 
-    def _commit(self) -> Steps[dict[str, int]]:
+    async def _commit(self) -> dict[str, int]:
         """Commits the changes if nothing read has changed. Returns their write numbers by key. Raises `Conflict`."""
         self._is_over = True
         if not self._changes and self._read_count < 2 and self._fence is None:
             return {}  # a single read is consistent by itself
         versions = {key: 0 if found is None else found.version for key, found in self._found.items()}
-        conditions = [(ConditionKind.VERSION_IS, key, versions[key]) for key in self._looked_at]
+        conditions = [(ConditionKind.VERSION_IS, key, versions[key]) for key in self._read_by_name]
         request = self._requests.commit_encoded(
             [*conditions, *self._scanned], self._changes, {}, versions, self._leases
         )
-        committed: Committed = yield from self._ask(self._requests.fenced(request, self._fence))
+        committed = await self._call(self._requests.fenced(request, self._fence))
         if not committed.held:
             raise Conflict(
                 "something that the transaction read has changed since, and nothing was done: run it again, or let "
@@ -201,15 +197,16 @@ class _Transaction:
             )
         return committed.versions
 
-    def _look(self, keys: Iterable[str]) -> Steps[dict[str, Encoded]]:
+    async def _read(self, keys: Iterable[str]) -> dict[str, Encoded]:
         """Returns the values of the keys that exist, with the transaction's own writes applied."""
         self._require_open()
         names = each_once(keys)
         if unread := [key for key in names if key not in self._changes and key not in self._found]:
-            request = self._requests.look(unread)
+            request = self._requests.get_encoded(unread)
             self._name(unread)
-            self._remember((yield from self._ask(request)))
-            self._looked_at.update(unread)
+            answer = await self._call(request)
+            self._remember(answer)
+            self._read_by_name.update(unread)
         present: dict[str, Encoded] = {}
         for key in names:
             if key in self._changes:
@@ -250,24 +247,21 @@ class _Transaction:
 class Transaction(_Transaction):
     """The transaction that `Client.transaction` returns and `Client.transact` passes in. Not thread-safe."""
 
-    def _send(self, request: Request[T], timeout_s: float) -> T:
-        return self._calls.wait(request, timeout_s)
-
     @blocking
-    def get(self, key: str, default: Any = None) -> Steps[Any]:
+    async def get(self, key: str, default: Any = None) -> Any:
         """Returns the key's value, or `default`. Reads are repeatable, and see the transaction's own writes."""
-        found = yield from self._look((key,))
+        found = await self._read((key,))
         return self._requests.decode(found[plain(key)]) if found else default
 
     @blocking
-    def get_many(self, keys: Iterable[str]) -> Steps[dict[str, Any]]:
+    async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Returns the values of these keys. Missing keys are left out."""
-        return self._decoded((yield from self._look(keys)))
+        return self._decoded(await self._read(keys))
 
     @blocking
-    def scan(
+    async def scan(
         self, prefix: str = "", *, start_after: str | None = None, limit: int | None = None
-    ) -> Steps[dict[str, Any]]:
+    ) -> dict[str, Any]:
         """All keys with this prefix, or the first `limit` of them, ascending. A key that another writer adds to the
         scanned range also causes a conflict. Raises `TooManyKeys` once the transaction has scanned more than 10,000."""
         self._require_open()
@@ -275,7 +269,7 @@ class Transaction(_Transaction):
         values: dict[str, Encoded] = {}
         missing_count = SCAN_LIMIT_MAX if limit is None else limit
         while True:  # a page is short if its values are large, or if the transaction deletes some of its keys
-            page: Page = yield from self._ask(self._requests.page(prefix, start_after, missing_count))
+            page = await self._call(self._requests.page(prefix, start_after, missing_count))
             until = list(page.items)[-1] if page.more else None
             self._depend_on_range(prefix, start_after, page)
             present = {key: None if (found := self._found[key]) is None else found.value for key in page.items}
@@ -301,9 +295,6 @@ class Transaction(_Transaction):
 class AsyncTransaction(_Transaction):
     """A `Transaction` for a coroutine: its reads are awaited."""
 
-    async def _send(self, request: Request[T], timeout_s: float) -> T:
-        return await self._calls.perform(request, timeout_s)
-
     get = awaited(Transaction.get)
     get_many = awaited(Transaction.get_many)
     scan = awaited(Transaction.scan)
@@ -313,7 +304,7 @@ class AsyncTransaction(_Transaction):
         return self
 
     async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
-        await run_async(self._end(failure))
+        await self._end(failure)
 
 
 def _may_come_of_reads(failure: BaseException | None) -> bool:
@@ -336,12 +327,12 @@ def _calling_for(transaction: _Transaction) -> Iterator[None]:
         _RUNNING.reset(before)
 
 
-def transact(calls: Calls, function: Callable[[Transaction], T], until_s: float, fence: LeaseToken | None) -> T:
+def transact(waiter: Waiter, function: Callable[[Transaction], T], until_s: float, fence: LeaseToken | None) -> T:
     """Implements `Client.transact`."""
     attempts = _Attempts(until_s)
     while True:
         try:
-            with Transaction(calls, until_s, fence) as transaction, _calling_for(transaction):
+            with Transaction(waiter, until_s, fence) as transaction, _calling_for(transaction):
                 given = function(transaction)
                 if inspect.iscoroutine(given):
                     given.close()
@@ -356,13 +347,13 @@ def transact(calls: Calls, function: Callable[[Transaction], T], until_s: float,
 
 
 async def transact_async(
-    calls: Calls, function: Callable[[AsyncTransaction], Awaitable[T]], until_s: float, fence: LeaseToken | None
+    waiter: Waiter, function: Callable[[AsyncTransaction], Awaitable[T]], until_s: float, fence: LeaseToken | None
 ) -> T:
     """Implements `AsyncClient.transact`."""
     attempts = _Attempts(until_s)
     while True:
         try:
-            async with AsyncTransaction(calls, until_s, fence) as transaction:
+            async with AsyncTransaction(waiter, until_s, fence) as transaction:
                 with _calling_for(transaction):
                     given = function(transaction)
                     if not inspect.isawaitable(given):

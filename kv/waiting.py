@@ -1,9 +1,10 @@
-"""Calls that wait: written once, for threads and for coroutines.
+"""Waiting in a thread or on an event loop, so that each call is written once for both.
 
-Never:  what is waited for (client.py, locks.py, queues.py, watch.py).
+See also: what is waited for (client.py, locks.py, queues.py, watch.py).
 
-`Steps` is a generator that yields what it waits for. Its driver sends the result back, or throws in the exception,
-including a cancellation or Ctrl-C.
+A call of one request is a function that returns the request. A call with more to do is a coroutine function that waits
+only through a `Waiter`. A `LoopWaiter` awaits. A `ThreadWaiter` blocks and never suspends, so a thread runs the whole
+coroutine with one `send(None)`, and Ctrl-C is raised inside it like any other exception.
 """
 
 from __future__ import annotations
@@ -12,14 +13,15 @@ import asyncio
 import contextlib
 import inspect
 import math
+import queue
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Mapping
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from concurrent.futures import Future
-from dataclasses import dataclass
-from functools import partial, update_wrapper, wraps
+from functools import update_wrapper
 from traceback import walk_tb
-from typing import Any, Concatenate, Final, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 from raft_actors.client.futures import TURN_BYTES_MAX, DecodedFuture
 from raft_actors.client.operation import Request
@@ -28,14 +30,13 @@ from raft_actors.client.sender import SENT, check_timeout
 from raft_actors.client.shared_client import Requester, SharedClient
 from raft_actors.kv.encoded import Encoded
 from raft_actors.kv.errors import UseAio
-from raft_actors.kv.history_rows import Ask
-from raft_actors.kv.requests import Requests
-from raft_actors.kv.watch_hub import LOOK_S
+from raft_actors.kv.requests import Requests, StoreRequest
 
 P = ParamSpec("P")
-H = TypeVar("H", bound="Handle")
 T = TypeVar("T")
 
+POLL_S: Final = 1.0
+"""Seconds between two checks of whether a wait should go on."""
 WAIT_GRACE_S: Final = 5.0
 """Seconds that a blocking call waits beyond its operation's timeout. Only a bug in this library lets them run out."""
 
@@ -47,33 +48,38 @@ GIVEN_BACK: Final = (
 # -- one function, several methods ------------------------------------------------------------------------------------
 
 
-Asked: TypeAlias = tuple[Ask[T], float | None]
+Asked: TypeAlias = tuple[StoreRequest[T], float | None]
 """What a call asks of the store, and how many seconds that may take."""
 
 
 def blocking(
-    call: Callable[Concatenate[Any, P], Asked[T] | Generator[Any, Any, T]],
+    call: Callable[Concatenate[Any, P], Asked[T] | Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
-    """Turns a function that returns a request or steps into a method that blocks for the result."""
+    """Turns a function that returns a request, or a coroutine function, into a method that blocks for the result."""
 
-    def method(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
+    def request(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
+        result: T = self._calls.wait(*call(self, *args, **options))  # type: ignore[misc]  # not a coroutine here
+        return result
+
+    def logic(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
         result: T = self._calls.run(call(self, *args, **options))
         return result
 
-    _describe(method, call, "{}")
-    return method
+    if inspect.iscoroutinefunction(call):
+        return update_wrapper(logic, call)
+    _describe(request, call, "{}")
+    return request
 
 
 def awaited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """Makes the coroutine twin of a `blocking` method."""
     call = inspect.unwrap(method)
+    if inspect.iscoroutinefunction(call):
+        return cast("Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]", call)
 
     async def twin(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
         asked = call(self, *args, **options)
-        if isinstance(asked, tuple) and asked[0].found is None:  # the common case: saves a coroutine
-            waiting = self._calls.perform(*asked)
-        else:
-            waiting = self._calls.run_async(asked)
+        waiting = self._calls.perform(*asked) if asked[0].found is None else self._calls.perform_many(*asked)
         del asked, args, options  # only the command's bytes have to wait for the answer
         result: T = await waiting
         return result
@@ -94,36 +100,8 @@ def submitted(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
     return twin
 
 
-class Handle:
-    """An object that can be pickled and sent to another process."""
-
-    anew: Callable[[], Any]
-    """Recreates the handle in the receiving process."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return self.anew, ()
-
-
-def handle(kind: Callable[..., H]) -> Callable[[Callable[Concatenate[Any, P], Any]], Callable[Concatenate[Any, P], H]]:
-    """Turns a function that returns constructor arguments into a client method that creates a `kind` handle. Unpickling
-    the handle calls that method again. Decorating such a method again makes its twin for `kind`."""
-
-    def method_of(function: Callable[Concatenate[Any, P], Any]) -> Callable[Concatenate[Any, P], H]:
-        call = inspect.unwrap(function)
-
-        def method(store: Any, /, *args: P.args, **options: P.kwargs) -> H:
-            made = kind(*call(store, *args, **options))
-            made.anew = partial(getattr(store, call.__name__), *args, **options)
-            return made
-
-        _describe(method, call, getattr(kind, "__name__", ""))
-        return method
-
-    return method_of
-
-
 def _describe(method: Any, call: Callable[..., Any], returned: str) -> None:
-    """Gives `method` the docstring and signature of `call`, for `help`, with `Asked[T]` or `Steps[T]` unwrapped."""
+    """Gives `method` the docstring and signature of `call`, for `help`, with `Asked[T]` unwrapped."""
     signature = inspect.signature(call)
     result = str(signature.return_annotation).partition("[")[2].removesuffix("]")
     update_wrapper(method, call)
@@ -162,20 +140,19 @@ class Calls(Requester):
         # No variable holds the future: it would form a cycle with the traceback of its error.
         return self.submit(request, timeout_s).result(WAIT_GRACE_S + (timeout_s or self.timeout_s))
 
-    def run(self, call: Asked[T] | Generator[Any, Any, T]) -> T:
-        if isinstance(call, tuple):
-            return self.wait(*call)
-        self.require_thread()
-        return run(call)
+    def run(self, logic: Coroutine[Any, Any, T]) -> T:
+        """Runs logic that waits through a `ThreadWaiter`. Raises `UseAio` before it starts if this thread must not
+        block."""
+        try:
+            self.require_thread()
+            return run(logic)
+        finally:
+            logic.close()  # if it has not started, Python would warn that it was never awaited
 
-    async def run_async(self, call: Asked[Any] | Generator[Any, Any, Any]) -> Any:
-        if not isinstance(call, tuple):
-            return await run_async(call)
-        request, timeout_s = call
-        if request.found is not None:
-            found = await self.perform(request, timeout_s, request.found)
-            return {key: value async for key, value in self.decoded(found)}
-        return await self.perform(request, timeout_s)
+    async def perform_many(self, request: StoreRequest[Any], timeout_s: float | None) -> Any:
+        """Like `perform`, for a read of many keys: other coroutines run while its values are decoded."""
+        found = await self.perform(request, timeout_s, request.found)
+        return {key: value async for key, value in self.decoded(found)}
 
     async def decoded(self, found: Mapping[str, Encoded]) -> AsyncIterator[tuple[str, Any]]:
         """Decodes the values, and yields to the event loop after about every `TURN_BYTES_MAX` bytes."""
@@ -202,55 +179,15 @@ def _in_event_loop() -> bool:
     return notebook is None or notebook.get_ipython() is None
 
 
-# -- steps ------------------------------------------------------------------------------------------------------------
-
-
-class Late(TimeoutError):
-    """An answer did not arrive in time. A separate class, because a signal handler may also raise `TimeoutError`."""
-
-
-@dataclass(frozen=True, slots=True)
-class Answer:
-    """A wait for the result of an operation in flight."""
-
-    future: Future[Any]
-    until_s: float = math.inf
-    """The wait raises `Late` at this deadline. The operation continues."""
-    look: Callable[[], object] = lambda: None
-    """Called every second during the wait. An exception from it ends the wait."""
-
-
-@dataclass(frozen=True, slots=True)
-class ResultOf:
-    """An operation to start and wait for. Like any call, it is withdrawn if cancelled before it is sent."""
-
-    calls: Calls
-    request: Request[Any]
-
-
-Need: TypeAlias = Answer | ResultOf | Callable[[], Any]
-"""What steps yield: an answer, a call, or a function that is called and, in a coroutine, awaited."""
-Steps: TypeAlias = Generator[Need, Any, T]
-
-
-def pause(seconds: float) -> Steps[None]:
-    with contextlib.suppress(Late):
-        yield Answer(Future(), time.monotonic() + seconds)
-
-
-def gives_back(steps_of: Callable[P, Steps[T]]) -> Callable[P, Steps[T]]:
-    """Marks steps that release what they acquired when they are cancelled. A note on the `CancelledError` says so, and
-    replaces the note about the interrupted request."""
-
-    @wraps(steps_of)
-    def steps(*args: P.args, **options: P.kwargs) -> Steps[T]:
-        try:
-            return (yield from steps_of(*args, **options))
-        except asyncio.CancelledError as cancelled:
-            cancelled.__notes__ = [GIVEN_BACK]
-            raise
-
-    return steps
+def run(logic: Coroutine[Any, Any, T]) -> T:
+    """Runs logic that waits through a `ThreadWaiter` to its end, in this thread."""
+    try:
+        logic.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    logic.close()
+    raise AssertionError("the logic of a blocking call awaited something other than its waiter")
 
 
 def left_s(until_s: float) -> float:
@@ -258,19 +195,124 @@ def left_s(until_s: float) -> float:
     return max(0.001, until_s - time.monotonic())
 
 
-def _found(need: Need) -> Any:
-    if isinstance(need, ResultOf):
-        return need.calls.wait(need.request, None)
-    if not isinstance(need, Answer):
-        return need()
-    while not need.future.done():
+def note_release(failure: BaseException) -> None:
+    """Notes on a cancellation that what the call acquired is released, in place of the note about its request."""
+    if isinstance(failure, asyncio.CancelledError):
+        failure.__notes__ = [GIVEN_BACK]
+
+
+# -- waiters ----------------------------------------------------------------------------------------------------------
+
+
+class Late(TimeoutError):
+    """An answer did not arrive in time. A separate class, because a signal handler may also raise `TimeoutError`."""
+
+
+class Mailbox(Protocol[T]):
+    """Carries items from any thread to one reader."""
+
+    def put(self, item: T) -> None:
+        """Raises `RuntimeError` if the reader's event loop is closed."""
+
+    def is_empty(self) -> bool: ...
+
+    async def get(self, timeout_s: float) -> T:
+        """Returns the oldest item. Raises `Late`."""
+
+
+class Waiter(ABC):
+    """The ways in which the logic of a call may wait."""
+
+    def __init__(self, calls: Calls) -> None:
+        self.calls: Final = calls
+
+    @abstractmethod
+    def require_may_wait(self) -> None:
+        """Raises `UseAio` if a wait would block a thread that must not block."""
+
+    @abstractmethod
+    async def call(self, request: Request[T], timeout_s: float | None = None) -> T:
+        """Sends the request and returns its result. A request that is cancelled before it is sent is withdrawn."""
+
+    @abstractmethod
+    async def result(
+        self, future: Future[T], until_s: float = math.inf, check: Callable[[], object] | None = None
+    ) -> T:
+        """Returns the result of an operation in flight, or raises `Late` at the deadline. Calls `check` every `POLL_S`;
+        an exception from it ends the wait. However the wait ends, the operation continues."""
+
+    @abstractmethod
+    async def sleep(self, seconds: float) -> None: ...
+
+    @abstractmethod
+    def mailbox(self) -> Mailbox[Any]:
+        """Returns a new mailbox for the current thread or event loop."""
+
+
+class ThreadWaiter(Waiter):
+    """Blocks the thread. None of its coroutines ever suspends."""
+
+    def require_may_wait(self) -> None:
+        self.calls.require_thread()
+
+    async def call(self, request: Request[T], timeout_s: float | None = None) -> T:
+        return self.calls.wait(request, timeout_s)
+
+    async def result(
+        self, future: Future[T], until_s: float = math.inf, check: Callable[[], object] | None = None
+    ) -> T:
+        while not future.done():
+            try:
+                return future.result(min(POLL_S, left_s(until_s)))
+            except TimeoutError as late:
+                if not future.done() and not _is_from_a_wait(late):  # a signal handler has raised it
+                    raise
+            _check_wait(future, until_s, check)
+        return future.result()
+
+    async def sleep(self, seconds: float) -> None:
+        with contextlib.suppress(Late):
+            await self.result(Future(), time.monotonic() + seconds)
+
+    def mailbox(self) -> Mailbox[Any]:
+        return _ThreadMailbox()
+
+
+class LoopWaiter(Waiter):
+    """Suspends the task."""
+
+    def require_may_wait(self) -> None:
+        """A task may always wait."""
+
+    async def call(self, request: Request[T], timeout_s: float | None = None) -> T:
+        return await self.calls.perform(request, timeout_s)
+
+    async def result(
+        self, future: Future[T], until_s: float = math.inf, check: Callable[[], object] | None = None
+    ) -> T:
+        wrapped = asyncio.wrap_future(future)  # wrap only once: each wrapper leaves a callback on the future
         try:
-            return need.future.result(min(LOOK_S, left_s(need.until_s)))
-        except TimeoutError as late:
-            if not need.future.done() and not _is_from_a_wait(late):  # a signal handler has raised it
-                raise
-        _look(need)
-    return need.future.result()
+            while not wrapped.done():
+                await asyncio.wait((wrapped,), timeout=min(POLL_S, left_s(until_s)))
+                _check_wait(future, until_s, check)
+            return wrapped.result()
+        finally:
+            wrapped.cancel()  # does not cancel the operation
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def mailbox(self) -> Mailbox[Any]:
+        return _LoopMailbox()
+
+
+def _check_wait(future: Future[Any], until_s: float, check: Callable[[], object] | None) -> None:
+    """Calls `check`, and raises `Late` after the deadline, unless the result has arrived."""
+    if not future.done():
+        if check is not None:
+            check()
+        if time.monotonic() >= until_s:
+            raise Late
 
 
 def _is_from_a_wait(late: TimeoutError) -> bool:
@@ -279,61 +321,37 @@ def _is_from_a_wait(late: TimeoutError) -> bool:
     return frame.f_globals["__name__"] in (Future.__module__, DecodedFuture.__module__)
 
 
-def run(steps: Generator[Any, Any, T], find: Callable[[Any], Any] = _found) -> T:
-    """Runs the steps in this thread. `find` waits for each thing that they yield."""
-    try:
-        need = next(steps)
-        while True:
-            try:
-                found = find(need)
-            except BaseException as failure:
-                need = steps.throw(failure)
-            else:
-                need = steps.send(found)
-    except StopIteration as end:
-        result: T = end.value
-        return result
-    except BaseException:  # Ctrl-C between two steps: a retained traceback would keep the generator suspended
-        steps.close()
-        raise
+class _ThreadMailbox:
+    def __init__(self) -> None:
+        self._items: queue.SimpleQueue[Any] = queue.SimpleQueue()
+
+    def put(self, item: Any) -> None:
+        self._items.put(item)
+
+    def is_empty(self) -> bool:
+        return self._items.empty()
+
+    async def get(self, timeout_s: float) -> Any:
+        try:
+            return self._items.get(timeout=timeout_s)
+        except queue.Empty:
+            raise Late from None
 
 
-async def _found_async(need: Need) -> Any:
-    if isinstance(need, ResultOf):
-        return await need.calls.perform(need.request, None)
-    if not isinstance(need, Answer):
-        return await need()
-    awaited = asyncio.wrap_future(need.future)  # wrap only once: each wrapper leaves a callback on the future
-    try:
-        while not awaited.done():
-            await asyncio.wait((awaited,), timeout=min(LOOK_S, left_s(need.until_s)))
-            _look(need)
-        return awaited.result()
-    finally:
-        awaited.cancel()  # does not cancel the operation
+class _LoopMailbox:
+    def __init__(self) -> None:
+        self._items: asyncio.Queue[Any] = asyncio.Queue()
+        self._loop = asyncio.get_running_loop()
 
+    def put(self, item: Any) -> None:
+        self._loop.call_soon_threadsafe(self._items.put_nowait, item)
 
-async def run_async(steps: Generator[Any, Any, T], find: Callable[[Any], Awaitable[Any]] = _found_async) -> T:
-    try:
-        need = next(steps)
-        while True:
-            try:
-                found = await find(need)
-            except BaseException as failure:
-                need = steps.throw(failure)
-            else:
-                need = steps.send(found)
-    except StopIteration as end:
-        result: T = end.value
-        return result
-    except BaseException:  # as above
-        steps.close()
-        raise
+    def is_empty(self) -> bool:
+        return self._items.empty()
 
-
-def _look(answer: Answer) -> None:
-    """Calls `answer.look`, and raises `Late` after the deadline, unless the answer has arrived."""
-    if not answer.future.done():
-        answer.look()
-        if time.monotonic() >= answer.until_s:
-            raise Late
+    async def get(self, timeout_s: float) -> Any:
+        try:
+            async with asyncio.timeout(timeout_s):  # `asyncio.wait_for` of Python 3.11 may lose a cancellation
+                return await self._items.get()
+        except TimeoutError:
+            raise Late from None

@@ -35,12 +35,12 @@ CHANGE_BYTES: Final = 200
 """Overhead of a change beyond its key and value, in bytes."""
 NO_PREFIX: Final = b"\xff"
 """A prefix that matches no key, because it is invalid UTF-8."""
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 """Seconds between two checks of the clock by a reader or by the hub's thread."""
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class Delivery:
     """News for one watch."""
 
     news: News
@@ -49,7 +49,7 @@ class Heard:
     """The number of the latest `WatchInbox.refresh` served: the watch now has every change from before that call."""
 
 
-Item: TypeAlias = Heard | ClientClosed | None
+Item: TypeAlias = Delivery | ClientClosed | None
 """None marks a gap: the servers no longer have the changes."""
 
 
@@ -65,8 +65,8 @@ class WatchInbox:
     position: int | None
     """Every change up to this number has been delivered; None: the starting number is not known yet."""
     is_one_key: bool = False
-    place: int = 0
-    """The lease that waits in a line. A change there concerns it only if it, or a later lease, now has a permit."""
+    lease_id: int = 0
+    """The lease that is in a wait queue. A change there concerns it only if it, or a later lease, now has a permit."""
     asked: int = 0
     """How often the reader has asked for fresh news."""
     fresh: int = 0
@@ -84,7 +84,7 @@ class WatchInbox:
     def refresh(self) -> int:
         """Requests news that covers every write acknowledged before this call. Returns the request's number."""
         self.asked += 1
-        self.hub.look()
+        self.hub.wake()
         return self.asked
 
     def leave(self) -> None:
@@ -131,25 +131,25 @@ class Hub:
         """How many members in a row have answered `GONE`."""
         self._pause_s = PAUSE_S[0]
         self._not_before_s = 0.0
-        self._heard_s = self._looked_s = time.monotonic()
-        """When a server answered last, and when this thread looked at the clock."""
+        self._answered_s = self._polled_s = time.monotonic()
+        """When a server answered last, and when this thread read the clock."""
 
     @property
     def silent_s(self) -> float:
         """Seconds since a server last answered."""
-        return self._looked_s - self._heard_s
+        return self._polled_s - self._answered_s
 
     def join(self, inbox: WatchInbox) -> None:
         with self._lock:
             if self._thread is None:
-                self._heard_s = self._looked_s = time.monotonic()
+                self._answered_s = self._polled_s = time.monotonic()
                 thread = threading.Thread(target=self._run, name=f"raft-watch-{self._group}", daemon=True)
                 thread.start()
                 self._thread = thread  # set after the start: if that fails, the next watch tries again
             self._inboxes[inbox] = None
-        self.look()
+        self.wake()
 
-    def look(self) -> None:
+    def wake(self) -> None:
         """Wakes the hub's thread, because an inbox has joined, has room again, or wants fresh news."""
         self._messages.put(self._supersede)
 
@@ -174,9 +174,9 @@ class Hub:
 
     def _step(self) -> None:
         now_s = time.monotonic()
-        if now_s - self._looked_s > 2 * LOOK_S:  # this process stalled, which does not count as the store's silence
-            self._heard_s += now_s - self._looked_s
-        self._looked_s = now_s
+        if now_s - self._polled_s > 2 * POLL_S:  # this process stalled, which does not count as the store's silence
+            self._answered_s += now_s - self._polled_s
+        self._polled_s = now_s
         client = self._client()
         if client is None or client.closed:
             for inbox in list(self._inboxes):
@@ -189,7 +189,7 @@ class Hub:
             self._begin(client, now_s)
         wake_s = self._not_before_s if self._call is None else self._call.until_s
         with contextlib.suppress(queue.Empty):
-            self._messages.get(timeout=min(LOOK_S, max(0.001, wake_s - now_s)))()
+            self._messages.get(timeout=min(POLL_S, max(0.001, wake_s - now_s)))()
 
     def _asking(self) -> dict[WatchInbox, int]:
         """Returns the inboxes that have room, each with its count of requests for fresh news."""
@@ -210,7 +210,7 @@ class Hub:
         members = client.servers.members()
         included = self._asking()
         if not included:
-            self._heard_s = now_s  # every inbox is full, so the silence is not the store's
+            self._answered_s = now_s  # every inbox is full, so the silence is not the store's
         if not members or not included:
             self._not_before_s = now_s + PAUSE_S[0]
             return
@@ -268,7 +268,7 @@ class Hub:
             self._member_place += 1
             return
         self._gone_count = 0
-        self._call, self._pause_s, self._heard_s = None, PAUSE_S[0], time.monotonic()
+        self._call, self._pause_s, self._answered_s = None, PAUSE_S[0], time.monotonic()
         for inbox, asked in call.included.items():
             if inbox not in self._inboxes:
                 continue
@@ -285,13 +285,13 @@ class Hub:
         changes = [
             row
             for row in news.changes
-            if position is not None and row[0] > position and inbox.wants(row[1]) and row[2] >= inbox.place
+            if position is not None and row[0] > position and inbox.wants(row[1]) and row[2] >= inbox.lease_id
         ]
         inbox.position, inbox.fresh = max(news.until, position or 0), fresh
         if changes or is_fresh:
             size_bytes = sum(CHANGE_BYTES + len(key) + len(value or b"") for _, key, _, _, value in changes)
             inbox.delivered_bytes += size_bytes
-            self._hand(inbox, Heard(News(inbox.position, changes, has_more=False), size_bytes, fresh))
+            self._hand(inbox, Delivery(News(inbox.position, changes, has_more=False), size_bytes, fresh))
 
     def _hand(self, inbox: WatchInbox, item: Item) -> None:
         try:

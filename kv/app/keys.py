@@ -32,7 +32,7 @@ from raft_actors.kv.client import Client
 from raft_actors.kv.commands import SCAN_LIMIT_MAX
 from raft_actors.kv.errors import ResultTooLarge
 from raft_actors.kv.lease_commands import BARRIER, PLACES_MAX, QueueItem
-from raft_actors.kv.results import Place
+from raft_actors.kv.results import Contender
 from raft_actors.kv.values import opened
 from raft_actors.questions import No, Question
 
@@ -228,44 +228,46 @@ def locks(common: Common, prefix: str) -> None:
     Without one, also who holds leases for keys. Each row says since when, and from which host, process and label.
     """
     with common.store() as store:
-        places, has_more = _first_places(store, prefix)
+        contenders, has_more = _first_contenders(store, prefix)
     if has_more:
         say(f"the first {PLACES_MAX:,} are shown: name a PREFIX to see others")
-    common.show(list(map(_row, places)), LOCK_COLUMNS)
+    common.show(list(map(_row, contenders)), LOCK_COLUMNS)
 
 
-def _first_places(store: Client, prefix: str) -> tuple[list[Place], bool]:
+def _first_contenders(store: Client, prefix: str) -> tuple[list[Contender], bool]:
     """Returns as many places as one answer holds, and whether there are more."""
     try:
-        return store.places(prefix), False
+        return store.contenders(prefix), False
     except ResultTooLarge:
-        return store.places(prefix, limit=PLACES_MAX), True
+        return store.contenders(prefix, limit=PLACES_MAX), True
 
 
 @click.command(cls=WordsQuestion)
 @command_options
 @click.argument("lock")
-@click.option("--id", "lease_id", type=click.IntRange(1), help="Only this place, as `raft-kv locks` names it.")
+@click.option(
+    "--id", "lease_id", type=click.IntRange(1), help="Only this holder or waiter, as `raft-kv locks` names it."
+)
 def unlock(common: Common, lock: str, lease_id: int | None) -> None:
     """Take LOCK from who holds it, and let the next one in.
 
     For three in the morning: the holder may not know yet, and go on writing, unless its writes carry a fence.
     """
     with common.store() as store:
-        places, has_more = _first_places(store, lock)
-        line = [place for place in places if place.line == lock.encode()]
-        wanted = [place for place in line if (place.is_in if lease_id is None else place.lease_id == lease_id)]
-        is_cut = has_more and len(line) == len(places)
-        if is_cut and (line[-1].is_in if lease_id is None else not wanted):
+        contenders, has_more = _first_contenders(store, lock)
+        line = [contender for contender in contenders if contender.name == lock.encode()]
+        wanted = [each for each in line if (each.holds if lease_id is None else each.lease_id == lease_id)]
+        is_cut = has_more and len(line) == len(contenders)
+        if is_cut and (line[-1].holds if lease_id is None else not wanted):
             raise click.ClickException(
                 f"only the first {PLACES_MAX:,} places of {lock!r} can be listed, and nothing was taken: give the --id "
                 "of one that `raft-kv locks` shows"
             )
-        ended = [place for place in wanted if store.end_lease(place.lease_id)]
+        ended = [contender for contender in wanted if store.end_lease(contender.lease_id)]
     if not ended:
         raise No(f"{lock!r} is not held in store {common.name!r}")
-    for place in ended:
-        row = _row(place)
+    for contender in ended:
+        row = _row(contender)
         say(f"took {lock!r} from {row['label']}, process {row['process']} on {row['host']}")
 
 
@@ -299,28 +301,28 @@ def _item_row(item: QueueItem) -> dict[str, Any]:
     return row if item.claim is None else row | _holder_row(item.claim)
 
 
-def _holder_row(place: Place) -> dict[str, Any]:
-    host, process, label, since_us = place.held_by
+def _holder_row(contender: Contender) -> dict[str, Any]:
+    host, process, label, since_us = contender.held_by
     since = datetime.fromtimestamp(since_us / 1e6, UTC).isoformat(timespec="seconds") if since_us else None
     return {
         "since": since,
         "host": host,
         "process": process,
         "label": label,
-        "ends_in_s": round(place.remaining_ms / 1000, 1),
-        "id": place.lease_id,
+        "ends_in_s": round(contender.remaining_ms / 1000, 1),
+        "id": contender.lease_id,
     }
 
 
-def _row(place: Place) -> dict[str, Any]:
-    name = place.line.removeprefix(BARRIER).decode("utf-8", "replace")
-    if not place.line:
+def _row(contender: Contender) -> dict[str, Any]:
+    name = contender.name.removeprefix(BARRIER).decode("utf-8", "replace")
+    if not contender.name:
         state = "lease"
-    elif not place.permits:
+    elif not contender.permits:
         state = "waits at a barrier"
     else:
-        state = "holds" if place.is_in else f"waits behind {place.before_count}"
-    return {"name": name or None, "state": state, **_holder_row(place)}
+        state = "holds" if contender.holds else f"waits behind {contender.before_count}"
+    return {"name": name or None, "state": state, **_holder_row(contender)}
 
 
 COMMANDS: Final = (append, delete, get, put, scan, watch, locks, unlock, queue)

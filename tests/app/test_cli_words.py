@@ -17,7 +17,7 @@ from raft_actors.kv.app.options import Common
 from raft_actors.kv.encoded import pack
 from raft_actors.kv.lease_commands import PLACES_MAX, encode_enter
 from raft_actors.kv.requests import Requests
-from raft_actors.kv.results import Place
+from raft_actors.kv.results import Contender
 from raft_actors.kv.values import decode
 from tests.kv.store import Store, to_encoded
 
@@ -41,8 +41,8 @@ class Client(Store):
     def watch(self, prefix: str, *, since: int | None = None) -> Any:
         return nullcontext(self.changes)
 
-    def places(self, prefix: str, *, limit: int | None = None) -> list[Place]:
-        request = Requests(group="test", allow_pickle=False, limits=self.machine.limits).places(prefix, limit)
+    def contenders(self, prefix: str, *, limit: int | None = None) -> list[Contender]:
+        request = Requests(group="test", allow_pickle=False, limits=self.machine.limits).contenders(prefix, limit)
         return request.decode(self.machine.query(request.data))
 
     def end_lease(self, lease_id: int) -> bool:
@@ -252,7 +252,7 @@ class TestLocks:
     def test_a_line_too_long_to_list_loses_its_holder_and_is_not_reported_as_free(self, store: Client) -> None:
         for process in range(PLACES_MAX + 2):
             store.enter("weights", pack("host", process, "trainer", 10**15))
-        last_id = store.places("weights", limit=1)[0].lease_id + PLACES_MAX + 1
+        last_id = store.contenders("weights", limit=1)[0].lease_id + PLACES_MAX + 1
         unlisted = run("unlock", "weights", "--id", str(last_id))
         assert (unlisted.exit_code, "only the first 1,000 places" in unlisted.stderr) == (2, True)
         assert "process 0 on host" in done("unlock", "weights").stderr

@@ -200,7 +200,7 @@ def _waiting(store: kv.Client) -> Iterator[Figure]:
                 await asyncio.Event().wait()
 
         waiting = [asyncio.create_task(wait()) for _ in range(WAITING)]
-        while len(await store.aio.places("waited for", limit=1000)) < min(WAITING, 1000):  # as many as it tells
+        while len(await store.aio.contenders("waited for", limit=1000)) < min(WAITING, 1000):  # as many as it tells
             await asyncio.sleep(0.1)
         await asyncio.sleep(2)
         began_s = time.perf_counter()

@@ -154,7 +154,7 @@ class TestMany:
                     await asyncio.sleep(100)
 
             waiting = [asyncio.create_task(work()) for _ in range(1500)]
-            while len(await store.aio.places("many", limit=1000, timeout_s=SLOW_S)) < 1000:  # as many as it tells
+            while len(await store.aio.contenders("many", limit=1000, timeout_s=SLOW_S)) < 1000:  # as many as it tells
                 await asyncio.sleep(0.1)
             await asyncio.sleep(1)
             began_s = time.monotonic()
@@ -167,7 +167,7 @@ class TestMany:
             return took_s
 
         assert asyncio.run(main()) < 5
-        eventually(lambda: not store.places("many", limit=1, timeout_s=SLOW_S))
+        eventually(lambda: not store.contenders("many", limit=1, timeout_s=SLOW_S))
 
     def test_tasks_meet_and_count_and_share_work(self, store: kv.Client) -> None:
         @ray.remote(num_cpus=0)

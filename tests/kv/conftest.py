@@ -22,7 +22,7 @@ def servers() -> WatchedServers:
 @pytest.fixture
 def clocks(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
     clocks = Clocks(servers)
-    for module in ("renewal", "leases", "locks", "queues"):
+    for module in ("renewal", "leases"):
         monkeypatch.setattr(f"raft_actors.kv.{module}.clock_s", lambda: clocks.now_s)
     monkeypatch.setattr(renewal, "_renewer", ByHand())
     leases._unsettled.clear()

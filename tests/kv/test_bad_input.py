@@ -34,7 +34,7 @@ CALLS: dict[str, tuple[tuple[Any, ...], Callable[[Any, Any], Any]]] = {
     "wait_for": (NO_TEXT, lambda store, bad: store.wait_for(bad)),
     "wait_for so long": (NO_SECONDS, lambda store, bad: store.wait_for("a", timeout_s=bad)),
     "lease": (NO_SECONDS, lambda store, bad: store.lease(ttl_s=bad)),
-    "places": (NO_TEXT, lambda store, bad: store.places(bad)),
+    "contenders": (NO_TEXT, lambda store, bad: store.contenders(bad)),
     "end_lease": (NO_NUMBER, lambda store, bad: store.end_lease(bad)),
     "lock": (NO_TEXT, lambda store, bad: store.lock(bad).acquire()),
     "lock for so long": (NO_SECONDS, lambda store, bad: store.lock("x", ttl_s=bad).acquire()),
@@ -81,7 +81,7 @@ def test_is_refused_by_name(store: kv.Client, name: str) -> None:
                 refused()
             assert getattr(caught.value, "outcome", "not_done") == "not_done"
     assert store.scan() == {}
-    assert store.places() == []
+    assert store.contenders() == []
 
 
 def test_so_is_the_label_of_a_client() -> None:

@@ -118,11 +118,11 @@ class TestAResultIsCompleteOrRaises:
 
     def test_places(self, store: kv.Client) -> None:
         held = [store.lease() for _ in range(PLACES_MAX)]
-        assert len(store.places()) == PLACES_MAX
+        assert len(store.contenders()) == PLACES_MAX
         held.append(store.lease())
         with pytest.raises(kv.ResultTooLarge):
-            store.places()
-        assert [place.lease_id for place in store.places(limit=2)] == [lease.id for lease in held[:2]]
+            store.contenders()
+        assert [place.lease_id for place in store.contenders(limit=2)] == [lease.id for lease in held[:2]]
 
     def test_a_queue_says_that_it_lists_only_its_first_items(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch

@@ -12,6 +12,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.application.peer_protocol import LogFull
+from raft_actors.kv.leases import HeldLease
 from tests.kv.test_leases import Clocks
 from tests.kv.test_locks import LONG_S, standing, until
 from tests.kv.watched import WatchedServers
@@ -58,18 +59,18 @@ class TestAnElection:
         self, store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         election = store.election("x")
-        forsake = store._leases.forsake
+        withdraw = HeldLease.withdraw
 
-        def cancelled_meanwhile(*args: Any) -> None:
-            monkeypatch.setattr(store._leases, "forsake", forsake)
-            forsake(*args)
+        def cancelled_meanwhile(lease: HeldLease) -> None:
+            monkeypatch.setattr(HeldLease, "withdraw", withdraw)
+            withdraw(lease)
             election.cancel()
 
         with store.lock("x"), ThreadPoolExecutor(1) as threads:
             running = threads.submit(election.run, lambda _: "led")
             until(lambda: standing(store) == 2)
-            monkeypatch.setattr(store._leases, "forsake", cancelled_meanwhile)
-            store.end_lease(store.places()[1].lease_id)
+            monkeypatch.setattr(HeldLease, "withdraw", cancelled_meanwhile)
+            store.end_lease(store.contenders()[1].lease_id)
             clocks.pass_time(6)  # its renewal hears of it
             try:
                 assert running.result(LONG_S) is None
@@ -88,7 +89,7 @@ class TestAnElection:
             running = threads.submit(store.election("x").run, lambda _: "led")
             cancelled = store.election("x")
             ended = threads.submit(cancelled.run, lambda _: "led")
-            until(lambda: bool(cancelled.lead()._waiting))
+            until(lambda: bool(cancelled.lead()._attempts))
             cancelled.cancel()
             assert ended.result(LONG_S) is None
             assert not running.done()
@@ -150,7 +151,7 @@ class TestABarrier:
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(store.barrier("x", parties=2).wait)
             until(lambda: standing(store) == 1)
-            assert store.places()[0].permits == 0
+            assert store.contenders()[0].permits == 0
             with pytest.raises(kv.PermitsDiffer):
                 store.barrier("x", parties=3).wait()
             with store.lock("x"):  # another thing with the same name
@@ -202,7 +203,7 @@ class TestABarrier:
             until(lambda: len(machine._leases._lines[b"\xffx"].confirmed) == 2)
             servers.silence(*servers.group.members)
             passed = store._calls.wait(store._requests.confirm(other.lease_id), None)
-            assert passed.is_in
+            assert passed.holds
             clocks.now_s += 16
             time.sleep(1.2)  # it looks at the clock
             servers.silence()

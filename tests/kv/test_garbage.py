@@ -18,6 +18,8 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.errors import OperationError, Timeout
 from raft_actors.kv.client import Client
 from raft_actors.kv.errors import VersionMismatch
+from raft_actors.kv.leases import HeldLease
+from raft_actors.kv.subscriptions import Subscription
 from tests.client.world import FakeServers
 
 LONG_S = 30.0
@@ -108,3 +110,18 @@ def test_a_coroutine_that_waits_holds_its_value_once(store: Client) -> None:
         assert asyncio.run(held_bytes()) // VALUE_BYTES == 1
     finally:
         tracemalloc.stop()
+
+
+def test_locks_claims_and_watches_leave_no_cycle(store: Client) -> None:
+    async def main() -> None:
+        async with store.aio.lock("x"), store.aio.lease(), await store.aio.queue("jobs").claim():
+            await store.aio.wait_for("a")
+
+    with no_operation_in_a_cycle(store):
+        store.queue("jobs").put_nowait_batch("abc")
+        with store.lock("x"), store.lease(), store.queue("jobs").claim():
+            store.wait_for("a")
+        store.queue("jobs").get()
+        asyncio.run(main())
+        gc.collect()
+        assert not [each for each in gc.garbage if isinstance(each, HeldLease | Subscription)]

@@ -15,7 +15,6 @@ import raft_actors
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv import renewal
-from raft_actors.kv.coordination import Coordination
 from tests.kv.store import Store
 from tests.kv.test_leases import Clocks
 from tests.kv.test_locks import LONG_S, standing, until
@@ -27,8 +26,9 @@ def public_calls(of: type) -> dict[str, Any]:
 
 
 def test_every_coordination_call_is_on_aio(store: kv.Client) -> None:
-    assert len(public_calls(Coordination)) > 10
-    for name in public_calls(Coordination):
+    names = {name for name in public_calls(kv.Client) if not name.startswith("submit_")} - {"servers", "close"}
+    assert len(names) > 20
+    for name in sorted(names - {"transact"}):  # its function is a coroutine function there
         twins = getattr(store, name), getattr(store.aio, name)
         assert inspect.signature(twins[0]).parameters == inspect.signature(twins[1]).parameters
 
@@ -122,7 +122,7 @@ def test_fewer_permits_revoke_none_and_fence_the_later_holders(store: kv.Client)
         with pytest.raises(kv.NotHeld):
             store.put("a", 2, fence=held[2])
         held[0].release()
-        assert [place.is_in for place in store.places("x")] == [True, True, False]
+        assert [place.holds for place in store.contenders("x")] == [True, True, False]
         held[1].release()
         assert waiting.result(LONG_S).alive
 
@@ -132,7 +132,7 @@ def test_run_raises_when_its_leader_was_replaced(store: kv.Client, clocks: Clock
 
     def stall(term: kv.Permit) -> None:
         terms.append(term)
-        renewal._renewer.drop(term)
+        renewal._renewer.drop(term._held)
         clocks.pass_time(15.5, awake=False)
         store.put("a", 1)  # any entry will do
 

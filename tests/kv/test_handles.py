@@ -30,7 +30,7 @@ def options(handle: object) -> dict[str, Any]:
     for name, value in vars(handle).items():
         if isinstance(value, (str, int, float, dict)):
             found[name] = value
-        elif name == "_line":
+        elif name == "_lock":
             found.update(options(value))
     return found
 
@@ -51,4 +51,4 @@ def test_a_lock_that_is_held_is_not_held_where_it_is_sent(store: kv.Client) -> N
     with lock:
         there = pickle.loads(pickle.dumps(lock))
         assert not there._entered._permits
-        assert len(store.places("x")) == 1
+        assert len(store.contenders("x")) == 1

@@ -19,7 +19,7 @@ from raft_actors.client.sender import NOT_SENT, GroupClient
 from raft_actors.errors import ForkedProcess
 from raft_actors.kv import leases, renewal
 from raft_actors.kv.machine import KVMachine
-from raft_actors.kv.watch_hub import LOOK_S
+from raft_actors.kv.waiting import POLL_S
 from tests.client.world import FakeGroup, FakeServers
 
 LONG_S = 30.0
@@ -37,26 +37,26 @@ class Clocks:
     def pass_time(self, seconds: float, *, awake: bool = True) -> None:
         """Step by step, as the thread that renews looks; or at once, when this process stands still."""
         while seconds > 0:
-            step_s = min(seconds, renewal.LOOK_S) if awake else seconds
+            step_s = min(seconds, renewal.POLL_S) if awake else seconds
             seconds -= step_s
             self.now_s += step_s
             self.servers.group.stamp_ms += round(step_s * 1000)
             if awake:
-                renewal._renewer._look()
+                renewal._renewer._poll()
                 if self.store is not None and self.servers.answering:
                     self.store.get("a")  # its answer comes after that of the renewal
 
     def pass_outage(self, seconds: float) -> None:
         """The store is out of order for so long, log time stands still, and then all leases are renewed."""
         self.servers.answering = False
-        for _ in range(round(seconds / renewal.LOOK_S)):
-            self.now_s += renewal.LOOK_S
-            renewal._renewer._look()
-        time.sleep(1.1 * LOOK_S)  # who waits looks, too
+        for _ in range(round(seconds / renewal.POLL_S)):
+            self.now_s += renewal.POLL_S
+            renewal._renewer._poll()
+        time.sleep(1.1 * POLL_S)  # who waits looks, too
         self.servers.answering = True
-        while any(lease._until_s < self.now_s for lease in renewal._renewer.held()):
+        while any(lease.until_s < self.now_s for lease in renewal._renewer.held()):
             time.sleep(0.01)
-            renewal._renewer._look()
+            renewal._renewer._poll()
 
 
 class ByHand(renewal._Renewer):
@@ -139,7 +139,7 @@ class TestALease:
         lease = store.lease(ttl_s=TTL_S)
         clocks.pass_time(TTL_S / 2, awake=False)
         servers.holding = True
-        renewal._renewer._look()
+        renewal._renewer._poll()
         clocks.pass_time(TTL_S / 4, awake=False)
         servers.release()
         servers.holding = False
@@ -151,7 +151,7 @@ class TestALease:
         lease = store.lease(ttl_s=TTL_S)
         clocks.pass_time(TTL_S, awake=False)
         assert not lease.alive
-        lease.renewed(clocks.now_s)
+        lease._held.mark_renewed(clocks.now_s)
         assert not lease.alive
 
     def test_a_use_after_the_end_says_that_the_process_stood_still(self, store: kv.Client, clocks: Clocks) -> None:
@@ -161,7 +161,7 @@ class TestALease:
             store.put("a", 1, lease=lease)
         assert (caught.value.outcome, caught.value.stalled_s) == ("not_done", 19.5)
         assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
-        renewal._renewer._look()
+        renewal._renewer._poll()
         with pytest.raises(kv.LeaseEnded, match=r"ran no Python for 19\.5 s"):
             store.put("a", 1, lease=lease)
         assert store.scan() == {}
@@ -208,8 +208,8 @@ class TestALease:
         with pytest.raises(kv.Overloaded):
             store.put("b", 1)
         clocks.now_s += TTL_S / renewal.RENEWED_PER_TTL
-        renewal._renewer._look()
-        assert lease.renew_at_s > clocks.now_s, "the renewal was refused"
+        renewal._renewer._poll()
+        assert lease._held.renew_at_s > clocks.now_s, "the renewal was refused"
         servers.answering = True
         clocks.pass_time(TTL_S)
         store.lease(ttl_s=TTL_S).end()
@@ -270,7 +270,7 @@ class TestItsEnd:
             assert not lease.alive
             raise KeyboardInterrupt
 
-        monkeypatch.setattr(lease.leases.calls, "wait", interrupted)
+        monkeypatch.setattr(lease._held.leases.calls, "wait", interrupted)
         with pytest.raises(KeyboardInterrupt):
             lease.end()
         assert renewal._renewer.held() == []
@@ -285,7 +285,7 @@ class TestItsEnd:
 
         asyncio.run(main())
         assert lease.alive
-        assert renewal._renewer.held() == [lease]
+        assert renewal._renewer.held() == [lease._held]
         store.put("a", 1, lease=lease)
 
     def test_without_a_thread_there_is_no_lease_and_the_next_one_tries_again(
@@ -336,7 +336,7 @@ class TestItsEnd:
         if child == 0:
             os._exit(len(renewal._renewer.held()) + len(leases._unsettled))
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
-        assert renewal._renewer.held() == [lease]
+        assert renewal._renewer.held() == [lease._held]
 
     def test_a_fork_that_leaves_its_block_ends_as_it_would(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
@@ -347,7 +347,7 @@ class TestItsEnd:
             raise ForkedProcess("Ray cannot be used here")
 
         with store.lease() as lease, monkeypatch.context() as forked:
-            forked.setattr(lease.leases.calls, "wait", refuse)
+            forked.setattr(lease._held.leases.calls, "wait", refuse)
             with pytest.raises(SystemExit), lease:
                 sys.exit(7)
 
@@ -405,7 +405,7 @@ class TestInACoroutine:
             async with store.aio.lease(ttl_s=TTL_S) as lease:
                 await store.aio.put("a", 1, lease=lease)
                 clocks.pass_time(TTL_S, awake=False)
-                renewal._renewer._look()
+                renewal._renewer._poll()
                 await asyncio.sleep(LONG_S)
 
         async def main() -> str:
@@ -496,7 +496,7 @@ class TestInACoroutine:
                 servers.holding = True
                 ending = asyncio.create_task(lease.end())
                 await asyncio.sleep(0)
-                lease.end_here()  # as the answer to a renewal does that the store took behind the end
+                lease._held.mark_ended()  # as the answer to a renewal does that the store took behind the end
                 await asyncio.sleep(0.01)
                 servers.holding = False
                 servers.release()

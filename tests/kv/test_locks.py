@@ -31,7 +31,7 @@ LONG_S = 10.0
 
 def standing(store: kv.Client) -> int:
     """How many stand in any line."""
-    return len(store._calls.wait(store._requests.places("", None), None))
+    return len(store._calls.wait(store._requests.contenders("", None), None))
 
 
 def until(holds: Callable[[], bool]) -> None:
@@ -102,7 +102,7 @@ class TestALock:
             servers.answering = False
             signal.setitimer(signal.ITIMER_REAL, 0.05)
             with pytest.raises(TooLate):
-                store.lock("x", timeout_s=2 * renewal.LOOK_S).acquire()  # waits for an answer
+                store.lock("x", timeout_s=2 * renewal.POLL_S).acquire()  # waits for an answer
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, before)
@@ -139,7 +139,7 @@ class TestALock:
 
     def test_goes_to_the_next_one_when_its_holder_stands_still(self, store: kv.Client, clocks: Clocks) -> None:
         hung = store.lock("x").acquire()
-        renewal._renewer.drop(hung)
+        renewal._renewer.drop(hung._held)
         clocks.pass_time(15.5, awake=False)
         store.put("a", 1)  # any entry will do
         with store.lock("x") as held:
@@ -158,9 +158,9 @@ class TestALock:
         with ThreadPoolExecutor(1) as threads, lock as held:
             waiting = threads.submit(lock.acquire)
             until(lambda: standing(store) == 2)
-            before = [place.lease_id for place in store.places()]
+            before = [place.lease_id for place in store.contenders()]
             clocks.pass_outage(2 * held.ttl_s)
-            assert [place.lease_id for place in store.places()] == before
+            assert [place.lease_id for place in store.contenders()] == before
             store.put("a", 1, fence=held)
             held.release()
             store.put("a", 2, fence=waiting.result(LONG_S))
@@ -240,13 +240,13 @@ class TestALock:
             until(lambda: standing(store) == 2)
             second = threads.submit(store.lock("x").acquire)
             until(lambda: standing(store) == 3)
-            _, ended, kept = (place.lease_id for place in store.places())
+            _, ended, kept = (place.lease_id for place in store.contenders())
             clocks.now_s += 16
             store.end_lease(holder.lease_id)
             time.sleep(0.2)
             assert not first.done()
             store.end_lease(ended)
-            renewal._renewer._look()
+            renewal._renewer._poll()
             held = second.result(LONG_S)
             assert held.id == kept
             store.put("a", 1, fence=held)
@@ -336,7 +336,7 @@ class TestALock:
         def lose() -> None:
             permit = semaphore.acquire()
             store.end_lease(permit.id)
-            permit.end_here()  # as a renewal tells
+            permit._held.mark_ended()  # as a renewal tells
 
         for _ in range(5):
             lose()
@@ -353,25 +353,28 @@ class TestALock:
 
     def test_a_permit_that_another_thread_gets_meanwhile_is_not_forgotten(self) -> None:
         """Its release would give back somebody else's, and let one more in."""
-        given = locks._Given()
+        given = locks._PermitsByOwner()
         threads = [threading.Thread(), threading.Thread()]
-        held = [SimpleNamespace(is_given_back=False, may_last=lambda: True, name=name) for name in "ab"]
+        held = [
+            SimpleNamespace(_held=SimpleNamespace(is_released=False, should_renew=lambda: True), name=name)
+            for name in "ab"
+        ]
 
         class GivenBack:
-            def may_last(self) -> bool:
+            def should_renew(self) -> bool:
                 return False
 
             @property
-            def is_given_back(self) -> bool:
-                if not hasattr(self, "was_looked_at"):
-                    self.was_looked_at = True
+            def is_released(self) -> bool:
+                if not hasattr(self, "was_read"):
+                    self.was_read = True
                     given.add(threads[1], held[1])
-                    given.forget(threads[1], 2)
+                    given.prune(threads[1], 2)
                 return True
 
-        given.add(threads[0], GivenBack())
+        given.add(threads[0], SimpleNamespace(_held=GivenBack()))
         given.add(threads[0], held[0])
-        given.forget(threads[0], 2)
+        given.prune(threads[0], 2)
         assert [given.take(thread) for thread in reversed(threads)] == [held[1], held[0]]
         assert not given._permits
 
@@ -411,8 +414,8 @@ class TestALock:
 class TestASemaphore:
     def test_a_release_wakes_only_who_gets_in(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         """Else each of 1,500 that wait would ask at each release."""
-        asked, ask, count = [], store._requests.standing, 30
-        monkeypatch.setattr(type(store._requests), "standing", lambda _, place: (asked.append(place), ask(place))[1])
+        asked, ask, count = [], store._requests.position, 30
+        monkeypatch.setattr(type(store._requests), "position", lambda _, place: (asked.append(place), ask(place))[1])
         semaphore = store.semaphore("gpu", permits=2)
 
         def work() -> None:
@@ -555,10 +558,10 @@ class TestInCoroutines:
             async with store.aio.lock("x") as held:
                 servers.answering = False
                 clocks.now_s += held.ttl_s - 1  # log time stands still
-                renewal._renewer._look()
+                renewal._renewer._poll()
                 assert held.alive
                 clocks.now_s += 1
-                renewal._renewer._look()
+                renewal._renewer._poll()
                 await asyncio.Event().wait()
 
         with pytest.raises(kv.LeaseEnded) as lost:
@@ -572,7 +575,7 @@ class TestInCoroutines:
         async def hold() -> None:
             async with store.aio.lock("x"):
                 clocks.pass_time(20, awake=False)
-                renewal._renewer._look()
+                renewal._renewer._poll()
                 await asyncio.sleep(LONG_S)
 
         with pytest.raises(kv.LeaseEnded):

@@ -20,6 +20,7 @@ from raft_actors import kv
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv import lease_machine, lease_table, queues, renewal
+from raft_actors.kv.claims import HeldClaim
 from raft_actors.kv.encoded import Encoded
 from tests.kv.test_client import Opaque
 from tests.kv.test_leases import Clocks
@@ -87,7 +88,7 @@ class TestClaims:
         jobs.put("a")
         hung = jobs.claim()
         assert hung is not None
-        renewal._renewer.drop(hung)
+        renewal._renewer.drop(hung._held)
         clocks.pass_time(15.5, awake=False)
         store.put("x", 1)  # any entry will do
         with jobs.claim() as item:  # type: ignore[union-attr]
@@ -128,7 +129,7 @@ class TestClaims:
             working = threads.submit(work)
             until(lambda: servers._held.qsize() == 1)
             (item,) = renewal._renewer.held()
-            item.end_here()  # as after a renewal
+            item.mark_ended()  # as after a renewal
             servers.holding = False
             servers.release()
             working.result(LONG_S)
@@ -328,14 +329,14 @@ class TestRaysCalls:
     ) -> None:
         """It would be done twice for certain."""
 
-        def acking(*_: object) -> Iterator[None]:
+        async def ack(*_: object) -> Iterator[None]:
             raise kv.Timeout("no answer", outcome=outcome)
             yield
 
         items = store.queue("x")
         items.put("a")
         with monkeypatch.context() as broken:
-            broken.setattr(kv.Claim, "acking", acking)
+            broken.setattr(HeldClaim, "ack", ack)
             if is_taken:
                 assert items.get() == "a"
                 return
@@ -346,14 +347,14 @@ class TestRaysCalls:
     def test_clear_ends_though_others_put(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         items = store.queue("x")
         items.put_nowait_batch(range(5))
-        tidy = store._requests.tidy_queue
+        tidy = store._requests.purge_queue
 
         def tidy_beside_a_producer(_: object, name: str, how: int) -> Any:
             items.put("new")
             return tidy(name, how)
 
         with monkeypatch.context() as patched:
-            patched.setattr(type(store._requests), "tidy_queue", tidy_beside_a_producer)
+            patched.setattr(type(store._requests), "purge_queue", tidy_beside_a_producer)
             assert items.clear() == 6
         items.put_nowait_batch(range(5))
         monkeypatch.setattr(lease_machine, "TIDIED_MAX", 2)

@@ -1,11 +1,10 @@
-"""Steps that wait, without a store: no answer is lost, and no step is left standing."""
+"""Waiting, without a store: no answer is lost, and no logic is left suspended."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import linecache
-import math
 import sys
 import time
 from concurrent.futures import Future
@@ -15,12 +14,10 @@ from typing import Any
 import pytest
 
 from raft_actors.kv import waiting
-from raft_actors.kv.waiting import Answer, Steps, run, run_async
+from raft_actors.kv.waiting import LoopWaiter, ThreadWaiter, run
 
-
-def ask(future: Future[str], until_s: float = math.inf) -> Steps[str]:
-    found: str = yield Answer(future, until_s)
-    return found
+NO_STORE: Any = None
+THREAD, LOOP = ThreadWaiter(NO_STORE), LoopWaiter(NO_STORE)
 
 
 def running() -> Future[str]:
@@ -31,7 +28,7 @@ def running() -> Future[str]:
 
 
 class ComesLate(Future[str]):
-    """Its result is there just after a look has ended without it."""
+    """Its result is there just after a poll has ended without it."""
 
     def result(self, timeout: float | None = None) -> str:
         if not self.done():
@@ -48,15 +45,15 @@ class WakesEarly(Future[str]):
 
 
 class TestAnAnswer:
-    def test_that_comes_with_the_end_of_a_look_is_taken(self) -> None:
-        assert run(ask(ComesLate())) == "a"
+    def test_that_comes_with_the_end_of_a_poll_is_taken(self) -> None:
+        assert run(THREAD.result(ComesLate())) == "a"
 
-    def test_that_comes_with_the_end_of_a_look_is_taken_by_a_coroutine(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(waiting, "LOOK_S", 0.01)
+    def test_that_comes_with_the_end_of_a_poll_is_taken_by_a_coroutine(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(waiting, "POLL_S", 0.01)
 
         async def main() -> str:
             future = running()
-            asking = asyncio.create_task(run_async(ask(future)))
+            asking = asyncio.create_task(LOOP.result(future))
             await asyncio.sleep(0)
             await asyncio.sleep(0)
             time.sleep(0.05)  # the loop is busy when both happen
@@ -68,23 +65,23 @@ class TestAnAnswer:
     def test_is_waited_for_when_the_clock_is_set(self) -> None:
         began_s = time.monotonic()
         with pytest.raises(waiting.Late):
-            run(ask(WakesEarly(), began_s + 0.2))
+            run(THREAD.result(WakesEarly(), began_s + 0.2))
         assert time.monotonic() >= began_s + 0.2
 
     def test_that_is_a_timeout_itself_ends_the_wait(self) -> None:
         future = Future[str]()
         future.set_exception(TimeoutError("its own"))
         with pytest.raises(TimeoutError, match="its own"):
-            run(ask(future))
+            run(THREAD.result(future))
         with pytest.raises(TimeoutError, match="its own"):
-            asyncio.run(run_async(ask(future)))
+            asyncio.run(LOOP.result(future))
 
     def test_that_is_long_awaited_is_attached_to_once(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(waiting, "LOOK_S", 0.001)
+        monkeypatch.setattr(waiting, "POLL_S", 0.001)
         future = running()
 
         async def main() -> str:
-            asking = asyncio.create_task(run_async(ask(future)))
+            asking = asyncio.create_task(LOOP.result(future))
             await asyncio.sleep(0.1)
             assert len(future._done_callbacks) == 1  # type: ignore[attr-defined]
             future.set_result("a")
@@ -94,18 +91,23 @@ class TestAnAnswer:
 
 
 class TestCtrlC:
-    def test_at_any_line_leaves_no_step_standing(self) -> None:
+    def test_at_any_line_leaves_no_step_standing(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """A notebook keeps the traceback, and with it all that stands in it."""
 
-        def steps() -> Steps[None]:
+        async def steps() -> None:
             for _ in range(3):
-                yield Answer(done)
+                await THREAD.result(done)
                 passed.append(1)
 
         def trace(frame: FrameType, event: str, _: object) -> Any:
-            """Python looks for no signal in a line that says `try`."""
+            """Python looks for no signal in a line that says `try`, nor before it calls `close`."""
             line = linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip()
-            if frame.f_code is run.__code__ and event == "line" and line != "try:":
+            if (
+                frame.f_code.co_filename == waiting.__file__
+                and event == "line"
+                and line != "try:"
+                and not line.startswith("logic.close()")
+            ):
                 lines.append(line)
                 if len(lines) == only:
                     raise KeyboardInterrupt
@@ -113,16 +115,25 @@ class TestCtrlC:
 
         done, passed, only = Future[None](), list[int](), 0
         done.set_result(None)
+        calls = waiting.Calls(NO_STORE, NO_STORE, NO_STORE, 1)
+        monkeypatch.setattr(calls, "require_thread", lambda: None)
         before, kept = sys.gettrace(), list[BaseException]()
         while only == 0 or kept:
             only, lines, standing = only + 1, list[str](), steps()
             kept.clear()
             sys.settrace(trace)
             try:
-                run(standing)
+                calls.run(standing)
             except KeyboardInterrupt as interrupted:
                 kept.append(interrupted)
             finally:
                 sys.settrace(before)
-            assert inspect.getgeneratorstate(standing) == inspect.GEN_CLOSED
+            assert inspect.getcoroutinestate(standing) == inspect.CORO_CLOSED
         assert only > 8
+
+
+def test_a_blocking_call_that_suspends_is_a_bug_and_is_closed() -> None:
+    logic = asyncio.sleep(0)
+    with pytest.raises(AssertionError, match="other than its waiter"):
+        run(logic)
+    assert inspect.getcoroutinestate(logic) == inspect.CORO_CLOSED

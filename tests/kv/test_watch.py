@@ -14,7 +14,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv import change_log, watch, watch_hub
+from raft_actors.kv import change_log, subscriptions, watch, watch_hub
 from raft_actors.kv.commands import encode_append, encode_get, encode_put, encode_skip
 from raft_actors.kv.config import Limits
 from raft_actors.kv.machine import KVMachine
@@ -110,7 +110,7 @@ class TestChanges:
         store.put("a", 1)
         changes = store.watch()
         next(changes)
-        hub = changes._inbox.hub
+        hub = changes._subscription.inbox.hub
         del changes
         assert not hub._inboxes
 
@@ -130,7 +130,7 @@ class TestChanges:
         store.put("a", 1)
         with store.watch() as changes:
             next(changes)
-            hub = changes._inbox.hub
+            hub = changes._subscription.inbox.hub
             store._calls.shared.get().close()
             while hub._inboxes:
                 time.sleep(0.01)
@@ -143,7 +143,7 @@ class TestChanges:
         reader = threading.Thread(target=lambda: seen.extend(change.key for change in changes))
         store.put("a", 1)
         reader.start()
-        while not seen and changes._inbox.hub._call is None:
+        while not seen and changes._subscription.inbox.hub._call is None:
             time.sleep(0.01)
         changes.close()
         reader.join(LONG_S)
@@ -283,7 +283,7 @@ class TestGaps:
             store.put("a", -1)
             next(changes)
             until_s = time.monotonic() + LONG_S
-            while 0 not in changes._inbox.hub._reminded:  # it knows that this one has not answered
+            while 0 not in changes._subscription.inbox.hub._reminded:  # it knows that this one has not answered
                 assert time.monotonic() < until_s
                 time.sleep(0.001)
             asked_count = servers.asked.count(0)
@@ -347,7 +347,7 @@ class TestGaps:
             forget(servers)
             servers.silence()
             until_s = time.monotonic() + LONG_S
-            while changes._inbox.hub._thread is not None:
+            while changes._subscription.inbox.hub._thread is not None:
                 assert time.monotonic() < until_s
                 time.sleep(0.01)
             time.sleep(0.6)
@@ -363,7 +363,7 @@ class TestGaps:
             def monotonic() -> float:
                 return time.monotonic() + slept_s
 
-        monkeypatch.setattr(watch, "time", Clock)
+        monkeypatch.setattr(subscriptions, "time", Clock)
         store.put("a", 1)
         with store.watch() as changes:
             next(changes)
@@ -571,7 +571,7 @@ class TestInACoroutine:
         changes = asyncio.run(main())
         store.put("a", 2)
         until_s = time.monotonic() + LONG_S
-        while changes._inbox.hub._inboxes:
+        while changes._subscription.inbox.hub._inboxes:
             assert time.monotonic() < until_s
             time.sleep(0.01)
 

@@ -93,7 +93,7 @@ def test_operations_that_go_through_the_log_are_known_as_writes() -> None:
     requests = Path(__file__).parents[2] / "kv" / "requests.py"
     for node in ast.walk(ast.parse(requests.read_text())):
         match node:
-            case ast.Call(func=ast.Name("Ask"), args=[ast.Constant(str(name)), _, _, *rest]):
+            case ast.Call(func=ast.Name("StoreRequest"), args=[ast.Constant(str(name)), _, _, *rest]):
                 if not rest or ast.unparse(rest[0]) == "None":  # what it asks as a read
                     writes.add(name)
     assert writes == WRITE_OPS

@@ -123,7 +123,7 @@ class LeaseHolder:
         if isinstance(answer, OperationError) or lease_id != self._lease_id:
             return
         try:
-            self.is_in = decode_standing(answer).is_in
+            self.is_in = decode_standing(answer).holds
         except LeaseEnded:
             return
         if self.is_in and self.is_sure:

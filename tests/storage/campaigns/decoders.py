@@ -265,7 +265,7 @@ _RESULTS: Final = (
     results.encode_added(8, 7, -3),
     lease_commands.encode_claimed(7, lease_commands.Item(5, 1, b"\x01x")),
     results.encode_fields([1, 1, 0, 5, False, 1, b"\x01x", 7, 900, b"me"]),
-    results.encode_fields(results.Place(b"line", 1, 0, 7, 900, b"me")),
+    results.encode_fields(results.Contender(b"line", 1, 0, 7, 900, b"me")),
     results.encode_fields([7, 8]),
     *(
         _machine().apply(9, wrong)
