@@ -11,7 +11,7 @@ from raft_actors.kv.lease_commands import BARRIER
 from raft_actors.kv.leases import HeldLease
 from raft_actors.kv.locks import WaitQueue
 from raft_actors.kv.requests import StoreRequest
-from raft_actors.kv.results import Position
+from raft_actors.kv.results import WaitPosition
 from raft_actors.kv.waiting import LoopWaiter, awaited, blocking
 
 
@@ -30,10 +30,10 @@ class _Barrier(WaitQueue):
     def _seconds(self, timeout_s: float | None) -> float:
         return self._calls.seconds(self._timeout_s if timeout_s is None else timeout_s)
 
-    def _enter_request(self) -> StoreRequest[Position]:
+    def _enter_request(self) -> StoreRequest[WaitPosition]:
         return self._requests.enter(self._name, self._ttl_s, self._permits, self._leases.holder(), is_barrier=True)
 
-    def _position_request(self, lease_id: int) -> StoreRequest[Position]:
+    def _position_request(self, lease_id: int) -> StoreRequest[WaitPosition]:
         return self._requests.confirm(lease_id)
 
     def _stored_name(self) -> bytes:
@@ -47,7 +47,7 @@ class _Barrier(WaitQueue):
         lease.require_alive()
 
 
-def _leave(lease: HeldLease, position: Position) -> BarrierResult:
+def _leave(lease: HeldLease, position: WaitPosition) -> BarrierResult:
     lease.abandon()
     return BarrierResult(position.before_count, position.cohort)
 

@@ -31,7 +31,7 @@ from raft_actors.kv.errors import ArgumentInvalid, Cancelled, LeaseEnded, UseAio
 from raft_actors.kv.handles import Handle, Store
 from raft_actors.kv.leases import AsyncLease, BaseLease, HeldLease, Lease
 from raft_actors.kv.requests import StoreRequest
-from raft_actors.kv.results import Position
+from raft_actors.kv.results import WaitPosition
 from raft_actors.kv.subscriptions import Notifications
 from raft_actors.kv.waiting import Late, LoopWaiter, note_release
 
@@ -72,7 +72,7 @@ class WaitQueue(Handle):
         self._attempts: set[_Attempt] = set()
         """The attempts in progress. Removing an attempt cancels it."""
 
-    async def _acquire(self, timeout_s: float | None, hand_over: Callable[[HeldLease, Position], T]) -> T:
+    async def _acquire(self, timeout_s: float | None, hand_over: Callable[[HeldLease, WaitPosition], T]) -> T:
         """Acquires a permit, and returns what `hand_over` makes of it. Any exception, Ctrl-C and a cancellation too,
         leaves nothing in the wait queue."""
         attempt = _Attempt(self._seconds(timeout_s), self._new_contender())
@@ -86,7 +86,7 @@ class WaitQueue(Handle):
             note_release(failure)
             raise
 
-    async def _contend(self, attempt: _Attempt) -> Position:
+    async def _contend(self, attempt: _Attempt) -> WaitPosition:
         """Returns once the attempt's lease holds a permit."""
         until_s = time.monotonic() + attempt.seconds
         answer_by_s = until_s if attempt.seconds else time.monotonic() + self._calls.timeout_s
@@ -106,7 +106,7 @@ class WaitQueue(Handle):
                 self._start_over(attempt)
                 await self._waiter.sleep(PAUSE_S)
 
-    async def _enter(self, attempt: _Attempt, until_s: float) -> Position:
+    async def _enter(self, attempt: _Attempt, until_s: float) -> WaitPosition:
         """Joins the end of the wait queue. From then on the contender is renewed."""
         entering = attempt.lease.request(self._enter_request(), until_s)
         position = await self._waiter.result(entering, until_s, partial(self._require_not_cancelled, attempt))
@@ -114,7 +114,7 @@ class WaitQueue(Handle):
         self._require_not_cancelled(attempt)  # `cancel` may have come before this contender existed
         return position
 
-    async def _wait_for_turn(self, lease: HeldLease, until_s: float) -> Position:
+    async def _wait_for_turn(self, lease: HeldLease, until_s: float) -> WaitPosition:
         """Asks for the contender's position after each notification, until it holds a permit."""
         with Notifications(self._waiter, self._stored_name(), until_s, lease) as notifications:
             while True:
@@ -188,10 +188,10 @@ class WaitQueue(Handle):
         given = self._timeout_s if timeout_s is None else timeout_s
         return 0.0 if given == 0 else self._calls.seconds(given)
 
-    def _enter_request(self) -> StoreRequest[Position]:
+    def _enter_request(self) -> StoreRequest[WaitPosition]:
         return self._requests.enter(self._name, self._ttl_s, self._permits, self._leases.holder(), resize=self._resize)
 
-    def _position_request(self, lease_id: int) -> StoreRequest[Position]:
+    def _position_request(self, lease_id: int) -> StoreRequest[WaitPosition]:
         return self._requests.position(lease_id)
 
     def _stored_name(self) -> bytes:

@@ -22,7 +22,7 @@ from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Encoded, ValueKind, Versioned
 from raft_actors.kv.errors import ArgumentInvalid, NotANumber, ResultTooLarge, TooManyKeys, ValueUnreadable
 from raft_actors.kv.lease_commands import ITEMS_SHOWN_MAX, PLACES_MAX, Claimed, QueueState
-from raft_actors.kv.results import Committed, Contender, Page, Position
+from raft_actors.kv.results import Committed, Contender, Page, WaitPosition
 from raft_actors.kv.values import decode, encode, plain
 from raft_actors.recording.schema import Row
 
@@ -247,16 +247,16 @@ class Requests:
         *,
         resize: bool = False,
         is_barrier: bool = False,
-    ) -> StoreRequest[Position]:
+    ) -> StoreRequest[WaitPosition]:
         how: dict[str, Any] = {"resize": resize, "is_barrier": is_barrier, "limits": self.limits}
         data = lease_commands.encode_enter(plain(line), self.ttl_ms(ttl_s), plain(permits), holder, **how)
         return StoreRequest("enter", data, results.decode_standing, is_urgent=True, measure=rows.place_told)
 
-    def position(self, lease_id: int) -> StoreRequest[Position]:
+    def position(self, lease_id: int) -> StoreRequest[WaitPosition]:
         query = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
         return StoreRequest("standing", query, results.decode_standing, "linearizable")
 
-    def confirm(self, lease_id: int) -> StoreRequest[Position]:
+    def confirm(self, lease_id: int) -> StoreRequest[WaitPosition]:
         """Like `position`, but also confirms that the holder of a place at a barrier is present."""
         data = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
         return StoreRequest("confirm", data, results.decode_standing, is_urgent=True)

@@ -51,7 +51,7 @@ _OK: Final = bytes((OK,))
 _VERSION: Final = Struct("<BQ")
 """OK and a version: all that most results hold."""
 _STANDING: Final = Struct("<BQQIQ")
-"""OK, then a `Position`."""
+"""OK, then a `WaitPosition`."""
 _ADDED: Final = Struct("<BQQq")
 """OK, the version, the version before, and the counter."""
 
@@ -72,7 +72,7 @@ class Committed:
         return self.failed is None
 
 
-class Position(NamedTuple):
+class WaitPosition(NamedTuple):
     """A lease's position in its wait queue, or in the cohort with which it passed a barrier."""
 
     lease_id: int
@@ -245,8 +245,8 @@ def decode_added(result: bytes) -> Added:
     return Added(*_numbers(_ADDED, result))
 
 
-def decode_standing(result: bytes) -> Position:
-    return Position(*_numbers(_STANDING, result))
+def decode_standing(result: bytes) -> WaitPosition:
+    return WaitPosition(*_numbers(_STANDING, result))
 
 
 def decode_places(result: bytes) -> list[Contender]:

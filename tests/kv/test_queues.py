@@ -10,7 +10,6 @@ import pickle
 import queue
 import signal
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -329,9 +328,8 @@ class TestRaysCalls:
     ) -> None:
         """It would be done twice for certain."""
 
-        async def ack(*_: object) -> Iterator[None]:
+        async def ack(*_: object) -> None:
             raise kv.Timeout("no answer", outcome=outcome)
-            yield
 
         items = store.queue("x")
         items.put("a")
