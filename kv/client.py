@@ -52,7 +52,14 @@ class Client:
     from one connected to Ray, every call raises `ForkedProcess` at once: Ray cannot be used there.
 
     The `submit_*` methods take the arguments of their blocking twins and return a future at once. Callbacks of these
-    futures run one at a time, in a dedicated thread, and may call the store.
+    futures run one at a time, in a dedicated thread, and may call the store. `aio` has the calls for coroutines.
+
+    Example:
+        store = kv.connect("prod")
+        version = store.put("model", "v1")
+        store.put("model", "v2", if_version=version)
+        with store.lock("weights") as held:
+            store.put("weights/version", 7, fence=held)
     """
 
     def __init__(
@@ -68,11 +75,22 @@ class Client:
         record: Recorder | None = None,
         make_client: Callable[[], GroupClient] | None = None,
     ) -> None:
-        """Connects when it is first used. Raises `InvalidName`, and `ArgumentInvalid` for the label.
+        """Connects when it is first used. Most programs get their client from `kv.start` or `kv.connect`.
 
-        `limits`: the group's limits, if not the defaults. `label`: this client's name in records and to a fault
-        injector. `faults`: whether the group was started with fault injection. `record`: receives a row per operation;
-        an unpickled client looks up the group's recorder again. `make_client`: supplies a transport other than Ray.
+        Args:
+            group: The store's name.
+            timeout_s: Seconds that a call may take unless it says otherwise.
+            connect_timeout_s: Seconds to search for the store's servers.
+            allow_pickle: Whether values may be pickled and unpickled.
+            limits: The store's limits, if not the defaults.
+            label: This client's name in records and to a fault injector.
+            faults: Whether the store was started with fault injection.
+            record: Receives a row per operation. An unpickled client finds the store's recorder again.
+            make_client: Supplies a transport other than Ray.
+
+        Raises:
+            InvalidName: `group` cannot be the name of a store.
+            ArgumentInvalid: `label` cannot be a name.
         """
         self.group = check_group(group)
         if label is not None:
@@ -105,12 +123,24 @@ class Client:
         consistency: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> Asked[Any]:
-        """Returns the key's value, or `default`. A "stale" read may come from any member, however far behind."""
+        """Returns the key's value.
+
+        Args:
+            key: The key, a str of at least one character.
+            default: What to return if the key is missing.
+            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
         return self._requests.get(key, default, consistency), timeout_s
 
     @blocking
     def get_versioned(self, key: str, *, timeout_s: float | None = None) -> Asked[Versioned[Any] | None]:
-        """The key's value and version, or None."""
+        """Returns the key's value and version, or None if it is missing.
+
+        Args:
+            key: The key, a str of at least one character.
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
         return self._requests.get_versioned(key), timeout_s
 
     @blocking
@@ -124,10 +154,21 @@ class Client:
         fence: LeaseToken | None = None,
         timeout_s: float | None = None,
     ) -> Asked[int]:
-        """Set the key; returns its new version. `if_version=0`: only if it is missing; `n`: only at version n.
+        """Sets the key.
 
-        lease: the key is deleted when this lease ends, unless it was overwritten. fence: write only while this lock is
-        still held; otherwise raise `NotHeld`. Both mean the same for every write that takes them.
+        Args:
+            key: The key, a str of at least one character.
+            value: The value. What the store cannot hold natively is pickled.
+            if_version: Write only if the key has this version; 0: only if it is missing.
+            lease: What is written is deleted when this lease ends, unless it was overwritten.
+            fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Returns:
+            The key's new version.
+
+        Raises:
+            VersionMismatch: The key has another version than `if_version`.
         """
         return self._requests.fenced(self._requests.put(key, value, if_version, lease), fence), timeout_s
 
@@ -141,7 +182,21 @@ class Client:
         fence: LeaseToken | None = None,
         timeout_s: float | None = None,
     ) -> Asked[int]:
-        """Append str to str, bytes to bytes or list to list; creates a missing key. Returns its new version."""
+        """Appends str to str, bytes to bytes or list to list. Creates a missing key.
+
+        Args:
+            key: The key, a str of at least one character.
+            value: What to append.
+            lease: What is written is deleted when this lease ends, unless it was overwritten.
+            fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Returns:
+            The key's new version.
+
+        Raises:
+            TypeMismatch: The two values cannot be joined.
+        """
         return self._requests.fenced(self._requests.append(key, value, lease), fence), timeout_s
 
     @blocking
@@ -153,7 +208,20 @@ class Client:
         fence: LeaseToken | None = None,
         timeout_s: float | None = None,
     ) -> Asked[bool]:
-        """Remove the key. Returns whether it was there."""
+        """Removes the key.
+
+        Args:
+            key: The key, a str of at least one character.
+            if_version: Remove it only if it has this version.
+            fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Returns:
+            Whether the key was there.
+
+        Raises:
+            VersionMismatch: The key has another version than `if_version`.
+        """
         return self._requests.fenced(self._requests.delete(key, if_version), fence), timeout_s
 
     @blocking
@@ -165,15 +233,36 @@ class Client:
         fence: LeaseToken | None = None,
         timeout_s: float | None = None,
     ) -> Asked[dict[str, int]]:
-        """Set all keys or none. Returns their new versions. Raises `TooManyKeys` above 10,000 keys."""
+        """Sets all keys or none.
+
+        Args:
+            values: The new value of each key.
+            lease: What is written is deleted when this lease ends, unless it was overwritten.
+            fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Returns:
+            The new version of each key.
+
+        Raises:
+            TooManyKeys: There are more than 10,000 keys.
+        """
         return self._requests.fenced(self._requests.put_many(values, lease), fence), timeout_s
 
     @blocking
     def get_many(
         self, keys: Iterable[str], *, consistency: Consistency = "linearizable", timeout_s: float | None = None
     ) -> Asked[dict[str, Any]]:
-        """Returns the values of these keys at one point in the history. Missing keys are left out. Raises
-        `TooManyKeys` above 10,000 keys."""
+        """Returns the values of these keys at one point in the history. Missing keys are left out.
+
+        Args:
+            keys: The keys to read.
+            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Raises:
+            TooManyKeys: There are more than 10,000 keys.
+        """
         return self._requests.get_many(keys, consistency), timeout_s
 
     @blocking
@@ -186,10 +275,18 @@ class Client:
         consistency: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> Asked[dict[str, Any]]:
-        """All keys with this prefix, or the first `limit` of them, ascending, at one point in the history.
+        """Returns keys and their values, ascending, at one point in the history.
 
-        Raises `ResultTooLarge` if they do not fit in one answer: 10,000 keys, 8 MiB by default. `scan_iter` reads any
-        number of keys.
+        Args:
+            prefix: Only keys that begin with it.
+            start_after: Only keys after this one.
+            limit: Only the first so many keys; by default all.
+            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Raises:
+            ResultTooLarge: They do not fit in one answer: 10,000 keys, 8 MiB by default. `scan_iter` reads any number
+                of keys.
         """
         return self._requests.scan(prefix, start_after, limit, consistency), timeout_s
 
@@ -202,8 +299,15 @@ class Client:
         consistency: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> Iterator[tuple[str, Any]]:
-        """All keys with this prefix, ascending, in pages of at most `limit` keys. Each page is read at its own point in
-        the history, within `timeout_s`."""
+        """Yields keys and their values, ascending, page by page. Each page is read at its own point in the history.
+
+        Args:
+            prefix: Only keys that begin with it.
+            start_after: Only keys after this one.
+            limit: The most keys in one page.
+            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            timeout_s: Seconds that each page may take; by default the client's.
+        """
         while True:
             page = self._calls.wait(self._requests.page(prefix, start_after, limit, consistency), timeout_s)
             for key, found in page.items.items():
@@ -222,18 +326,34 @@ class Client:
         timeout_s: float | None = None,
     ) -> T:
         """Calls `function(transaction)` and commits its writes atomically, provided that nothing it read has changed.
-        Returns the function's result.
 
-        Retries the function after a conflict, for `timeout_s` in total; then raises `Conflict`, and nothing is written.
-        The function may therefore run several times, and should have no effects outside the transaction. An unknown
-        outcome is not retried. An exception from the function aborts the transaction, and nothing is written. A
-        transaction may name 10,000 keys and scan 10,000; the call in it that goes beyond raises `TooManyKeys`.
+        After a conflict the function runs again, so it should have no effects outside the transaction. An unknown
+        outcome is not retried. An exception from the function aborts the transaction, and nothing is written.
+
+        Args:
+            function: Reads and writes through the `Transaction` that it is given.
+            fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
+            timeout_s: Seconds for all runs together; by default the client's.
+
+        Returns:
+            The function's result.
+
+        Raises:
+            Conflict: Every run within `timeout_s` met a conflict. Nothing is written.
+            TooManyKeys: The transaction names more than 10,000 keys, or scans more than 10,000.
         """
         return transact(self._waiter, function, self._calls.until_s(timeout_s), fence)
 
     def transaction(self, *, fence: LeaseToken | None = None, timeout_s: float | None = None) -> Transaction:
-        """`with store.transaction() as t:`: like `transact`, without retries. Leaving the block raises `Conflict` if
-        anything read has changed, and `Timeout` if the block took longer than `timeout_s`; then nothing is written."""
+        """`with store.transaction() as t:`: like `transact`, without retries.
+
+        Leaving the block raises `Conflict` if anything read has changed, and `Timeout` if the block took too long; then
+        nothing is written.
+
+        Args:
+            fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
+            timeout_s: Seconds that the block may take; by default the client's.
+        """
         return Transaction(self._waiter, self._calls.until_s(timeout_s), fence)
 
     @blocking
@@ -247,11 +367,21 @@ class Client:
         fence: LeaseToken | None = None,
         timeout_s: float | None = None,
     ) -> Asked[Committed]:
-        """Make the changes of `then` if all conditions hold, else those of `otherwise`; all or none.
+        """Makes the changes of `then` if all conditions hold, else those of `otherwise`; all or none.
 
-        compare: conditions such as `kv.version_of("a") == 3` and `kv.value_of("b") != "x"` (conditions.py says what
-        holds for a missing key). A change maps a key to its new value, or to `kv.MISSING` to delete the key. Raises
-        `TooManyKeys` above 10,000 keys or conditions.
+        Args:
+            compare: Conditions such as `kv.version_of("a") == 3` and `kv.value_of("b") != "x"`.
+            then: Maps each key to its new value, or to `kv.MISSING` to delete it.
+            otherwise: Like `then`.
+            lease: What is written is deleted when this lease ends, unless it was overwritten.
+            fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Returns:
+            Whether the conditions held, and the new versions.
+
+        Raises:
+            TooManyKeys: There are more than 10,000 keys or conditions.
         """
         return self._requests.fenced(self._requests.commit(compare, then, otherwise, lease), fence), timeout_s
 
@@ -260,9 +390,13 @@ class Client:
     def watch(self, prefix: str = "", *, since: int | None = None, silence_s: float = SILENCE_S) -> Watch:
         """`for change in store.watch("engines/")`: yields the current keys, then every change, in order, for ever.
 
-        since: resume after the change with this version instead. If the store no longer has those changes, the current
-        keys follow with `after_gap`, and deletions in the gap are not reported. Raises `NoQuorum` if the store is
-        silent for `silence_s` seconds, and `ValueUnreadable` for a bad value; iteration can continue after that value.
+        The iteration raises `ValueUnreadable` for a bad value, and can continue after it.
+
+        Args:
+            prefix: Only keys that begin with it.
+            since: Resume after the change with this version instead. If the store no longer has those changes, the
+                current keys follow with `after_gap`, and deletions in the gap are not reported.
+            silence_s: The iteration raises `NoQuorum` if the store is silent for so many seconds.
         """
         return Watch(self._waiter, prefix, since, silence_s)
 
@@ -270,8 +404,16 @@ class Client:
     async def wait_for(
         self, key: str, predicate: Callable[[Any], bool] = is_there, *, timeout_s: float | None = None
     ) -> Any:
-        """Waits until `predicate(value)` is true, and return that value. None stands for a missing key, and without a
-        predicate any other value will do. Raises `Timeout`."""
+        """Waits until `predicate(value)` is true, and returns that value.
+
+        Args:
+            key: The key, a str of at least one character.
+            predicate: Is given the key's value, or None if it is missing. By default any value but None will do.
+            timeout_s: Seconds to wait; by default the client's. `math.inf`: for ever.
+
+        Raises:
+            Timeout: No such value came in time.
+        """
         return await wait_for_value(self._waiter, key, predicate, self._calls.until_s(timeout_s))
 
     # -- leases, locks and elections ----------------------------------------------------------------------------------
@@ -279,9 +421,12 @@ class Client:
     def lease(self, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None) -> Lease:
         """Acquires a lease, for keys that should disappear with this process: `store.put(key, value, lease=lease)`.
 
-        This process renews the lease until `end()`, the end of a `with` block, or process exit. If the process crashes,
-        freezes or is cut off, the lease expires `ttl_s` plus 3 % after its last renewal. `ttl_s` may be from 5 s to a
-        day.
+        This process renews the lease until `end()`, the end of a `with` block, or process exit.
+
+        Args:
+            ttl_s: From 5 seconds to a day. If the process crashes, freezes or is cut off, the lease expires `ttl_s`
+                plus 3 % after its last renewal.
+            timeout_s: Seconds that the call may take; by default the client's.
         """
         held = HeldLease(self._leases, ttl_s)
         self._calls.run(held.acquire(self._waiter, timeout_s))
@@ -290,8 +435,11 @@ class Client:
     def lock(self, name: str, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None) -> Lock:
         """`with store.lock("weights") as held:`: one holder at a time, served in order.
 
-        If the holder crashes, freezes or is cut off, the next waiter acquires the lock after `ttl_s`. Acquiring raises
-        `Timeout` if the lock is not free in time.
+        Args:
+            name: Its name in the store, the same in every process.
+            ttl_s: Seconds after its last renewal at which the hold of a crashed, frozen or cut-off process ends.
+            timeout_s: Seconds that acquiring waits before it raises `Timeout`; by default the client's. `math.inf`: for
+                ever.
         """
         return Lock(self, name, ttl_s, timeout_s)
 
@@ -306,14 +454,22 @@ class Client:
     ) -> Semaphore:
         """`with store.semaphore("gpu", permits=4):`: at most `permits` holders at a time.
 
-        Acquiring raises `PermitsDiffer` if the semaphore is in use with another count; `resize` changes it instead.
+        Args:
+            name: Its name in the store, the same in every process.
+            permits: How many may hold it at once. Acquiring raises `PermitsDiffer` if it is in use with another count.
+            resize: Change the count instead of raising `PermitsDiffer`.
+            ttl_s: Seconds after its last renewal at which the hold of a crashed, frozen or cut-off process ends.
+            timeout_s: Seconds that acquiring waits before it raises `Timeout`; by default the client's. `math.inf`: for
+                ever.
         """
         return Semaphore(self, name, permits, ttl_s, timeout_s, resize)
 
     def election(self, name: str, *, ttl_s: float = LEASE_TTL_S) -> Election:
         """`with store.election("scheduler").lead() as term:`: one leader at a time, others take over.
 
-        If the leader crashes, freezes or is cut off, the next candidate leads after `ttl_s`. Uses the lock `name`.
+        Args:
+            name: The name of the lock that the leader holds.
+            ttl_s: Seconds after its last renewal at which the hold of a crashed, frozen or cut-off process ends.
         """
         return Election(self.lock(name, ttl_s=ttl_s, timeout_s=math.inf))
 
@@ -322,8 +478,14 @@ class Client:
     ) -> Barrier:
         """`store.barrier("trainers", parties=4).wait()`: all callers continue once `parties` of them have arrived.
 
-        A process that dies while it waits does not count. Raises `PermitsDiffer` if others wait for another number of
-        parties.
+        A process that dies while it waits does not count.
+
+        Args:
+            name: Its name in the store, the same in every process.
+            parties: How many must arrive. `wait` raises `PermitsDiffer` if others wait for another number.
+            ttl_s: Seconds after its last renewal at which a party that has died is removed.
+            timeout_s: Seconds that `wait` waits before it raises `Timeout`; by default the client's. `math.inf`: for
+                ever.
         """
         return Barrier(self, name, parties, ttl_s, timeout_s)
 
@@ -331,16 +493,29 @@ class Client:
     def contenders(
         self, prefix: str = "", *, limit: int | None = None, timeout_s: float | None = None
     ) -> Asked[list[Contender]]:
-        """Lists the holders and waiters of the locks and semaphores with this name prefix, each name's in order.
+        """Lists the holders and waiters of locks and semaphores, those of each name in order.
 
-        With an empty prefix, the leases in no wait queue follow. Raises `ResultTooLarge` if there are more than
-        1,000, unless `limit` (1 to 1,000) asks for the first ones.
+        Args:
+            prefix: Only names that begin with it. If it is empty, plain leases follow.
+            limit: Only the first so many, from 1 to 1,000.
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Raises:
+            ResultTooLarge: There are more than 1,000, and no `limit` is given.
         """
         return self._requests.contenders(prefix, limit), timeout_s
 
     @blocking
     def end_lease(self, lease_id: int, *, timeout_s: float | None = None) -> Asked[bool]:
-        """Revokes a lease or a lock; its holder may not notice at once. Returns whether the lease was still active."""
+        """Revokes a lease or a lock. Its holder may not notice at once.
+
+        Args:
+            lease_id: The `id` of a lease or a permit, or the `lease_id` of a contender.
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Returns:
+            Whether the lease was still active.
+        """
         return self._requests.end_lease(lease_id), timeout_s
 
     # -- queues, counters and rate limiters ---------------------------------------------------------------------------
@@ -349,18 +524,28 @@ class Client:
         """`store.queue("jobs")`: the calls of `ray.util.queue.Queue`; and `claim`, for items that must not be lost with
         their consumer.
 
-        maxsize: the capacity in items; 0: unbounded. tries: the number of claims before an item becomes a dead letter.
+        Args:
+            name: Its name in the store, the same in every process.
+            maxsize: The capacity in items; 0: unbounded.
+            tries: The number of claims before an item becomes a dead letter.
         """
         return Queue(self, name, maxsize, tries)
 
     def counter(self, key: str) -> Counter:
-        """`store.counter("requests").add(1)`: a counter that any number of callers can update concurrently."""
+        """`store.counter("requests").add(1)`: a counter that any number of callers can update concurrently.
+
+        Args:
+            key: The key that holds the count, as an ordinary int.
+        """
         return Counter(self, key)
 
     def rate_limiter(self, name: str, *, per_s: float, burst: int | None = None) -> RateLimiter:
         """`store.rate_limiter("llm", per_s=10).take()`: returns when the next call may be made.
 
-        burst: how many calls may be made at once after a pause; by default one second's worth.
+        Args:
+            name: Its name in the store, the same in every process.
+            per_s: Calls a second, for all callers together.
+            burst: How many calls may be made at once after a pause; by default one second's worth.
         """
         return RateLimiter(self, name, per_s, burst)
 
@@ -464,8 +649,15 @@ class AsyncClient:
         consistency: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> AsyncIterator[tuple[str, Any]]:
-        """All keys with this prefix, ascending, in pages of at most `limit` keys. Each page is read at its own point in
-        the history, within `timeout_s`."""
+        """Yields keys and their values, ascending, page by page. Each page is read at its own point in the history.
+
+        Args:
+            prefix: Only keys that begin with it.
+            start_after: Only keys after this one.
+            limit: The most keys in one page.
+            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            timeout_s: Seconds that each page may take; by default the client's.
+        """
         while True:
             page = await self._calls.perform(self._requests.page(prefix, start_after, limit, consistency), timeout_s)
             async for key, value in self._calls.decoded({key: found.value for key, found in page.items.items()}):

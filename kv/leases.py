@@ -71,6 +71,7 @@ class BaseLease(LeaseToken):
     """What leases, permits and claims have in common."""
 
     def __init__(self, held: HeldLease) -> None:
+        """Only the store's client makes one."""
         super().__init__(held.leases.group, held.id)
         self._held = held
 

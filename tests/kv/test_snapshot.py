@@ -19,7 +19,7 @@ from raft_actors.kv.encoded import pack_many
 from raft_actors.kv.errors import SnapshotMalformed
 from raft_actors.kv.lease_commands import encode_enter, encode_for_lease
 from raft_actors.kv.machine import KVMachine
-from raft_actors.kv.results import Position, decode_standing
+from raft_actors.kv.results import WaitPosition, decode_standing
 from raft_actors.kv.snapshot import SNAPSHOT_FORMAT
 from tests.kv.store import Store
 
@@ -53,7 +53,7 @@ class TestRoundTrip:
         assert after.scan() == {"a": "xyz", "c": 1, "é": [1]}
 
     def test_a_barrier_goes_on_before_and_after_it_opens(self) -> None:
-        def enter() -> Position:
+        def enter() -> WaitPosition:
             command = encode_enter("x", 10_000, 2, b"me", is_barrier=True, limits=Limits())
             return decode_standing(store.apply(command))
 
