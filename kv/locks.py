@@ -25,7 +25,7 @@ from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 from weakref import ReferenceType, ref
 
-from raft_actors.errors import LogFull, NoQuorum, Overloaded, SessionLost, Timeout
+from raft_actors.errors import HeadUnreachable, LogFull, NoQuorum, Overloaded, SessionLost, Timeout
 from raft_actors.kv import renewal
 from raft_actors.kv.errors import ArgumentInvalid, Cancelled, LeaseEnded, UseAio
 from raft_actors.kv.handles import Handle, Store
@@ -38,7 +38,7 @@ from raft_actors.kv.waiting import Late, LoopWaiter, note_release
 T = TypeVar("T")
 P = TypeVar("P", bound=BaseLease)
 
-OUTAGES: Final = (LogFull, NoQuorum, Overloaded, SessionLost, Timeout)
+OUTAGES: Final = (HeadUnreachable, LogFull, NoQuorum, Overloaded, SessionLost, Timeout)
 """Errors after which a caller without a timeout retries."""
 PAUSE_S: Final = 1.0
 """Seconds to wait before a retry after such an error."""
@@ -165,7 +165,7 @@ class WaitQueue(Handle):
                 f"{self._obstacle()} within {attempt.seconds:g} s: `raft-kv locks` says who is there",
                 outcome="not_done",
             )
-        raise late from None
+        raise self._calls.shared.explained(late) from None
 
     def cancel(self) -> None:
         """Makes every call that waits on this object, in any thread or task, raise `Cancelled`. Holders keep their

@@ -59,11 +59,12 @@ class _Queue(Handle):
             claim = await self._try_claim(done, ttl_s, until_s)
             return await self._wait_for_item(ttl_s, until_s) if claim is None and waits else claim
         except Late:
-            raise Timeout(
+            late = Timeout(
                 "the store has not answered in time, and any item that it delivers later is given back at once: see "
                 "`raft-kv status`",
                 outcome="unknown",
-            ) from None
+            )
+            raise self._calls.shared.explained(late) from None
         except BaseException as failure:
             note_release(failure)
             raise

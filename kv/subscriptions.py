@@ -103,15 +103,17 @@ class Subscription:
         self._require_open()
         now_s = time.monotonic()
         if now_s >= self._until_s:
-            raise Timeout(
+            late = Timeout(
                 "the awaited change did not happen in time: wait again, or raise timeout_s", outcome="not_done"
             )
+            raise self._calls.shared.explained(late)
         silent_s = self.inbox.hub.silent_s
         if silent_s > self._silence_s and self._mailbox.is_empty():
-            raise NoQuorum(
+            silence = NoQuorum(
                 f"the store has been silent for {silent_s:.0f} s, so changes may be missing: see `raft-kv status`, and "
                 "watch again with since= the version of the last change"
             )
+            raise self._calls.shared.explained(silence)
         return min(POLL_S, self._until_s - now_s)
 
     def _accept(self, item: Item) -> Delivery | None:

@@ -72,6 +72,7 @@ __all__ = [
     "ForkedProcess",
     "Group",
     "HasQuorum",
+    "HeadUnreachable",
     "Holding",
     "InvalidName",
     "LastVoter",
