@@ -15,13 +15,7 @@ from raft_actors.kv.commands import Opcode, encode_put
 from raft_actors.kv.config import Limits
 from raft_actors.kv.encoded import Encoded
 from raft_actors.kv.errors import LeaseEnded, NotHeld
-from raft_actors.kv.lease_commands import (
-    encode_enter,
-    encode_fenced,
-    encode_for_lease,
-    encode_grant,
-    encode_renew,
-)
+from raft_actors.kv.lease_commands import encode_enter, encode_fenced, encode_for_lease, encode_grant, encode_renew
 from raft_actors.kv.requests import RENEWED_PER_TTL
 from raft_actors.kv.results import decode_ended, decode_standing, decode_version
 from tests.sim.checks import Violation
@@ -123,7 +117,7 @@ class LeaseHolder:
         if isinstance(answer, OperationError) or lease_id != self._lease_id:
             return
         try:
-            self.is_in = decode_standing(answer).is_in
+            self.is_in = decode_standing(answer).holds
         except LeaseEnded:
             return
         if self.is_in and self.is_sure:
