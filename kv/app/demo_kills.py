@@ -32,12 +32,17 @@ def kill_process(pid: int, node: str) -> None:
     """Sends SIGKILL: directly if `node` is this node's address, else from a task there. Raises ProcessLookupError."""
     _killed_pids.append(pid)
     if node == ray.util.get_node_ip_address():
-        os.kill(pid, signal.SIGKILL)
+        _kill_here(pid)
     else:
-        kill: Any = ray.remote(os.kill).options(num_cpus=0, max_retries=0, **IN_NO_GROUP, **pin_to_address(node))
+        kill: Any = ray.remote(_kill_here).options(num_cpus=0, max_retries=0, **IN_NO_GROUP, **pin_to_address(node))
         with head_timeout(KILL_TIMEOUT_S):
-            killing = ask_head(lambda: kill.remote(pid, signal.SIGKILL), once=True)
+            killing = ask_head(lambda: kill.remote(pid), once=True)
         ray.get(killing, timeout=KILL_TIMEOUT_S)
+
+
+def _kill_here(pid: int) -> None:
+    """Wraps `os.kill`, because Ray makes no task of a built-in function."""
+    os.kill(pid, signal.SIGKILL)
 
 
 @contextmanager

@@ -76,6 +76,14 @@ def test_a_death_that_the_demo_did_not_cause_is_reported(ray_cluster: None, caps
     assert not is_reported(killed)
 
 
+def test_a_process_on_another_node_is_killed_by_a_task(ray_cluster: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = ray.util.get_node_ip_address()
+    monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "another node")
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        kill_process(process.pid, node)
+        assert process.wait(timeout=30) == -signal.SIGKILL
+
+
 def test_a_killed_leader_and_a_restart_of_all_lose_nothing(output: str, directory: Path) -> None:
     assert "nothing lost: 2,500 loaded keys" in output
     assert "NaN" not in output
