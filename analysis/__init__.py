@@ -15,9 +15,13 @@ if __name__ == "analysis":
     raise ImportError("Write `from raft_actors import analysis`: this would be a second copy, with classes of its own.")
 
 if TYPE_CHECKING:
-    from raft_actors.analysis.check import RunVerdict, check_run, run_calls
-    from raft_actors.analysis.comparison import compare
-    from raft_actors.analysis.figures import (
+    from raft_actors.analysis.checker.by_version import OrderVerdict
+    from raft_actors.analysis.checker.history import Call, Op, Outcome
+    from raft_actors.analysis.checker.porcupine import write_porcupine
+    from raft_actors.analysis.checker.search import Judgement, Spent, Verdict
+    from raft_actors.analysis.checker.verdict import RunVerdict, check_run, run_calls
+    from raft_actors.analysis.load import close_run, concat, detail, frame_from_rows, load_run
+    from raft_actors.analysis.plots.figures import (
         overview,
         plot_lag,
         plot_latency,
@@ -29,18 +33,14 @@ if TYPE_CHECKING:
         plot_tails,
         resources,
     )
-    from raft_actors.analysis.history import Call, Op, Outcome
-    from raft_actors.analysis.linearizability import Judgement, Spent, Verdict
-    from raft_actors.analysis.load import close_run, concat, detail, frame_from_rows, load_run
-    from raft_actors.analysis.metrics import phases, summary
-    from raft_actors.analysis.outages import leader_gaps, unavailability
-    from raft_actors.analysis.porcupine import write_porcupine
-    from raft_actors.analysis.replication import batch_sizes, elections, replication_lag, rpc_latency
-    from raft_actors.analysis.report import write_comparison, write_report
+    from raft_actors.analysis.plots.report import write_comparison, write_report
+    from raft_actors.analysis.plots.violation import save_timeline
     from raft_actors.analysis.run import Run
-    from raft_actors.analysis.series import ecdf, percentiles, rate
-    from raft_actors.analysis.timeline import save_timeline
-    from raft_actors.analysis.write_order import OrderVerdict
+    from raft_actors.analysis.stats.comparison import compare
+    from raft_actors.analysis.stats.outages import leader_gaps, unavailability
+    from raft_actors.analysis.stats.replication import batch_sizes, elections, replication_lag, rpc_latency
+    from raft_actors.analysis.stats.series import ecdf, percentiles, rate
+    from raft_actors.analysis.stats.summary import phases, summary
 
 __all__ = [
     "Call",
@@ -89,48 +89,48 @@ __all__ = [
 ]
 
 _MODULES: Final = {
-    "Call": "raft_actors.analysis.history",
-    "Op": "raft_actors.analysis.history",
-    "Outcome": "raft_actors.analysis.history",
-    "Judgement": "raft_actors.analysis.linearizability",
-    "Spent": "raft_actors.analysis.linearizability",
-    "Verdict": "raft_actors.analysis.linearizability",
-    "OrderVerdict": "raft_actors.analysis.write_order",
-    "compare": "raft_actors.analysis.comparison",
-    "overview": "raft_actors.analysis.figures",
-    "plot_lag": "raft_actors.analysis.figures",
-    "plot_latency": "raft_actors.analysis.figures",
-    "plot_members": "raft_actors.analysis.figures",
-    "plot_percentiles": "raft_actors.analysis.figures",
-    "plot_rate": "raft_actors.analysis.figures",
-    "plot_samples": "raft_actors.analysis.figures",
-    "resources": "raft_actors.analysis.figures",
-    "plot_tail": "raft_actors.analysis.figures",
-    "plot_tails": "raft_actors.analysis.figures",
-    "unavailability": "raft_actors.analysis.outages",
-    "write_comparison": "raft_actors.analysis.report",
-    "write_report": "raft_actors.analysis.report",
-    "ecdf": "raft_actors.analysis.series",
-    "percentiles": "raft_actors.analysis.series",
-    "phases": "raft_actors.analysis.metrics",
-    "batch_sizes": "raft_actors.analysis.replication",
+    "Call": "raft_actors.analysis.checker.history",
+    "Op": "raft_actors.analysis.checker.history",
+    "Outcome": "raft_actors.analysis.checker.history",
+    "Judgement": "raft_actors.analysis.checker.search",
+    "Spent": "raft_actors.analysis.checker.search",
+    "Verdict": "raft_actors.analysis.checker.search",
+    "OrderVerdict": "raft_actors.analysis.checker.by_version",
+    "compare": "raft_actors.analysis.stats.comparison",
+    "overview": "raft_actors.analysis.plots.figures",
+    "plot_lag": "raft_actors.analysis.plots.figures",
+    "plot_latency": "raft_actors.analysis.plots.figures",
+    "plot_members": "raft_actors.analysis.plots.figures",
+    "plot_percentiles": "raft_actors.analysis.plots.figures",
+    "plot_rate": "raft_actors.analysis.plots.figures",
+    "plot_samples": "raft_actors.analysis.plots.figures",
+    "resources": "raft_actors.analysis.plots.figures",
+    "plot_tail": "raft_actors.analysis.plots.figures",
+    "plot_tails": "raft_actors.analysis.plots.figures",
+    "unavailability": "raft_actors.analysis.stats.outages",
+    "write_comparison": "raft_actors.analysis.plots.report",
+    "write_report": "raft_actors.analysis.plots.report",
+    "ecdf": "raft_actors.analysis.stats.series",
+    "percentiles": "raft_actors.analysis.stats.series",
+    "phases": "raft_actors.analysis.stats.summary",
+    "batch_sizes": "raft_actors.analysis.stats.replication",
     "concat": "raft_actors.analysis.load",
-    "elections": "raft_actors.analysis.replication",
-    "replication_lag": "raft_actors.analysis.replication",
-    "rpc_latency": "raft_actors.analysis.replication",
-    "rate": "raft_actors.analysis.series",
+    "elections": "raft_actors.analysis.stats.replication",
+    "replication_lag": "raft_actors.analysis.stats.replication",
+    "rpc_latency": "raft_actors.analysis.stats.replication",
+    "rate": "raft_actors.analysis.stats.series",
     "Run": "raft_actors.analysis.run",
-    "RunVerdict": "raft_actors.analysis.check",
-    "check_run": "raft_actors.analysis.check",
+    "RunVerdict": "raft_actors.analysis.checker.verdict",
+    "check_run": "raft_actors.analysis.checker.verdict",
     "close_run": "raft_actors.analysis.load",
     "detail": "raft_actors.analysis.load",
     "frame_from_rows": "raft_actors.analysis.load",
-    "leader_gaps": "raft_actors.analysis.outages",
+    "leader_gaps": "raft_actors.analysis.stats.outages",
     "load_run": "raft_actors.analysis.load",
-    "run_calls": "raft_actors.analysis.check",
-    "save_timeline": "raft_actors.analysis.timeline",
-    "summary": "raft_actors.analysis.metrics",
-    "write_porcupine": "raft_actors.analysis.porcupine",
+    "run_calls": "raft_actors.analysis.checker.verdict",
+    "save_timeline": "raft_actors.analysis.plots.violation",
+    "summary": "raft_actors.analysis.stats.summary",
+    "write_porcupine": "raft_actors.analysis.checker.porcupine",
 }
 """Where a public name is defined."""
 

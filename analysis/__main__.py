@@ -17,8 +17,8 @@ import yaml  # type: ignore[import-untyped]
 from raft_actors import analysis
 from raft_actors._version import __version__
 from raft_actors.analysis import wording
-from raft_actors.analysis.linearizability import MEMORY_BUDGET_MB
-from raft_actors.questions import NO, Question, Questions, telling
+from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB
+from raft_actors.exit_codes import NO, Question, Questions, telling
 from raft_actors.recording.recorder import RunError
 
 if TYPE_CHECKING:  # pandas is an extra: without it the command still says what is missing
@@ -26,7 +26,7 @@ if TYPE_CHECKING:  # pandas is an extra: without it the command still says what 
 
 FORMATS: Final = ("table", "json", "yaml")
 EXIT_CODES: Final = {"ok": 0, "illegal": NO, "unknown": 3}
-"""Exit codes of `check`. A failure before any verdict exits with 2 (raft_actors/questions.py)."""
+"""Exit codes of `check`. A failure before any verdict exits with 2 (raft_actors/exit_codes.py)."""
 FIGURES_MAX: Final = 10
 HEADLINE: Final = ("name", "cluster_size", "cpu_count", "fsync", "host", "complete")
 

@@ -1,6 +1,6 @@
 """A loaded run: five frames, and what is known of it.
 
-Never:  files (load.py), what the numbers say (metrics.py).
+Never:  files (load.py), what the numbers say (analysis/stats/summary.py).
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class Run:
 
     def plot(self) -> Figure:
         """Returns the figure of `analysis.overview`. Imports matplotlib only when called."""
-        figure: Figure = import_module("raft_actors.analysis.figures").overview(self)
+        figure: Figure = import_module("raft_actors.analysis.plots.figures").overview(self)
         return figure
 
     @property

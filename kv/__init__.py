@@ -1,6 +1,6 @@
 """A replicated key-value store on Ray: `kv.start`, `kv.connect`, and a client that survives the leader's death.
 
-Here:   the public names, imported on first use, so that `raft_actors.kv.machine` loads without Ray.
+Here:   the public names, imported on first use, so that `raft_actors.kv.server.machine` loads without Ray.
 Never:  any implementation.
 """
 
@@ -16,29 +16,29 @@ if __name__ == "kv":
 
 if TYPE_CHECKING:
     from raft_actors.errors import ClientClosed, HeadUnreachable, LogFull, NoQuorum, Overloaded, SessionLost, Timeout
+    from raft_actors.kv.admin import Status, connect, membership, shutdown, start, status
     from raft_actors.kv.backup import plan_recovery, recover, restore_snapshot, save_snapshot
-    from raft_actors.kv.barriers import AsyncBarrier, Barrier, BarrierResult
-    from raft_actors.kv.claims import AsyncClaim, Claim
     from raft_actors.kv.client import AsyncClient, Client
-    from raft_actors.kv.cluster import Status, connect, membership, shutdown, start, status
-    from raft_actors.kv.commands import ConditionKind
-    from raft_actors.kv.conditions import MISSING, Condition, value_of, version_of
     from raft_actors.kv.config import Config, Limits
-    from raft_actors.kv.counters import AsyncCounter, Counter
-    from raft_actors.kv.elections import AsyncElection, Election, Leader
-    from raft_actors.kv.encoded import Encoded, ValueKind, Versioned
     from raft_actors.kv.errors import *
     from raft_actors.kv.errors import KVError
-    from raft_actors.kv.leases import AsyncLease, Lease
-    from raft_actors.kv.locks import AsyncLock, AsyncPermit, AsyncSemaphore, Lock, Permit, Semaphore
-    from raft_actors.kv.queue_commands import QueueItem, QueueState
-    from raft_actors.kv.queues import AsyncQueue, Queue
-    from raft_actors.kv.rate_limiters import AsyncRateLimiter, RateLimiter
-    from raft_actors.kv.requests import LeaseToken
-    from raft_actors.kv.results import Committed, Contender, Holder
-    from raft_actors.kv.transactions import AsyncTransaction, Transaction
-    from raft_actors.kv.values import decode
-    from raft_actors.kv.watch import AsyncWatch, Change, Watch
+    from raft_actors.kv.protocol.commands import ConditionKind
+    from raft_actors.kv.protocol.conditions import MISSING, Condition, value_of, version_of
+    from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
+    from raft_actors.kv.protocol.queues import QueueItem, QueueState
+    from raft_actors.kv.protocol.requests import LeaseToken
+    from raft_actors.kv.protocol.results import Committed, Contender, Holder
+    from raft_actors.kv.protocol.values import decode
+    from raft_actors.kv.recipes.barrier import AsyncBarrier, Barrier, BarrierResult
+    from raft_actors.kv.recipes.claim import AsyncClaim, Claim
+    from raft_actors.kv.recipes.counter import AsyncCounter, Counter
+    from raft_actors.kv.recipes.election import AsyncElection, Election, Leader
+    from raft_actors.kv.recipes.lease import AsyncLease, Lease
+    from raft_actors.kv.recipes.lock import AsyncLock, AsyncPermit, AsyncSemaphore, Lock, Permit, Semaphore
+    from raft_actors.kv.recipes.queue import AsyncQueue, Queue
+    from raft_actors.kv.recipes.rate_limiter import AsyncRateLimiter, RateLimiter
+    from raft_actors.kv.recipes.transaction import AsyncTransaction, Transaction
+    from raft_actors.kv.recipes.watch import AsyncWatch, Change, Watch
 
 __all__ = [
     "MISSING",
@@ -153,25 +153,25 @@ _MODULES: Final = {
     ),
     "raft_actors.kv.backup": ("plan_recovery", "recover", "restore_snapshot", "save_snapshot"),
     "raft_actors.kv.client": ("AsyncClient", "Client"),
-    "raft_actors.kv.commands": ("ConditionKind",),
-    "raft_actors.kv.cluster": ("Status", "connect", "membership", "shutdown", "start", "status"),
-    "raft_actors.kv.conditions": ("Condition", "MISSING", "value_of", "version_of"),
+    "raft_actors.kv.protocol.commands": ("ConditionKind",),
+    "raft_actors.kv.admin": ("Status", "connect", "membership", "shutdown", "start", "status"),
+    "raft_actors.kv.protocol.conditions": ("Condition", "MISSING", "value_of", "version_of"),
     "raft_actors.kv.config": ("Config", "Limits"),
-    "raft_actors.kv.encoded": ("Encoded", "ValueKind", "Versioned"),
-    "raft_actors.kv.queue_commands": ("QueueItem", "QueueState"),
-    "raft_actors.kv.requests": ("LeaseToken",),
-    "raft_actors.kv.leases": ("AsyncLease", "Lease"),
-    "raft_actors.kv.barriers": ("AsyncBarrier", "Barrier", "BarrierResult"),
-    "raft_actors.kv.claims": ("AsyncClaim", "Claim"),
-    "raft_actors.kv.counters": ("AsyncCounter", "Counter"),
-    "raft_actors.kv.elections": ("AsyncElection", "Election", "Leader"),
-    "raft_actors.kv.locks": ("AsyncLock", "AsyncPermit", "AsyncSemaphore", "Lock", "Permit", "Semaphore"),
-    "raft_actors.kv.queues": ("AsyncQueue", "Queue"),
-    "raft_actors.kv.rate_limiters": ("AsyncRateLimiter", "RateLimiter"),
-    "raft_actors.kv.results": ("Committed", "Holder", "Contender"),
-    "raft_actors.kv.transactions": ("AsyncTransaction", "Transaction"),
-    "raft_actors.kv.values": ("decode",),
-    "raft_actors.kv.watch": ("AsyncWatch", "Change", "Watch"),
+    "raft_actors.kv.protocol.encoded": ("Encoded", "ValueKind", "Versioned"),
+    "raft_actors.kv.protocol.queues": ("QueueItem", "QueueState"),
+    "raft_actors.kv.protocol.requests": ("LeaseToken",),
+    "raft_actors.kv.recipes.lease": ("AsyncLease", "Lease"),
+    "raft_actors.kv.recipes.barrier": ("AsyncBarrier", "Barrier", "BarrierResult"),
+    "raft_actors.kv.recipes.claim": ("AsyncClaim", "Claim"),
+    "raft_actors.kv.recipes.counter": ("AsyncCounter", "Counter"),
+    "raft_actors.kv.recipes.election": ("AsyncElection", "Election", "Leader"),
+    "raft_actors.kv.recipes.lock": ("AsyncLock", "AsyncPermit", "AsyncSemaphore", "Lock", "Permit", "Semaphore"),
+    "raft_actors.kv.recipes.queue": ("AsyncQueue", "Queue"),
+    "raft_actors.kv.recipes.rate_limiter": ("AsyncRateLimiter", "RateLimiter"),
+    "raft_actors.kv.protocol.results": ("Committed", "Holder", "Contender"),
+    "raft_actors.kv.recipes.transaction": ("AsyncTransaction", "Transaction"),
+    "raft_actors.kv.protocol.values": ("decode",),
+    "raft_actors.kv.recipes.watch": ("AsyncWatch", "Change", "Watch"),
 }
 """Public names by where they are defined; those not listed are errors of the store."""
 _HOMES: Final = {name: module for module, names in _MODULES.items() for name in names}

@@ -1,11 +1,11 @@
 """`python -m raft_actors.kv`, the same as `raft-kv`.
 
 Here:   nothing but the call.
-Never:  commands (kv/app/cli.py).
+Never:  commands (kv/cli/main.py).
 """
 
 from __future__ import annotations
 
-from raft_actors.kv.app.cli import main
+from raft_actors.kv.cli.main import main
 
 main()

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from raft_actors.application import settings as application_settings
 from raft_actors.application.host import STATE_FORMAT, ApplicationHost
-from raft_actors.application.packing import FieldReader, Malformed
 from raft_actors.application.settings import SessionLimits
 from raft_actors.cluster.backup import Backup, Told, restore_group, save_group
 from raft_actors.cluster.group import start_and_write
@@ -23,18 +22,19 @@ from raft_actors.cluster.options import GroupOptions, RunningOptions, data_root
 from raft_actors.cluster.recovery import RecoveryPlan, carry_out
 from raft_actors.cluster.recovery import plan_recovery as plan_of
 from raft_actors.config import RaftConfig
-from raft_actors.connection import head_timeout
 from raft_actors.core.types import MemberId
 from raft_actors.errors import BackupForeign, BackupNewer, CannotRecover, ConfigError, UnknownGroup, VersionDiffers
-from raft_actors.head import note_change
+from raft_actors.kv.admin import A_STORE, connect, store_options
 from raft_actors.kv.client import Client
-from raft_actors.kv.cluster import A_STORE, connect, store_options
 from raft_actors.kv.config import Config, Limits, decode_settings
-from raft_actors.kv.encoded import ITEM, Encoded, Versioned
-from raft_actors.kv.machine import KVMachine
-from raft_actors.kv.queue_table import parsed
-from raft_actors.kv.snapshot import read_snapshot
-from raft_actors.names import check_group, shell_command
+from raft_actors.kv.protocol.encoded import ITEM, Encoded, Versioned
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.kv.server.queues import parsed
+from raft_actors.kv.server.snapshot import read_snapshot
+from raft_actors.network.actors import head_timeout
+from raft_actors.network.head import note_change
+from raft_actors.network.names import check_group, shell_command
+from raft_actors.protocol.codec import FieldReader, Malformed
 from raft_actors.storage.backups import BackupReader
 
 SAVE_TIMEOUT_S: Final = 600.0

@@ -1,7 +1,8 @@
 """The store's client: Python values in, Python values out, whichever member leads.
 
-Never:  waiting (waiting.py), retries, sessions, threads, records (raft_actors/client), what a call asks of the store
-        and how its answer is read (requests.py), what a command does (machine.py), starting and finding groups.
+Never:  waiting (calls.py), retries, sessions, threads, records (raft_actors/client), what a call asks of the store
+        and how its answer is read (kv/protocol/requests.py), what a command does (kv/server/machine.py), starting and
+        finding groups.
 
 Each call is written once, as a function that returns its request, and becomes three methods: `put` blocks, `submit_put`
 returns a future, `aio.put` is awaited. Values are decoded in the thread that receives them (for a coroutine, its event
@@ -20,25 +21,25 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient, shared_caller
 from raft_actors.cluster.lifecycle import Began
 from raft_actors.cluster.recorder import find_recorder
-from raft_actors.connection import head_timeout
 from raft_actors.errors import UnknownGroup
-from raft_actors.kv.barriers import AsyncBarrier, Barrier
-from raft_actors.kv.commands import SCAN_LIMIT_DEFAULT, encode_name
-from raft_actors.kv.conditions import Condition
+from raft_actors.kv.calls import Asked, Calls, LoopWaiter, ThreadWaiter, awaited, blocking, submitted
 from raft_actors.kv.config import Limits
-from raft_actors.kv.counters import AsyncCounter, Counter
-from raft_actors.kv.elections import AsyncElection, Election
-from raft_actors.kv.encoded import Versioned
-from raft_actors.kv.leases import AsyncLease, HeldLease, Lease, Leases
-from raft_actors.kv.locks import AsyncLock, AsyncSemaphore, Lock, Semaphore
-from raft_actors.kv.queues import TRIES, AsyncQueue, Queue
-from raft_actors.kv.rate_limiters import AsyncRateLimiter, RateLimiter
-from raft_actors.kv.requests import LEASE_TTL_S, NOTHING, LeaseToken, Requests
-from raft_actors.kv.results import Committed, Contender
-from raft_actors.kv.transactions import AsyncTransaction, Transaction, transact, transact_async
-from raft_actors.kv.waiting import Asked, Calls, LoopWaiter, ThreadWaiter, awaited, blocking, submitted
-from raft_actors.kv.watch import SILENCE_S, AsyncWatch, Watch, is_there, wait_for_value
-from raft_actors.names import check_group
+from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT, encode_name
+from raft_actors.kv.protocol.conditions import Condition
+from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.protocol.requests import LEASE_TTL_S, NOTHING, LeaseToken, Requests
+from raft_actors.kv.protocol.results import Committed, Contender
+from raft_actors.kv.recipes.barrier import AsyncBarrier, Barrier
+from raft_actors.kv.recipes.counter import AsyncCounter, Counter
+from raft_actors.kv.recipes.election import AsyncElection, Election
+from raft_actors.kv.recipes.lease import AsyncLease, HeldLease, Lease, Leases
+from raft_actors.kv.recipes.lock import AsyncLock, AsyncSemaphore, Lock, Semaphore
+from raft_actors.kv.recipes.queue import TRIES, AsyncQueue, Queue
+from raft_actors.kv.recipes.rate_limiter import AsyncRateLimiter, RateLimiter
+from raft_actors.kv.recipes.transaction import AsyncTransaction, Transaction, transact, transact_async
+from raft_actors.kv.recipes.watch import SILENCE_S, AsyncWatch, Watch, is_there, wait_for_value
+from raft_actors.network.actors import head_timeout
+from raft_actors.network.names import check_group
 from raft_actors.recording.recorder import Recorder
 
 T = TypeVar("T")

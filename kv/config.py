@@ -12,12 +12,12 @@ from typing import Final
 import msgpack
 
 from raft_actors.application import settings as application_settings
-from raft_actors.application.packing import require_whole
 from raft_actors.application.settings import ApplicationSettings, SessionLimits
 from raft_actors.client.limits import BATCH_FRAMING_BYTES, require_room_for_batches
 from raft_actors.config import MIB, RaftConfig, require_positive
 from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv.errors import BatchTooLarge, KeyInvalid, KeyTooLarge, LeaseTtlInvalid, ValueTooLarge
+from raft_actors.protocol.codec import require_whole
 
 # -- what a store allows ----------------------------------------------------------------------------------------------
 

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     import raft_actors.analysis as analysis
     import raft_actors.kv as kv
     from raft_actors.application.machine import StateMachine
-    from raft_actors.application.peer_protocol import NotLeader, ReadAt, Started
     from raft_actors.application.settings import SessionLimits
     from raft_actors.client.operation import Consistency
     from raft_actors.cluster.backup import Backup
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from raft_actors.config import RaftConfig
     from raft_actors.core.types import EntryId
     from raft_actors.errors import *
+    from raft_actors.protocol.application_messages import NotLeader, ReadAt, Started
     from raft_actors.recording.recorder import (
         NewerRunFormat,
         NotARun,
@@ -166,9 +166,9 @@ _MODULES: Final = {
     "OpenStorage": "raft_actors.storage.interface",
     "Group": "raft_actors.cluster.group",
     "MemberStatus": "raft_actors.cluster.group",
-    "NotLeader": "raft_actors.application.peer_protocol",
-    "ReadAt": "raft_actors.application.peer_protocol",
-    "Started": "raft_actors.application.peer_protocol",
+    "NotLeader": "raft_actors.protocol.application_messages",
+    "ReadAt": "raft_actors.protocol.application_messages",
+    "Started": "raft_actors.protocol.application_messages",
     "connect": "raft_actors.cluster.group",
     "start": "raft_actors.cluster.group",
     "RaftConfig": "raft_actors.config",

@@ -18,33 +18,19 @@ from typing import Any, Final, TypedDict
 
 import ray
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.batches import Unreadable
 from raft_actors.application.client_listener import ClientListener, Method
-from raft_actors.application.client_protocol import (
-    ANSWER,
-    QUERY_ANSWER,
-    Answer,
-    QueryAnswer,
-    Unknown,
-    decode_query,
-    decode_submit,
-)
 from raft_actors.application.host import ApplicationHost, ApplicationStopped
-from raft_actors.application.ipc_frames import IpcKind
 from raft_actors.application.machine import MachineSource, create_machine
-from raft_actors.application.packing import Malformed
 from raft_actors.application.peer_link import PeerEnd, PeerLink
-from raft_actors.application.peer_protocol import Attached, ClusterId, Epoch, Restore, listener_address
 from raft_actors.application.proposals import EndedAttempts
 from raft_actors.application.reads import ReadRounds, settle
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
-from raft_actors.application.waits import Waits
 from raft_actors.clock import monotonic_ms
-from raft_actors.connection import detached
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.failures import FORGET_S, SUCCESSOR_S, Failures, describe
+from raft_actors.network.actors import detached
+from raft_actors.network.pending import Waits
 from raft_actors.process import (
     FreedMemory,
     RequestTimes,
@@ -58,6 +44,20 @@ from raft_actors.process import (
     prefer_this_process,
     trim_memory,
 )
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Attached, ClusterId, Epoch, Restore, listener_address
+from raft_actors.protocol.batches import Unreadable
+from raft_actors.protocol.client_messages import (
+    ANSWER,
+    QUERY_ANSWER,
+    Answer,
+    QueryAnswer,
+    Unknown,
+    decode_query,
+    decode_submit,
+)
+from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.frames import IpcKind
 
 LOG: Final = logging.getLogger("raft_actors.application")
 
@@ -144,7 +144,7 @@ class ApplicationActor:
         self._cluster_id: ClusterId | None = None
         self._link: PeerLink | None = None
         self._peer_end = PeerEnd(group, member_id)
-        self._attach_answer: asyncio.Future[peer_protocol.AttachAnswer] | None = None
+        self._attach_answer: asyncio.Future[application_messages.AttachAnswer] | None = None
         self._epoch: Epoch | None = None
         self._waits: Waits[Answer | QueryAnswer] = Waits()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -237,7 +237,7 @@ class ApplicationActor:
             self._link = link
             self._attach_answer = asyncio.get_running_loop().create_future()
             link.attach(
-                peer_protocol.Attach(
+                application_messages.Attach(
                     epoch=self._epoch,
                     cluster_id=self._cluster_id,
                     applied_index=self._host.applied_index if self._host is not None else LogIndex(0),
@@ -326,19 +326,19 @@ class ApplicationActor:
     async def _leads(self) -> bool:
         known = self._reads.ask()
         await asyncio.wait([known], timeout=PEER_TIMEOUT_S)
-        return known.done() and isinstance(known.result(), peer_protocol.ReadAt)
+        return known.done() and isinstance(known.result(), application_messages.ReadAt)
 
     # -- the peer (peer_link.Application) -----------------------------------------------------------------------------
 
-    def peer_attached(self, answer: peer_protocol.AttachAnswer) -> None:
+    def peer_attached(self, answer: application_messages.AttachAnswer) -> None:
         """Adopt the new epoch at once: entries may directly follow this answer."""
-        if self._spoilt and not isinstance(answer, peer_protocol.NotReady):
+        if self._spoilt and not isinstance(answer, application_messages.NotReady):
             end_process()
         if isinstance(answer, Attached):
             try:
                 self._take_up(answer)
             except Exception as failure:  # creating the machine failed, for example on a version mismatch
-                answer = peer_protocol.NotReady(why=self._record(ATTACHING, failure))
+                answer = application_messages.NotReady(why=self._record(ATTACHING, failure))
         if self._attach_answer is not None and not self._attach_answer.done():
             self._attach_answer.set_result(answer)
 
@@ -360,34 +360,34 @@ class ApplicationActor:
         self._failures.clear(RESTORING)
         self._deliver()
 
-    def peer_applies(self, request: peer_protocol.Apply) -> peer_protocol.ApplyAnswer:
+    def peer_applies(self, request: application_messages.Apply) -> application_messages.ApplyAnswer:
         host = self._host
         if host is None:
-            return peer_protocol.WrongEpoch()
+            return application_messages.WrongEpoch()
         try:
             return host.apply(request)
         except ApplicationStopped as stopped:
             self._error, self._spoilt = str(stopped), True
             LOG.error("group=%s member=%s %s", self._group, self._member_id, stopped)
-            return host.stopped or peer_protocol.Stopped(index=LogIndex(0), why="unknown")
+            return host.stopped or application_messages.Stopped(index=LogIndex(0), why="unknown")
         except Exception as bug:  # our bug, not the machine's: the state is unknown, so this member stops too
             self._error, self._spoilt = f"{type(bug).__name__}: {bug}", True
             LOG.exception("group=%s member=%s cannot apply", self._group, self._member_id)
-            return peer_protocol.Stopped(index=request.first_index, why=type(bug).__name__)
+            return application_messages.Stopped(index=request.first_index, why=type(bug).__name__)
         finally:
             self._go_on()
 
-    def peer_refuses(self, number: int, refusal: peer_protocol.ProposeRefusal) -> None:
+    def peer_refuses(self, number: int, refusal: application_messages.ProposeRefusal) -> None:
         if self._host is not None:
             self._host.proposal_refused(number, refusal)
             self._go_on()
 
-    def peer_lost_term(self, news: peer_protocol.TermLost) -> None:
+    def peer_lost_term(self, news: application_messages.TermLost) -> None:
         if self._host is not None:
             self._host.term_lost(news)
             self._go_on()
 
-    def peer_asks_slice(self, asked: peer_protocol.AskSlice, link: PeerLink) -> None:
+    def peer_asks_slice(self, asked: application_messages.AskSlice, link: PeerLink) -> None:
         self._spawn(self._snapshots.give(self._host, asked, link))
 
     def peer_gone(self) -> None:
@@ -396,12 +396,13 @@ class ApplicationActor:
         self._snapshots.peer_gone()
         self._error = self._error or "its peer is gone"  # an earlier error is more informative
         if self._attach_answer is not None and not self._attach_answer.done():
-            self._attach_answer.set_result(peer_protocol.NotReady(why=self._error))
+            self._attach_answer.set_result(application_messages.NotReady(why=self._error))
         if self._host is not None and self._host.stopped is None and self._host.epoch is not None:
             self._host.detach()
             self._deliver()
 
-    # -- clients; through Ray, their bytes arrive in pieces (connection.py) --------------------------------------------
+    # -- clients; through Ray, their bytes arrive in pieces (network/actors.py)
+    # --------------------------------------------
 
     async def client_address(self) -> str:
         """Returns the socket address for clients on this node (client_listener.py), or "" if there is none."""
@@ -438,11 +439,11 @@ class ApplicationActor:
         try:
             if self._host is None:
                 self._ended.add(attempt.key)
-                self._waits.end(ticket, peer_protocol.NotLeader(leader=None))
+                self._waits.end(ticket, application_messages.NotLeader(leader=None))
             else:
                 self._host.submit(ticket, attempt, monotonic_ms() + timeout_ms)
         except ApplicationStopped:  # this process proposes nothing any more
-            self._waits.end(ticket, peer_protocol.NotLeader(leader=None))
+            self._waits.end(ticket, application_messages.NotLeader(leader=None))
         self._go_on()
         answer: Answer = await future
         self._times["submit"].add(time.perf_counter() - began_s, attempt.command_count)
@@ -460,7 +461,7 @@ class ApplicationActor:
             known = self._reads.ask()
             await asyncio.wait([known], timeout=request.timeout_ms / 1000)
             verdict = known.result() if known.done() else None
-            if not isinstance(verdict, peer_protocol.ReadAt):
+            if not isinstance(verdict, application_messages.ReadAt):
                 return QUERY_ANSWER.encode(verdict or Unknown(why="the peer did not answer"))
             index = verdict.index
         ticket, future = self._ticket()
@@ -482,10 +483,10 @@ class ApplicationActor:
         if self._malformed_count == 1:
             LOG.warning("group=%s member=%s a malformed call: %s", self._group, self._member_id, malformed)
 
-    def _ask_read_index(self) -> asyncio.Future[peer_protocol.ReadAnswer | None]:
-        future: asyncio.Future[peer_protocol.ReadAnswer | None] = asyncio.get_running_loop().create_future()
+    def _ask_read_index(self) -> asyncio.Future[application_messages.ReadAnswer | None]:
+        future: asyncio.Future[application_messages.ReadAnswer | None] = asyncio.get_running_loop().create_future()
         if self._link is None or self._host is None or self._host.epoch is None:
-            future.set_result(peer_protocol.NotLeader(leader=None))  # not attached: no peer would answer
+            future.set_result(application_messages.NotLeader(leader=None))  # not attached: no peer would answer
         else:
             self._link.read(partial(settle, future))
         return future

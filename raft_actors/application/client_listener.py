@@ -16,9 +16,9 @@ import socket
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, TypeAlias, cast
 
-from raft_actors.application.ipc_frames import FrameReader, IpcFrame, IpcKind, encode_frame
-from raft_actors.application.packing import Malformed
 from raft_actors.process import keep_from_forks, same_user
+from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 
 LOG: Final = logging.getLogger("raft_actors.application")
 

@@ -22,11 +22,15 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final
 
-from raft_actors.application.batches import encode_outcomes, split_batches
-from raft_actors.application.client_protocol import Answer, Attempt, QueryAnswer, QueryDone, QueryFailed, Unknown
 from raft_actors.application.machine import BatchMachine, StateMachine, contained
-from raft_actors.application.packing import COUNT_MAX, FieldReader, Malformed, join_pieces, pack_fields
-from raft_actors.application.peer_protocol import (
+from raft_actors.application.proposals import EndedAttempts, Proposal, Proposals
+from raft_actors.application.reads import Reads
+from raft_actors.application.sessions import Sessions
+from raft_actors.application.settings import CHECKPOINT_INTERVAL, HostLimits, SessionLimits, Ticket
+from raft_actors.core.entries import Command, Configuration, Entry, Noop, Payload
+from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, LogIndex, Term
+from raft_actors.errors import RaftActorsError
+from raft_actors.protocol.application_messages import (
     Applied,
     Apply,
     ApplyAnswer,
@@ -39,13 +43,9 @@ from raft_actors.application.peer_protocol import (
     TermLost,
     WrongEpoch,
 )
-from raft_actors.application.proposals import EndedAttempts, Proposal, Proposals
-from raft_actors.application.reads import Reads
-from raft_actors.application.sessions import Sessions
-from raft_actors.application.settings import CHECKPOINT_INTERVAL, HostLimits, SessionLimits, Ticket
-from raft_actors.core.entries import Command, Configuration, Entry, Noop, Payload
-from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, LogIndex, Term
-from raft_actors.errors import RaftActorsError
+from raft_actors.protocol.batches import encode_outcomes, split_batches
+from raft_actors.protocol.client_messages import Answer, Attempt, QueryAnswer, QueryDone, QueryFailed, Unknown
+from raft_actors.protocol.codec import COUNT_MAX, FieldReader, Malformed, join_pieces, pack_fields
 
 CHAIN_BYTES: Final = 16
 BEGINNING: Final = bytes(CHAIN_BYTES)

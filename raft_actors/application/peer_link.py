@@ -1,6 +1,6 @@
 """The application's link to its co-located peer: the socket, and the end of the peer's process (docs/adr/0008, 0020).
 
-Never:  what is said (peer_protocol.py), what follows from it (actor.py).
+Never:  what is said (protocol/application_messages.py), what follows from it (actor.py).
 
 Ray reports an actor's death after 1.3 to 1.9 s; the kernel reports it at once. A closed socket proves nothing, because
 a live peer disconnects a lagging application. But a process that ends always closes its socket, so from then on we poll
@@ -18,36 +18,36 @@ from typing import Any, Final, Protocol, cast
 import psutil
 from ray.exceptions import RayError
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.ipc_frames import FrameReader, IpcFrame, IpcKind, encode_frame
-from raft_actors.application.packing import Malformed
-from raft_actors.application.peer_protocol import Attached, encode_slice
 from raft_actors.application.proposals import Proposal
-from raft_actors.application.slices import Slice
-from raft_actors.application.waits import Waits
-from raft_actors.connection import find_actor, members_with
 from raft_actors.core.types import Incarnation, MemberId
-from raft_actors.envelopes import PeerEnded, encode_ended
-from raft_actors.names import peer_name
+from raft_actors.network.actors import find_actor, members_with
+from raft_actors.network.names import peer_name
+from raft_actors.network.pending import Waits
 from raft_actors.process import keep_from_forks, pid_behind, same_user
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Attached, encode_slice
+from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
+from raft_actors.protocol.peer_messages import PeerEnded, encode_ended
+from raft_actors.protocol.slices import Slice
 
 
 class Application(Protocol):
     """The application's callbacks for the link. All run on the event loop."""
 
-    def peer_attached(self, answer: peer_protocol.AttachAnswer) -> None:
+    def peer_attached(self, answer: application_messages.AttachAnswer) -> None:
         """The peer's answer to an attach; entries may follow at once."""
 
-    def peer_applies(self, request: peer_protocol.Apply) -> peer_protocol.ApplyAnswer:
+    def peer_applies(self, request: application_messages.Apply) -> application_messages.ApplyAnswer:
         """Apply committed entries."""
 
-    def peer_refuses(self, number: int, refusal: peer_protocol.ProposeRefusal) -> None:
+    def peer_refuses(self, number: int, refusal: application_messages.ProposeRefusal) -> None:
         """The peer did not append the proposal with this number."""
 
-    def peer_lost_term(self, news: peer_protocol.TermLost) -> None:
+    def peer_lost_term(self, news: application_messages.TermLost) -> None:
         """The peer no longer leads."""
 
-    def peer_asks_slice(self, asked: peer_protocol.AskSlice, link: PeerLink) -> None:
+    def peer_asks_slice(self, asked: application_messages.AskSlice, link: PeerLink) -> None:
         """The peer requests the next slice of the state."""
 
     def peer_gone(self) -> None:
@@ -63,7 +63,7 @@ class PeerLink(asyncio.Protocol):
         self.pid = pid
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
-        self._reads: Waits[peer_protocol.ReadAnswer] = Waits()
+        self._reads: Waits[application_messages.ReadAnswer] = Waits()
         self.gone = asyncio.Event()
 
     @classmethod
@@ -85,26 +85,28 @@ class PeerLink(asyncio.Protocol):
             raise
         return link
 
-    def attach(self, request: peer_protocol.Attach) -> None:
+    def attach(self, request: application_messages.Attach) -> None:
         """Attach; `peer_attached` follows."""
-        self._write(IpcKind.ATTACH, 0, peer_protocol.ATTACH.encode(request))
+        self._write(IpcKind.ATTACH, 0, application_messages.ATTACH.encode(request))
 
     def propose(self, proposal: Proposal) -> None:
         """Put one entry into the log. `peer_refuses` follows, or an apply call that names the number."""
         kind = IpcKind.PROPOSE_URGENTLY if proposal.is_urgent else IpcKind.PROPOSE
         self._write(kind, proposal.number, proposal.data)
 
-    def read(self, ended: Callable[[peer_protocol.ReadAnswer | None], None]) -> None:
+    def read(self, ended: Callable[[application_messages.ReadAnswer | None], None]) -> None:
         """Request a read index. `ended` is called once, with the answer or with None if there is none."""
-        self._write(IpcKind.READ, self._reads.begin(ended), peer_protocol.READ.encode(peer_protocol.Read()))
+        self._write(
+            IpcKind.READ, self._reads.begin(ended), application_messages.READ.encode(application_messages.Read())
+        )
 
     def slice(self, job: int, slice_: Slice, data: bytes) -> None:
         """Send a slice of the state over the socket instead of through the object store."""
         self._write(IpcKind.SLICE, job, encode_slice(slice_, data))
 
-    def refuse_slice(self, refused: peer_protocol.SliceRefused) -> None:
+    def refuse_slice(self, refused: application_messages.SliceRefused) -> None:
         """Tell the peer that the requested slice will not come."""
-        self._write(IpcKind.SLICE_REFUSED, 0, peer_protocol.SLICE_REFUSED.encode(refused))
+        self._write(IpcKind.SLICE_REFUSED, 0, application_messages.SLICE_REFUSED.encode(refused))
 
     def close(self) -> None:
         if self._transport is not None:
@@ -137,20 +139,20 @@ class PeerLink(asyncio.Protocol):
     def _take(self, frame: IpcFrame) -> None:
         match frame.kind:
             case IpcKind.ATTACH_ANSWER:
-                self._application.peer_attached(peer_protocol.ATTACH_ANSWER.decode(frame.payload))
+                self._application.peer_attached(application_messages.ATTACH_ANSWER.decode(frame.payload))
             case IpcKind.APPLY:
-                answer = self._application.peer_applies(peer_protocol.decode_apply(frame.payload))
-                self._write(IpcKind.APPLY_ANSWER, frame.number, peer_protocol.APPLY_ANSWER.encode(answer))
-                if isinstance(answer, peer_protocol.WrongEpoch):
+                answer = self._application.peer_applies(application_messages.decode_apply(frame.payload))
+                self._write(IpcKind.APPLY_ANSWER, frame.number, application_messages.APPLY_ANSWER.encode(answer))
+                if isinstance(answer, application_messages.WrongEpoch):
                     self.close()  # the two sides disagree on the epoch: reconnect
             case IpcKind.TERM_LOST:
-                self._application.peer_lost_term(peer_protocol.TERM_LOST.decode(frame.payload))
+                self._application.peer_lost_term(application_messages.TERM_LOST.decode(frame.payload))
             case IpcKind.ASK_SLICE:
-                self._application.peer_asks_slice(peer_protocol.ASK_SLICE.decode(frame.payload), self)
+                self._application.peer_asks_slice(application_messages.ASK_SLICE.decode(frame.payload), self)
             case IpcKind.PROPOSE_ANSWER:
-                self._application.peer_refuses(frame.number, peer_protocol.PROPOSE_ANSWER.decode(frame.payload))
+                self._application.peer_refuses(frame.number, application_messages.PROPOSE_ANSWER.decode(frame.payload))
             case IpcKind.READ_ANSWER:
-                read = peer_protocol.READ_ANSWER.decode(frame.payload) if frame.payload else None
+                read = application_messages.READ_ANSWER.decode(frame.payload) if frame.payload else None
                 self._reads.end(frame.number, read)
             case _:
                 raise Malformed(f"a peer does not send {frame.kind.name}")

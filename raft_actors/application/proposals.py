@@ -19,7 +19,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from raft_actors.application.batches import (
+from raft_actors.application.settings import HostLimits, Ticket
+from raft_actors.core.types import LogIndex, Term
+from raft_actors.protocol.application_messages import NotLeader, Overloaded, ProposeRefusal
+from raft_actors.protocol.batches import (
     FRAME_BYTES,
     Computed,
     Outcome,
@@ -27,10 +30,7 @@ from raft_actors.application.batches import (
     join_batches,
     raw_batch,
 )
-from raft_actors.application.client_protocol import Answer, Attempt, AttemptKey, Done, TooLarge, Unknown
-from raft_actors.application.peer_protocol import NotLeader, Overloaded, ProposeRefusal
-from raft_actors.application.settings import HostLimits, Ticket
-from raft_actors.core.types import LogIndex, Term
+from raft_actors.protocol.client_messages import Answer, Attempt, AttemptKey, Done, TooLarge, Unknown
 
 DEADLINE: Final = Unknown(why="not known to be applied within the time given")
 DUPLICATE: Final = Unknown(why="a late copy of an attempt that was answered before")

@@ -11,10 +11,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
-from raft_actors.application.client_protocol import QueryAnswer, Unknown
-from raft_actors.application.peer_protocol import Overloaded, ReadAnswer
 from raft_actors.application.settings import HostLimits, Ticket
 from raft_actors.core.types import LogIndex
+from raft_actors.protocol.application_messages import Overloaded, ReadAnswer
+from raft_actors.protocol.client_messages import QueryAnswer, Unknown
 
 READ_DEADLINE: Final = Unknown(why="this member did not apply the entries that the query must see in time")
 

@@ -34,7 +34,9 @@ from typing import Final, NamedTuple, TypeAlias
 from weakref import ReferenceType, ref
 from zlib import crc32
 
-from raft_actors.application.batches import (
+from raft_actors.application.frozen import Frozen, SortedKeys
+from raft_actors.application.settings import SessionLimits
+from raft_actors.protocol.batches import (
     CLIENT_ID_BYTES,
     NO_SESSION,
     Batch,
@@ -47,9 +49,7 @@ from raft_actors.application.batches import (
     Unreadable,
     WindowExceeded,
 )
-from raft_actors.application.frozen import Frozen, SortedKeys
-from raft_actors.application.packing import FieldReader, Malformed, join_pieces, split_pieces
-from raft_actors.application.settings import SessionLimits
+from raft_actors.protocol.codec import FieldReader, Malformed, join_pieces, split_pieces
 
 Run: TypeAlias = Callable[[list[bytes]], bytes]
 """Applies these commands, one or more, and returns their results as pieces."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, NewType
 
-from raft_actors.application.packing import Codec
 from raft_actors.config import require_positive
+from raft_actors.protocol.codec import Codec
 
 SETTINGS_VERSION: Final = 2
 

@@ -1,28 +1,29 @@
 """Snapshots on the application's event loop: sends the state to the peer in slices, and restores it from the peer.
 
-Never:  what a slice is (slices.py), what a state holds (host.py).
-
-A reference is a cache, and may be lost at any time: its owner dies, the object is evicted, the store is full. So every
-wait for a reference has a timeout, after which the receiver requests a smaller slice inline.
+Never:  what a slice is (protocol/slices.py), what a state holds (host.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-import pickle
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import ray
 from ray.exceptions import RayError
 
 from raft_actors.application.host import ApplicationHost
 from raft_actors.application.peer_link import PeerLink
-from raft_actors.application.peer_protocol import AskSlice, Restore, SliceRefused
-from raft_actors.application.slices import (
+from raft_actors.core.types import DirectoryId, MemberId
+from raft_actors.errors import SnapshotFailed, SnapshotGone
+from raft_actors.network.head import check_head
+from raft_actors.network.names import NAMESPACE, peer_name
+from raft_actors.network.object_store import GET_TIMEOUT_S, share, shared
+from raft_actors.protocol.application_messages import AskSlice, Restore, SliceRefused
+from raft_actors.protocol.slices import (
     INLINE_BYTES_MAX,
     SLICE,
     SLICE_REQUEST,
@@ -32,38 +33,11 @@ from raft_actors.application.slices import (
     StateSlicer,
     checked,
 )
-from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.errors import SnapshotFailed, SnapshotGone
-from raft_actors.head import check_head
-from raft_actors.names import NAMESPACE, peer_name
 
-Bytes: TypeAlias = "bytes | list[Any]"
-"""A slice's bytes, or a reference to them. The reference is in a list, so that Ray passes it on unresolved."""
-
-GET_TIMEOUT_S: Final = 5.0
-"""Timeout for fetching one slice."""
 PATIENCE_S: Final = 20.0
 """A restore fails after this long without progress."""
 RETRY_S: Final = 0.2
 RESTORE_SLICE_BYTES: Final = 8 * 1024 * 1024
-
-
-def share(data: bytes) -> list[Any] | None:
-    """A reference to the bytes, in a list; None where the object store has no room for them."""
-    try:
-        return [ray.put(pickle.PickleBuffer(data))]  # zero-copy; each reader would copy plain bytes
-    except RayError:
-        return None
-
-
-def shared(data: Bytes, timeout_s: float) -> memoryview | None:
-    """The bytes, in shared memory if they are on this node; None where they are lost, or late."""
-    if isinstance(data, bytes):
-        return memoryview(data)
-    try:
-        return memoryview(ray.get(data[0], timeout=timeout_s))
-    except RayError:
-        return None
 
 
 def read_snapshot(peer: Any, restore: Restore) -> Iterator[memoryview]:

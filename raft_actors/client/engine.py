@@ -8,7 +8,7 @@ that is refused, fails or times out is retried, unchanged, at the current leader
 whichever attempt it answers.
 
 Outcomes. A batch is done as soon as any attempt is, and is given up when its last deadline passes. Its outcome is then
-unknown if any attempt lacks a definite answer, and "not done" otherwise; application/client_protocol.py says which
+unknown if any attempt lacks a definite answer, and "not done" otherwise; protocol/client_messages.py says which
 answers are definite. A command whose deadline passes earlier ends as unknown, because its batch continues.
 """
 
@@ -21,24 +21,6 @@ from functools import partial
 from itertools import count
 from typing import Final, assert_never
 
-from raft_actors.application.batches import (
-    ClientId,
-    Fenced,
-    SequenceTaken,
-    SessionExpired,
-    Unreadable,
-    WindowExceeded,
-    encode_batch,
-)
-from raft_actors.application.client_protocol import (
-    Answer,
-    Done,
-    QueryAnswer,
-    QueryDone,
-    TooLarge,
-    Unknown,
-)
-from raft_actors.application.peer_protocol import LogFull, NotLeader, Overloaded
 from raft_actors.client import outcomes
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import (
@@ -54,6 +36,24 @@ from raft_actors.client.operation import (
 from raft_actors.client.pending_operations import PendingOperations
 from raft_actors.client.route import Route, TimeoutEstimator
 from raft_actors.core.types import MemberId, Term
+from raft_actors.protocol.application_messages import LogFull, NotLeader, Overloaded
+from raft_actors.protocol.batches import (
+    ClientId,
+    Fenced,
+    SequenceTaken,
+    SessionExpired,
+    Unreadable,
+    WindowExceeded,
+    encode_batch,
+)
+from raft_actors.protocol.client_messages import (
+    Answer,
+    Done,
+    QueryAnswer,
+    QueryDone,
+    TooLarge,
+    Unknown,
+)
 
 URGENT_SHARE: Final = 16
 """A sixteenth of the window is kept for urgent commands."""

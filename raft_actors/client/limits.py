@@ -8,9 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from raft_actors.application.packing import ITEMS_MAX, PIECE_OVERHEAD_BYTES
 from raft_actors.config import MIB, RaftConfig, require_positive
 from raft_actors.errors import ConfigError
+from raft_actors.protocol.codec import ITEMS_MAX, PIECE_OVERHEAD_BYTES
 
 BATCH_FRAMING_BYTES: Final = 4096
 """Overhead of a batch in the log, with the preface of a new store, in bytes, rounded up."""

@@ -22,9 +22,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
 
-from raft_actors.application.batches import Batch, ClientId
 from raft_actors.core.types import MemberId, Term
 from raft_actors.errors import OperationError
+from raft_actors.protocol.batches import Batch, ClientId
 from raft_actors.recording.schema import Row
 
 T = TypeVar("T")

@@ -7,18 +7,6 @@ from __future__ import annotations
 
 from typing import Any, Final, TypeVar
 
-from raft_actors.application.client_protocol import (
-    ANSWER,
-    QUERY_ANSWER,
-    Answer,
-    Done,
-    Query,
-    QueryAnswer,
-    QueryDone,
-    encode_query,
-    encode_submit,
-)
-from raft_actors.application.packing import Codec, Malformed, split_pieces
 from raft_actors.client.operation import Operation, OperationKind, PendingBatch, Result, ServerCall
 from raft_actors.errors import (
     ClientClosed,
@@ -30,6 +18,18 @@ from raft_actors.errors import (
     SessionLost,
     Timeout,
 )
+from raft_actors.protocol.client_messages import (
+    ANSWER,
+    QUERY_ANSWER,
+    Answer,
+    Done,
+    Query,
+    QueryAnswer,
+    QueryDone,
+    encode_query,
+    encode_submit,
+)
+from raft_actors.protocol.codec import Codec, Malformed, split_pieces
 
 E = TypeVar("E", bound=OperationError)
 

@@ -14,7 +14,7 @@ from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind, PendingBatch, ServerCall
 from raft_actors.client.route import Backoff
 from raft_actors.core.types import MemberId
-from raft_actors.slots import Slots
+from raft_actors.network.slots import Slots
 
 SPREAD_MS: Final = 1_000
 SPREAD_SHARE: Final = 10

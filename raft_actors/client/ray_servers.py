@@ -2,7 +2,7 @@
 
 Never:  retries, sessions, what the bytes mean.
 
-The lookup thread (lookups.py) also asks each server periodically, through Ray, for its socket (docs/adr/0022).
+The lookup thread (network/lookups.py) also asks each server periodically, through Ray, for its socket (docs/adr/0022).
 
 The sender thread and the threads that deliver answers never wait for a lock of this file. The lock's holder may have to
 run a user's `__del__`, which may in turn wait for the sender.
@@ -23,9 +23,10 @@ from typing import Any, Final, TypeAlias
 
 from ray.exceptions import ActorDiedError, PendingCallsLimitExceeded, RayError
 
-from raft_actors.application.ipc_frames import PAYLOAD_BYTES_MAX, IpcKind
 from raft_actors.client.server_link import LinkEnded, ServerLink
-from raft_actors.connection import (
+from raft_actors.core.types import MemberId
+from raft_actors.errors import HeadUnreachable
+from raft_actors.network.actors import (
     DIRECT,
     Wire,
     call_with_bytes,
@@ -36,11 +37,10 @@ from raft_actors.connection import (
     members_with,
     require_ray,
 )
-from raft_actors.core.types import MemberId
-from raft_actors.errors import HeadUnreachable
-from raft_actors.head import check_head
-from raft_actors.lookups import REFRESH_S, Lookups
-from raft_actors.names import check_group, server_name
+from raft_actors.network.head import check_head
+from raft_actors.network.lookups import REFRESH_S, Lookups
+from raft_actors.network.names import check_group, server_name
+from raft_actors.protocol.frames import PAYLOAD_BYTES_MAX, IpcKind
 from raft_actors.recording.calls import CallRecords
 
 log = logging.getLogger(__name__)

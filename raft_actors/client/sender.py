@@ -23,7 +23,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
-from raft_actors.application.batches import CLIENT_ID_BYTES, ClientId
 from raft_actors.client import outcomes
 from raft_actors.client.engine import ClientEngine
 from raft_actors.client.futures import Callbacks, DecodedFuture, Deliveries
@@ -31,9 +30,10 @@ from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import EndedOperations, Operation, OperationKind, OperationReport, Result
 from raft_actors.client.server_link import is_link_thread
 from raft_actors.clock import Clock, MonotonicClock
-from raft_actors.connection import head_failure
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, ConfigError, NoQuorum, OperationError
+from raft_actors.network.actors import head_failure
+from raft_actors.protocol.batches import CLIENT_ID_BYTES, ClientId
 
 
 class Servers(Protocol):

@@ -1,6 +1,6 @@
 """A client's socket to a server on its own node (docs/adr/0022).
 
-Never:  which server (ray_servers.py), what is said (application/client_protocol.py), the server's side
+Never:  which server (ray_servers.py), what is said (protocol/client_messages.py), the server's side
         (application/client_listener.py).
 """
 
@@ -14,10 +14,10 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Final
 
-from raft_actors.application.ipc_frames import FrameReader, IpcFrame, IpcKind, encode_frame
-from raft_actors.application.packing import Malformed
-from raft_actors.application.waits import Waits
+from raft_actors.network.pending import Waits
 from raft_actors.process import keep_from_forks, same_user
+from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 
 READ_BYTES: Final = 256 * 1024
 

@@ -3,7 +3,7 @@
 Never:  retries, sessions (engine.py), threads and batches (sender.py).
 
 Two processes must never share a session: they would use the same sequences for different commands. So a forked child
-starts without callers, and a `SharedClient` creates a new caller there if Ray is usable (connection.py). A pickled
+starts without callers, and a `SharedClient` creates a new caller there if Ray is usable (network/actors.py). A pickled
 client holds no caller.
 """
 
@@ -22,7 +22,7 @@ from raft_actors.client.ray_servers import RayServers
 from raft_actors.client.records import Records, client_name
 from raft_actors.client.sender import GroupClient, Observe, check_timeout
 from raft_actors.errors import ClientClosed, OperationError
-from raft_actors.faults.wire import subscribe
+from raft_actors.network.faulty_wire import subscribe
 from raft_actors.recording.calls import CallRecords
 
 T = TypeVar("T")

@@ -28,7 +28,10 @@ from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import waits_in_vain
 from raft_actors.cluster.plan import ALIVE, Descriptions
 from raft_actors.config import MIB
-from raft_actors.connection import (
+from raft_actors.core.types import MemberId
+from raft_actors.errors import ConfigError
+from raft_actors.failures import REPEATS_MIN, last_line
+from raft_actors.network.actors import (
     answers_of,
     begin,
     begin_named,
@@ -39,11 +42,8 @@ from raft_actors.connection import (
     normal_priority,
     with_variables,
 )
-from raft_actors.core.types import MemberId
-from raft_actors.errors import ConfigError
-from raft_actors.failures import REPEATS_MIN, last_line
-from raft_actors.head import ask_head
-from raft_actors.names import peer_name, server_name
+from raft_actors.network.head import ask_head
+from raft_actors.network.names import peer_name, server_name
 from raft_actors.peer.actor import CONCURRENCY_GROUPS, RayPeer, peer_actor_options
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.status import PeerRow

@@ -18,8 +18,6 @@ from typing import Any, Final
 
 from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 
-from raft_actors.application.packing import Malformed
-from raft_actors.application.peer_protocol import ClusterId, Restore
 from raft_actors.application.snapshot_transfer import read_snapshot
 from raft_actors.cluster.actors import MemberAnswers, peers_of
 from raft_actors.cluster.lifecycle import member_rows, members_of
@@ -28,7 +26,6 @@ from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import takes
 from raft_actors.cluster.recovery import confirmed_membership
 from raft_actors.cluster.seeder import seeder_of, told
-from raft_actors.connection import answers_of, begin, find_actor, get, require_ray
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.errors import (
     AlreadyThere,
@@ -42,7 +39,10 @@ from raft_actors.errors import (
     SnapshotGone,
     UnknownGroup,
 )
-from raft_actors.names import check_group, keeper_name, peer_name
+from raft_actors.network.actors import answers_of, begin, find_actor, get, require_ray
+from raft_actors.network.names import check_group, keeper_name, peer_name
+from raft_actors.protocol.application_messages import ClusterId, Restore
+from raft_actors.protocol.codec import Malformed
 from raft_actors.storage.backups import BackupReader, BackupWriter, header_of
 from raft_actors.storage.snapshots import SnapshotHeader, encode_header
 

@@ -15,8 +15,6 @@ from typing import Any, Final
 from ray.exceptions import RayError
 
 from raft_actors.application.actor import ApplicationActor
-from raft_actors.application.batches import raw_batch
-from raft_actors.application.client_protocol import ANSWER, Done, encode_submit
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.client.operation import Consistency, Request
@@ -46,11 +44,13 @@ from raft_actors.cluster.plan import SILENT
 from raft_actors.cluster.recorder import RemoteRecorder, find_recorder, start_recorder
 from raft_actors.cluster.shutdown import stop_group
 from raft_actors.config import RaftConfig
-from raft_actors.connection import NICENESS_VARIABLE, begin_named, find_actor, get, head_timeout
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StartFailed, StartTimeout, UnknownGroup
-from raft_actors.names import check_group, keeper_name, peer_name, server_name
+from raft_actors.network.actors import NICENESS_VARIABLE, begin_named, find_actor, get, head_timeout
+from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
+from raft_actors.protocol.batches import raw_batch
+from raft_actors.protocol.client_messages import ANSWER, Done, encode_submit
 from raft_actors.recording.recorder import Recorder, RecorderSilent
 from raft_actors.recording.schema import Row
 from raft_actors.storage.interface import OpenStorage

@@ -49,16 +49,16 @@ from raft_actors.cluster.options import GroupOptions, RunningOptions, StartProgr
 from raft_actors.cluster.placement import Held
 from raft_actors.cluster.plan import Descriptions
 from raft_actors.cluster.reconciler import Reconciler, leaves, make_leave
-from raft_actors.codec import decode_genesis, encode_genesis
-from raft_actors.connection import answer_of, begin, detached, find_actor
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RefusedError
 from raft_actors.failures import Failures, describe
-from raft_actors.names import faults_name, keeper_name, peer_name, recorder_name, server_name, shell_command
+from raft_actors.network.actors import answer_of, begin, detached, find_actor
+from raft_actors.network.names import faults_name, keeper_name, peer_name, recorder_name, server_name, shell_command
 from raft_actors.peer.status import PeerState
 from raft_actors.process import end_process, log_to_stderr
+from raft_actors.protocol.entries import decode_genesis, encode_genesis
 
 LOG: Final = logging.getLogger("raft_actors.keeper")
 

@@ -40,7 +40,17 @@ from raft_actors.cluster.keeper import Keeper, keeper_actor_options
 from raft_actors.cluster.options import IN_THE_LOG, GroupOptions, RunningOptions, StartProgress, differences
 from raft_actors.cluster.placement import members_named
 from raft_actors.cluster.shutdown import end_keeper
-from raft_actors.connection import (
+from raft_actors.core.types import MemberId
+from raft_actors.errors import (
+    ConfigError,
+    OptionsDiffer,
+    StartFailed,
+    StartTimeout,
+    UnknownGroup,
+    VersionDiffers,
+)
+from raft_actors.failures import last_line
+from raft_actors.network.actors import (
     actor_names,
     ask,
     create_or_find,
@@ -52,18 +62,8 @@ from raft_actors.connection import (
     require_ray,
     result_of,
 )
-from raft_actors.core.types import MemberId
-from raft_actors.errors import (
-    ConfigError,
-    OptionsDiffer,
-    StartFailed,
-    StartTimeout,
-    UnknownGroup,
-    VersionDiffers,
-)
-from raft_actors.failures import last_line
-from raft_actors.head import check_head, note_change
-from raft_actors.names import NAMESPACE, check_group, faults_name, keeper_name, shell_command
+from raft_actors.network.head import check_head, note_change
+from raft_actors.network.names import NAMESPACE, check_group, faults_name, keeper_name, shell_command
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
 

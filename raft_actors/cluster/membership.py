@@ -19,12 +19,10 @@ from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast
 
 import ray
 
-from raft_actors.application.peer_protocol import NotLeader
 from raft_actors.cluster.actors import members_with_actors, peers_of
 from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.options import MEMBERS_MAX
 from raft_actors.cluster.placement import names
-from raft_actors.connection import answer_of, ask, begin, find_actor, head_timeout, require_ray
 from raft_actors.core.configuration import majority
 from raft_actors.core.effects import Answer, ChangeRefusal, ChangeRefused, ChangeStarted, TransferEnd, TransferEnded
 from raft_actors.core.entries import Member
@@ -53,9 +51,11 @@ from raft_actors.errors import (
     TransferFailed,
     UnknownGroup,
 )
-from raft_actors.head import note_change
-from raft_actors.names import check_group, keeper_name, peer_name
+from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_timeout, require_ray
+from raft_actors.network.head import note_change
+from raft_actors.network.names import check_group, keeper_name, peer_name
 from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.protocol.application_messages import NotLeader
 
 P = ParamSpec("P")
 T = TypeVar("T")

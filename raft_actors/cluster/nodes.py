@@ -14,11 +14,11 @@ import ray
 import ray.util
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raft_actors.connection import answers_of, inherited_environment, wait_for_all, with_variables
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import RaftActorsError
 from raft_actors.failures import last_line
-from raft_actors.head import ask_head
+from raft_actors.network.actors import answers_of, inherited_environment, wait_for_all, with_variables
+from raft_actors.network.head import ask_head
 from raft_actors.recording.recorder import boot_id
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import (

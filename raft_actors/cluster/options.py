@@ -20,8 +20,8 @@ from raft_actors._version import __version__
 from raft_actors.application.machine import MachineSource
 from raft_actors.client.limits import require_room_for_batches
 from raft_actors.config import RaftConfig
-from raft_actors.connection import inherited_environment
 from raft_actors.errors import ConfigError, RefusedError
+from raft_actors.network.actors import inherited_environment
 from raft_actors.storage.inspection import root_without
 from raft_actors.storage.interface import OpenStorage
 from raft_actors.storage.wal import FileStorage

@@ -15,7 +15,7 @@ from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, Ra
 from raft_actors.cluster.plan import ALIVE, Descriptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.names import shell_command
+from raft_actors.network.names import shell_command
 
 Placement: TypeAlias = tuple[Mapping[str, str], ...] | None
 """One label selector for each of the first members (GroupOptions.placement)."""

@@ -21,13 +21,13 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 
-from raft_actors.codec import cluster_id_of, decode_configuration, decode_genesis, supersedes
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import AddMember, Change, Promote, RemoveMember, RemovePlace
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.peer.membership import MemberLine, Membership
 from raft_actors.peer.status import PeerDescription, PeerState
+from raft_actors.protocol.entries import cluster_id_of, decode_configuration, decode_genesis, supersedes
 
 Descriptions: TypeAlias = Mapping[MemberId, PeerDescription | None]
 """The description of each peer; None where it did not answer."""

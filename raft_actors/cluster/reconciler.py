@@ -27,13 +27,13 @@ from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode, live_
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import for_vacant_place, names, pin_of
 from raft_actors.cluster.plan import Descriptions
-from raft_actors.connection import answer_of, answers_of, begin
 from raft_actors.core.configuration import majority
 from raft_actors.core.effects import ChangeRefused
 from raft_actors.core.entries import Configuration
 from raft_actors.core.events import ChangeRequested
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.failures import Failures
+from raft_actors.network.actors import answer_of, answers_of, begin
 from raft_actors.peer.membership import Membership
 from raft_actors.peer.status import PeerDescription, PeerState
 

@@ -26,7 +26,8 @@ from ray.exceptions import ActorDiedError, RayError
 from raft_actors.client.shared_client import close_all
 from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.nodes import pin_here
-from raft_actors.connection import (
+from raft_actors.core.types import MemberId
+from raft_actors.network.actors import (
     ANSWERED_S,
     answers_of,
     begin,
@@ -38,9 +39,8 @@ from raft_actors.connection import (
     get,
     result_of,
 )
-from raft_actors.core.types import MemberId
-from raft_actors.head import ask_head, note_change
-from raft_actors.names import recorder_name
+from raft_actors.network.head import ask_head, note_change
+from raft_actors.network.names import recorder_name
 from raft_actors.peer.status import PeerEvent, PeerRow
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import RecorderSilent, RowBuffer, RunClock, boot_id, compare

@@ -19,11 +19,11 @@ from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import what_lies_there
 from raft_actors.cluster.seeder import seeder_of, told
 from raft_actors.cluster.shutdown import stop_group
-from raft_actors.connection import require_ray
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import CannotRecover, HasQuorum, PeerFailed, UnknownGroup
-from raft_actors.names import check_group
+from raft_actors.network.actors import require_ray
+from raft_actors.network.names import check_group
 from raft_actors.peer.membership import Membership
 from raft_actors.peer.status import PeerRow
 

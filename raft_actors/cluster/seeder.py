@@ -17,16 +17,16 @@ from typing import Any, Final
 import ray
 from ray.exceptions import GetTimeoutError, RayActorError, RayError, RayTaskError
 
-from raft_actors.application.batches import join_batches, raw_batch
 from raft_actors.cluster.nodes import own_variables
 from raft_actors.cluster.options import GroupOptions, RunningOptions, StartProgress
 from raft_actors.cluster.shutdown import NAME_WAIT_S, end_keeper
-from raft_actors.connection import IN_NO_GROUP, create_or_find, get
 from raft_actors.core.entries import Command, Genesis
 from raft_actors.core.types import MemberId, Term
 from raft_actors.errors import AlreadyThere, CannotRecover, DirectoryLocked, RaftActorsError, StorageFailed
-from raft_actors.names import NAMESPACE, keeper_name
+from raft_actors.network.actors import IN_NO_GROUP, create_or_find, get
+from raft_actors.network.names import NAMESPACE, keeper_name
 from raft_actors.process import log_to_stderr
+from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.storage.backups import header_of
 from raft_actors.storage.inspection import member_path, peek_identity
 from raft_actors.storage.seeding import SeedTarget, SeedWriter, seed_in_place_of, settle

@@ -19,7 +19,9 @@ from raft_actors.cluster.actors import members_with_actors, peers_of, peers_were
 from raft_actors.cluster.nodes import TASK, live_nodes, run_on
 from raft_actors.cluster.options import RunningOptions
 from raft_actors.cluster.recorder import stop_recorder
-from raft_actors.connection import (
+from raft_actors.core.types import MemberId
+from raft_actors.errors import DirectoryLocked, PeerFailed, StorageError, UnknownGroup
+from raft_actors.network.actors import (
     ANSWERED_S,
     answer_of,
     answers_of,
@@ -29,10 +31,8 @@ from raft_actors.connection import (
     require_ray,
     wait_for_all,
 )
-from raft_actors.core.types import MemberId
-from raft_actors.errors import DirectoryLocked, PeerFailed, StorageError, UnknownGroup
-from raft_actors.head import note_change
-from raft_actors.names import check_group, faults_name, keeper_name, server_name
+from raft_actors.network.head import note_change
+from raft_actors.network.names import check_group, faults_name, keeper_name, server_name
 from raft_actors.storage.inspection import delete_beside, delete_directory, member_directories, member_path
 
 LOG: Final = logging.getLogger("raft_actors.cluster")

@@ -1,7 +1,7 @@
 """What a log holds: entries and their payloads, the genesis before the first of them, and what a snapshot stands for.
 
 Here:   `Entry`, the three payloads, the configuration as data, `Genesis`, `SnapshotMeta`.
-Never:  which configuration is in force (configuration.py), bytes on a disk (raft_actors/codec.py).
+Never:  which configuration is in force (configuration.py), bytes on a disk (raft_actors/protocol/entries.py).
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class Entry:
     """Reserved in the format for the remaining lease time when the entry is made (docs/adr/0018); 0 for now."""
     head: bytes = field(default=b"", init=False, repr=False, compare=False)
     """The encoded header that precedes the command's data wherever the entry is written. Empty until
-    raft_actors/codec.py encodes or decodes the entry; opaque to the core."""
+    raft_actors/protocol/entries.py encodes or decodes the entry; opaque to the core."""
 
     def keep_head(self, head: bytes) -> None:
         """Cache the header, so that it is encoded only once. Does not affect equality."""

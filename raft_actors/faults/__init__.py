@@ -8,9 +8,9 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Final
 
-from raft_actors.faults.plan import Plan
-from raft_actors.faults.rules import Fate, Message, Node, Part, Rule, Where
-from raft_actors.faults.transit import HeldCall
+from raft_actors.network.fault_plan import Plan
+from raft_actors.network.fault_rules import Fate, Message, Node, Part, Rule, Where
+from raft_actors.network.transit import HeldCall
 
 if TYPE_CHECKING:
     from raft_actors.faults.control import Faults, connect

@@ -14,16 +14,16 @@ from ray.exceptions import RayError
 
 from raft_actors.cluster.lifecycle import group_options, member_rows
 from raft_actors.cluster.nodes import pin_here
-from raft_actors.connection import create_or_find, get, head_timeout, refuse_in_a_fork
 from raft_actors.errors import FaultFailed, FaultsIneffective, FaultsNotEnabled, RaftActorsError
 from raft_actors.faults.injector import RayFaultInjector, injector_actor_options
-from raft_actors.faults.plan import Words
 from raft_actors.faults.process_faults import AGENT_S
-from raft_actors.faults.rules import Node, Rule, Where
-from raft_actors.faults.transit import HeldCall
-from raft_actors.faults.wire import LOOK_S
-from raft_actors.head import note_change
-from raft_actors.names import check_group, faults_name
+from raft_actors.network.actors import create_or_find, get, head_timeout, refuse_in_a_fork
+from raft_actors.network.fault_plan import Words
+from raft_actors.network.fault_rules import Node, Rule, Where
+from raft_actors.network.faulty_wire import LOOK_S
+from raft_actors.network.head import note_change
+from raft_actors.network.names import check_group, faults_name
+from raft_actors.network.transit import HeldCall
 from raft_actors.peer.status import PeerState
 
 Only: TypeAlias = Literal["peer", "server"]
@@ -67,7 +67,7 @@ class Faults(Words[str | None]):
         return fault
 
     def obey(self, *rules: Rule) -> str | None:
-        """Replaces all rules with these (raft_actors.faults.rules). They count as one fault; returns its id."""
+        """Replaces all rules with these (raft_actors.network.fault_rules). They count as one fault; returns its id."""
         fault: str | None = self._ask("obey", rules)
         return fault
 

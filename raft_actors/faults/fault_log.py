@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Final, TypeAlias
 
-from raft_actors.faults.rules import Cut, Message, Part, Rule
-from raft_actors.faults.transit import Report
+from raft_actors.network.fault_rules import Cut, Message, Part, Rule
+from raft_actors.network.transit import Report
 
 CALLS_ENOUGH: Final = 200
 """A rule that touches none of this many messages in its scope is ineffective."""
@@ -175,7 +175,9 @@ class _RuleCounts:
     touched: int = 0
 
     def count(self, since: Mapping[str, int]) -> None:
-        lost_before = takewhile(lambda loss: loss != self.column, ("cut", "dropped"))  # in the order of plan.py
+        lost_before = takewhile(
+            lambda loss: loss != self.column, ("cut", "dropped")
+        )  # in the order of network/fault_plan.py
         self.reached += since["offered"] - sum(since[loss] for loss in lost_before)
         self.touched += since[self.column]
 

@@ -1,10 +1,11 @@
 """A group's fault injector: an actor that holds the plan and distributes it to all processes.
 
-Never:  what a rule does (rules.py, plan.py), how calls travel (wire.py), what is done to processes (process_faults.py).
+Never:  what a rule does (network/fault_rules.py, network/fault_plan.py), how calls travel (network/faulty_wire.py),
+        what is done to processes (process_faults.py).
 
 A rule change returns once all awake processes have applied it, so later messages meet the new rules. A process is awake
 while it keeps polling for orders; otherwise it is dead or paused. A restarted process gets its orders before it sends
-its first message (wire.py). A resumed process gets them late, so `resume` waits for that.
+its first message (network/faulty_wire.py). A resumed process gets them late, so `resume` waits for that.
 """
 
 from __future__ import annotations
@@ -23,15 +24,15 @@ from ray.exceptions import RayError
 
 from raft_actors.client.operation import OperationKind
 from raft_actors.cluster.recorder import count_injector, find_recorder
-from raft_actors.connection import detached, find_actor, normal_priority, with_variables
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, RaftActorsError
 from raft_actors.faults.fault_log import Fault, FaultLog, Totals
-from raft_actors.faults.plan import Plan
 from raft_actors.faults.process_faults import ProcessFaults
-from raft_actors.faults.rules import Isolate, Node, Partition, Rule, place_of
-from raft_actors.faults.transit import HeldCall, Orders, Report
-from raft_actors.names import faults_name, peer_name
+from raft_actors.network.actors import detached, find_actor, normal_priority, with_variables
+from raft_actors.network.fault_plan import Plan
+from raft_actors.network.fault_rules import Isolate, Node, Partition, Rule, place_of
+from raft_actors.network.names import faults_name, peer_name
+from raft_actors.network.transit import HeldCall, Orders, Report
 from raft_actors.peer.effect_runner import METHODS as RPCS
 from raft_actors.process import log_to_stderr, prefer_this_process
 

@@ -18,14 +18,14 @@ import ray
 from ray.exceptions import ActorDiedError, RayError
 
 from raft_actors.cluster.nodes import there
-from raft_actors.connection import find_actor
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, FaultUnanswered, RaftActorsError, TargetGone
 from raft_actors.failures import describe
 from raft_actors.faults.fault_log import Fault, FaultLog
 from raft_actors.faults.node_agent import RayNodeAgent
-from raft_actors.faults.rules import Node, place_of
-from raft_actors.names import peer_name, server_name
+from raft_actors.network.actors import find_actor
+from raft_actors.network.fault_rules import Node, place_of
+from raft_actors.network.names import peer_name, server_name
 
 ASK_S: Final = 3.0
 """Seconds that an actor may take to report its pid and node."""

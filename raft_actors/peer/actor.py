@@ -18,18 +18,14 @@ import psutil
 import ray
 
 from raft_actors._version import __version__
-from raft_actors.application import peer_protocol
-from raft_actors.application.batches import join_batches, raw_batch
-from raft_actors.application.peer_protocol import listener_address
-from raft_actors.application.slices import INLINE_BYTES_MAX, SLICE, SLICE_REQUEST
-from raft_actors.application.snapshot_transfer import GET_TIMEOUT_S, Bytes, share, shared
-from raft_actors.connection import DIRECT, detached
 from raft_actors.core.effects import TransferEnd, TransferEnded
 from raft_actors.core.events import TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import OperationError, PeerFailed
 from raft_actors.failures import Failures
-from raft_actors.faults.wire import subscribe
+from raft_actors.network.actors import DIRECT, detached
+from raft_actors.network.faulty_wire import subscribe
+from raft_actors.network.object_store import GET_TIMEOUT_S, Bytes, share, shared
 from raft_actors.peer.application_listener import ApplicationListener
 from raft_actors.peer.engine import PENDING_CALLS_MAX
 from raft_actors.peer.environment import PeerOptions, Transport
@@ -37,6 +33,10 @@ from raft_actors.peer.peer import Peer
 from raft_actors.peer.status import PeerDescription, PeerEvent, ProcessRow
 from raft_actors.peer.transport import RayTransport
 from raft_actors.process import end_process, give_memory_back, log_to_stderr, niceness, prefer_this_process
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import listener_address
+from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, SLICE_REQUEST
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import FetchedRecorder, RunClock, boot_id
@@ -88,7 +88,8 @@ class RayPeer(Peer):
 
     @ray.method(concurrency_group="snapshots")
     def read_snapshot(self, request: bytes) -> tuple[bytes, Bytes] | None:
-        """Returns a snapshot slice (slices.py) and its bytes or a reference to them; None if the snapshot is gone.
+        """Returns a snapshot slice (protocol/slices.py) and its bytes or a reference to them; None if the snapshot is
+        gone.
 
         Lagging peers and the co-located application call this.
         """
@@ -115,14 +116,14 @@ class RayPeer(Peer):
 
     # -- people -------------------------------------------------------------------------------------------------------
 
-    def start(self, command: bytes) -> peer_protocol.Started | peer_protocol.NotLeader:
+    def start(self, command: bytes) -> application_messages.Started | application_messages.NotLeader:
         """Ruaft's `start`: append one command without a session. The applied entries show whether it commits.
 
         Raises `OperationError`, definite when nothing was appended.
         """
         answer = self.propose(join_batches([raw_batch([bytes(command)])]))
         match answer:
-            case peer_protocol.Started() | peer_protocol.NotLeader():
+            case application_messages.Started() | application_messages.NotLeader():
                 return answer
             case None:
                 raise OperationError(
@@ -131,10 +132,10 @@ class RayPeer(Peer):
             case _:
                 raise OperationError(f"nothing was appended ({type(answer).__name__}); try again later")
 
-    def verify_authority(self) -> peer_protocol.ReadAt | peer_protocol.NotLeader:
+    def verify_authority(self) -> application_messages.ReadAt | application_messages.NotLeader:
         """Ruaft's `verify_authority`: returns the index that a state must reach to serve a read that begins now."""
         match self.read():
-            case peer_protocol.ReadAt() | peer_protocol.NotLeader() as answer:
+            case application_messages.ReadAt() | application_messages.NotLeader() as answer:
                 return answer
             case _:
                 raise OperationError("no majority confirmed in time that this peer leads; ask again")

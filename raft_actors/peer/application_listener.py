@@ -1,6 +1,6 @@
 """The peer's side of the socket to its co-located application (docs/adr/0008).
 
-Never:  the messages (raft_actors/application/peer_protocol.py), their handling (peer.py, runtime.py).
+Never:  the messages (raft_actors/protocol/application_messages.py), their handling (peer.py, runtime.py).
 
 One thread writes at a time. Once the peer runs, that is the apply command daemon, or the owner in its place (turn.py).
 Before that it is the reader thread, the only thread that knows the connection yet. So frames never interleave, and no
@@ -17,16 +17,16 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.ipc_frames import FrameReader, IpcFrame, IpcKind, encode_frame
-from raft_actors.application.packing import Malformed
-from raft_actors.application.peer_protocol import decode_slice
-from raft_actors.application.waits import Waits
 from raft_actors.failures import SUCCESSOR_S, Failures
+from raft_actors.network.pending import Waits
 from raft_actors.peer.environment import ApplyDone
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.runtime import Runtime
 from raft_actors.process import same_user
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import decode_slice
+from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 
 RETRY_S: Final = 0.1
 """Seconds between retries of accept, and of bind while an exiting predecessor still holds the address."""
@@ -40,7 +40,7 @@ LISTENING: Final = "it cannot listen for its server"
 READING: Final = "it cannot read what its server sends"
 
 
-RunningPeer: TypeAlias = Callable[[], Runtime | peer_protocol.NotReady]
+RunningPeer: TypeAlias = Callable[[], Runtime | application_messages.NotReady]
 """Returns the runtime that handles frames, or `NotReady` while the peer is not running; the application retries."""
 
 
@@ -98,7 +98,7 @@ class ApplicationConnection:
         self._retried = retried
         self._socket = connection
         self._running_peer = running_peer
-        self._calls: Waits[peer_protocol.ApplyAnswer] = Waits()
+        self._calls: Waits[application_messages.ApplyAnswer] = Waits()
         self.closed = False
         connection.settimeout(WRITE_TIMEOUT_S)
         self._thread = threading.Thread(target=self._read, name="application link", daemon=True)
@@ -115,24 +115,26 @@ class ApplicationConnection:
             return True
         return bool(poll.poll(0))
 
-    def attached(self, answer: peer_protocol.Attached | peer_protocol.Restore) -> None:
-        self._write(IpcKind.ATTACH_ANSWER, 0, peer_protocol.ATTACH_ANSWER.encode(answer))
+    def attached(self, answer: application_messages.Attached | application_messages.Restore) -> None:
+        self._write(IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(answer))
 
     def apply(self, call: ApplyCall, done: ApplyDone) -> None:
-        payload = peer_protocol.encode_apply(call.epoch, call.first_index, call.entries, call.proposals)
+        payload = application_messages.encode_apply(call.epoch, call.first_index, call.entries, call.proposals)
         self._write(IpcKind.APPLY, self._calls.begin(done), *payload)
 
-    def term_lost(self, news: peer_protocol.TermLost) -> None:
-        self._write(IpcKind.TERM_LOST, 0, peer_protocol.TERM_LOST.encode(news))
+    def term_lost(self, news: application_messages.TermLost) -> None:
+        self._write(IpcKind.TERM_LOST, 0, application_messages.TERM_LOST.encode(news))
 
-    def ask_slice(self, asked: peer_protocol.AskSlice) -> None:
-        self._write(IpcKind.ASK_SLICE, 0, peer_protocol.ASK_SLICE.encode(asked))
+    def ask_slice(self, asked: application_messages.AskSlice) -> None:
+        self._write(IpcKind.ASK_SLICE, 0, application_messages.ASK_SLICE.encode(asked))
 
-    def proposal_refused(self, number: int, refusal: peer_protocol.ProposeRefusal) -> None:
-        self._write(IpcKind.PROPOSE_ANSWER, number, peer_protocol.PROPOSE_ANSWER.encode(refusal))
+    def proposal_refused(self, number: int, refusal: application_messages.ProposeRefusal) -> None:
+        self._write(IpcKind.PROPOSE_ANSWER, number, application_messages.PROPOSE_ANSWER.encode(refusal))
 
-    def read_answered(self, number: int, answer: peer_protocol.ReadAnswer | None) -> None:
-        self._write(IpcKind.READ_ANSWER, number, b"" if answer is None else peer_protocol.READ_ANSWER.encode(answer))
+    def read_answered(self, number: int, answer: application_messages.ReadAnswer | None) -> None:
+        self._write(
+            IpcKind.READ_ANSWER, number, b"" if answer is None else application_messages.READ_ANSWER.encode(answer)
+        )
 
     def close(self) -> None:
         """Shut down the connection; the reader thread notices and fails all pending calls."""
@@ -164,7 +166,7 @@ class ApplicationConnection:
             self.closed = True
             self._socket.close()
             self._calls.end_all()
-            if not isinstance(peer := self._running_peer(), peer_protocol.NotReady):
+            if not isinstance(peer := self._running_peer(), application_messages.NotReady):
                 peer.application_gone(self)
 
     def _receive(self) -> bytes:
@@ -176,17 +178,17 @@ class ApplicationConnection:
 
     def _take(self, frame: IpcFrame) -> None:
         peer = self._running_peer()
-        if isinstance(peer, peer_protocol.NotReady):
+        if isinstance(peer, application_messages.NotReady):
             if frame.kind is IpcKind.ATTACH:
-                self._write(IpcKind.ATTACH_ANSWER, 0, peer_protocol.ATTACH_ANSWER.encode(peer))
+                self._write(IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(peer))
             else:
                 self.close()  # the application is no longer attached, and would wait for an answer for ever
             return
         match frame.kind:
             case IpcKind.ATTACH:
-                peer.application_attaches(peer_protocol.ATTACH.decode(frame.payload), self)
+                peer.application_attaches(application_messages.ATTACH.decode(frame.payload), self)
             case IpcKind.APPLY_ANSWER:
-                self._calls.end(frame.number, peer_protocol.APPLY_ANSWER.decode(frame.payload))
+                self._calls.end(frame.number, application_messages.APPLY_ANSWER.decode(frame.payload))
             case IpcKind.PROPOSE | IpcKind.PROPOSE_URGENTLY:
                 is_urgent = frame.kind is IpcKind.PROPOSE_URGENTLY
                 peer.application_proposes(frame.payload, self, frame.number, is_urgent=is_urgent)
@@ -195,6 +197,6 @@ class ApplicationConnection:
             case IpcKind.SLICE:
                 peer.slice_arrived(frame.number, *decode_slice(frame.payload))
             case IpcKind.SLICE_REFUSED:
-                peer.slice_refused(peer_protocol.SLICE_REFUSED.decode(frame.payload))
+                peer.slice_refused(application_messages.SLICE_REFUSED.decode(frame.payload))
             case _:
                 raise Malformed(f"an application does not send {frame.kind.name}")

@@ -15,11 +15,6 @@ from concurrent.futures import Future, InvalidStateError
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.packing import Malformed
-from raft_actors.application.slices import SLICE, SLICE_REQUEST, SliceRequest
-from raft_actors.application.waits import Waits
-from raft_actors.codec import CodecError
 from raft_actors.core.effects import Answer, Compact, Persist
 from raft_actors.core.entries import Entry, Genesis
 from raft_actors.core.messages import (
@@ -32,7 +27,7 @@ from raft_actors.core.messages import (
     TimeoutNow,
 )
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, RequestId, RpcId
-from raft_actors.envelopes import Join, decode_envelope, encode_envelope, encode_join
+from raft_actors.network.pending import Waits
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import ApplicationLink, Fetched, SliceLost, Transport
 from raft_actors.peer.feed import ApplyCall
@@ -40,6 +35,11 @@ from raft_actors.peer.snapshot_files import FileOrder
 from raft_actors.peer.snapshots import SaveAnswer
 from raft_actors.peer.state_hash import CHAIN_REPORT, ChainReport
 from raft_actors.peer.turn import Inbox, Sleep, WorkQueue
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.entries import CodecError
+from raft_actors.protocol.peer_messages import Join, decode_envelope, encode_envelope, encode_join
+from raft_actors.protocol.slices import SLICE, SLICE_REQUEST, SliceRequest
 
 T = TypeVar("T")
 
@@ -218,7 +218,7 @@ class EffectRunner:
         if link is None:
             return
 
-        def ended(answer: peer_protocol.ApplyAnswer | None) -> None:
+        def ended(answer: application_messages.ApplyAnswer | None) -> None:
             queues.inbox.put_and_work(lambda engine: engine.applied(call.call_id, answer))
 
         if self._story is not None:
@@ -231,7 +231,7 @@ class EffectRunner:
         if link is not None:
             link.close()
 
-    def term_lost(self, news: peer_protocol.TermLost) -> None:
+    def term_lost(self, news: application_messages.TermLost) -> None:
         link = self._queues.application
         if link is not None:
             self._queues.applies.put(lambda: link.term_lost(news))
@@ -252,7 +252,7 @@ class EffectRunner:
         data, transport = CHAIN_REPORT.encode(report), self._transport
         self._queues.calls.put(lambda: transport.call(to, "report_chains", data, lambda _: None))
 
-    def ask_application(self, asked: peer_protocol.AskSlice) -> None:
+    def ask_application(self, asked: application_messages.AskSlice) -> None:
         link = self._queues.application
         if link is not None:
             self._queues.applies.put(lambda: link.ask_slice(asked))
@@ -271,10 +271,10 @@ class EffectRunner:
     def save_ended(self, number: int, answer: SaveAnswer) -> None:
         self._queues.waiting.resolve(number, answer)
 
-    def proposal_ended(self, proposal_id: int, answer: peer_protocol.ProposeAnswer) -> None:
+    def proposal_ended(self, proposal_id: int, answer: application_messages.ProposeAnswer) -> None:
         self._queues.waiting.resolve(proposal_id, answer)
 
-    def read_ended(self, read_id: int, answer: peer_protocol.ReadAnswer) -> None:
+    def read_ended(self, read_id: int, answer: application_messages.ReadAnswer) -> None:
         self._queues.waiting.resolve(read_id, answer)
 
     def answered(self, answer: Answer) -> None:

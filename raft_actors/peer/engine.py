@@ -11,7 +11,6 @@ import random
 from collections import Counter, deque
 from collections.abc import Callable
 
-from raft_actors.application import peer_protocol
 from raft_actors.clock import Clock
 from raft_actors.config import RaftConfig
 from raft_actors.core import effects, events
@@ -30,6 +29,7 @@ from raft_actors.peer.snapshot_files import FileOrderResult
 from raft_actors.peer.snapshots import NotSaved, SnapshotManager
 from raft_actors.peer.state_hash import ChainReport, ChainWatch
 from raft_actors.peer.window import CallWindow, Incarnations, kind_of
+from raft_actors.protocol import application_messages
 
 PENDING_CALLS_MAX = 64
 """Calls that Ray may hold for one target, per kind; also the limit that Ray is given (peer/actor.py)."""
@@ -124,13 +124,13 @@ class PeerEngine:
     def propose(self, proposal_id: int, data: bytes, *, is_urgent: bool = False) -> None:
         """Propose `data` as a log entry. Calls `proposal_ended` before it returns."""
         if self.chains.in_doubt or len(data) > self._config.proposal_bytes_max:
-            self._ports.proposal_ended(proposal_id, peer_protocol.Overloaded())
+            self._ports.proposal_ended(proposal_id, application_messages.Overloaded())
         elif (
             self.state.role is Role.LEADER
             and not is_urgent
             and self.snapshots.behind(self.log_bytes) >= self._config.log_bytes_max
         ):
-            self._ports.proposal_ended(proposal_id, peer_protocol.LogFull())
+            self._ports.proposal_ended(proposal_id, application_messages.LogFull())
         else:
             now_ms = self._clock.now_ms()
             self.handle(events.Proposed(now_ms=now_ms, proposal_id=proposal_id, data=data, is_urgent=is_urgent))
@@ -179,7 +179,7 @@ class PeerEngine:
     def read(self, read_id: int) -> None:
         """Verify authority for a read by the application; refuses while the state chains are in doubt."""
         if self.chains.in_doubt:
-            self._ports.read_ended(read_id, peer_protocol.Overloaded())
+            self._ports.read_ended(read_id, application_messages.Overloaded())
         else:
             self.verify_authority(read_id)
 
@@ -238,7 +238,9 @@ class PeerEngine:
 
     # -- the application ----------------------------------------------------------------------------------------------
 
-    def attach(self, request: peer_protocol.Attach) -> peer_protocol.Attached | peer_protocol.Restore:
+    def attach(
+        self, request: application_messages.Attach
+    ) -> application_messages.Attached | application_messages.Restore:
         """Attach the application under a new epoch.
 
         The application resumes at its applied index; entries follow this answer with the next tick. If the log no
@@ -247,9 +249,9 @@ class PeerEngine:
         self.application_gone()
         known = request.cluster_id == self.genesis.cluster_id
         applied_index = request.applied_index if known else LogIndex(0)
-        snapshot, cluster_id = self.state.snapshot, peer_protocol.ClusterId(self.genesis.cluster_id)
+        snapshot, cluster_id = self.state.snapshot, application_messages.ClusterId(self.genesis.cluster_id)
         if snapshot is not None and (applied_index == 0 or applied_index < self.state.log.base.index):
-            return peer_protocol.Restore(
+            return application_messages.Restore(
                 cluster_id=cluster_id,
                 settings=self.genesis.settings,
                 term=snapshot.last.term,
@@ -261,7 +263,7 @@ class PeerEngine:
             self.chains.computed(request.checkpoints)
         self._ports.note("application", {"attached_at": applied_index})
         self._ports.tick_soon()
-        return peer_protocol.Attached(
+        return application_messages.Attached(
             cluster_id=cluster_id,
             settings=self.genesis.settings,
             first_index=LogIndex(applied_index + 1),
@@ -284,14 +286,14 @@ class PeerEngine:
         else:
             self.dropped["foreign_cluster"] += 1
 
-    def applied(self, call_id: int, answer: peer_protocol.ApplyAnswer | None) -> None:
+    def applied(self, call_id: int, answer: application_messages.ApplyAnswer | None) -> None:
         """Handle the application's answer to an apply call; None means that the call failed."""
         now_ms = self._clock.now_ms()
         if answer is None:
             self.feed.lost(call_id, now_ms)
             return
         news = self.feed.answered(call_id, answer, now_ms)
-        if isinstance(news, peer_protocol.Stopped):
+        if isinstance(news, application_messages.Stopped):
             self._ports.failed(f"the state machine stopped at index {news.index}: {news.why}")
         else:
             self.chains.computed(news)
@@ -313,12 +315,12 @@ class PeerEngine:
             case effects.SendRequest() | effects.SendReply():
                 self._leave(self._outbox.push(effect))
             case effects.ProposalStarted(proposal_id=proposal_id, index=index, term=term):
-                self._ports.proposal_ended(proposal_id, peer_protocol.Started(index=index, term=term))
+                self._ports.proposal_ended(proposal_id, application_messages.Started(index=index, term=term))
             case effects.ProposalRefused(proposal_id=proposal_id, reason=refusal, leader=leader):
                 is_full = refusal is effects.ProposalRefusal.OVERLOADED
                 self._ports.proposal_ended(proposal_id, _refusal(leader, is_full=is_full))
             case effects.ReadConfirmed(read_id=read_id, read_index=read_index):
-                self._ports.read_ended(read_id, peer_protocol.ReadAt(index=read_index))
+                self._ports.read_ended(read_id, application_messages.ReadAt(index=read_index))
             case effects.ReadRefused(read_id=read_id, leader=leader):
                 is_full = leader == self.state.member_id  # we lead, and too many reads wait
                 self._ports.read_ended(read_id, _refusal(leader, is_full=is_full))
@@ -396,5 +398,7 @@ class PeerEngine:
                 self._internal.append(events.RequestFailed(now_ms=self._clock.now_ms(), rpc_id=rpc_id, to=restarted))
 
 
-def _refusal(leader: MemberId | None, *, is_full: bool) -> peer_protocol.NotLeader | peer_protocol.Overloaded:
-    return peer_protocol.Overloaded() if is_full else peer_protocol.NotLeader(leader=leader)
+def _refusal(
+    leader: MemberId | None, *, is_full: bool
+) -> application_messages.NotLeader | application_messages.Overloaded:
+    return application_messages.Overloaded() if is_full else application_messages.NotLeader(leader=leader)

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Protocol, TypeAlias
 
-from raft_actors.application import peer_protocol
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import (
     Answer,
@@ -24,13 +23,14 @@ from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.membership import InvitationPorts
 from raft_actors.peer.snapshots import SnapshotPorts
 from raft_actors.peer.state_hash import ChainPorts
+from raft_actors.protocol import application_messages
 from raft_actors.storage.interface import OpenStorage, Storage
 from raft_actors.storage.wal import FileStorage
 
 Done: TypeAlias = Callable[[bytes | None], None]
 """Called once, in any thread, with the reply's bytes, or None on failure. It must only record the result."""
 
-ApplyDone: TypeAlias = Callable[[peer_protocol.ApplyAnswer | None], None]
+ApplyDone: TypeAlias = Callable[[application_messages.ApplyAnswer | None], None]
 """Called once, in any thread, with the application's answer to an apply call, or None when there is none."""
 
 
@@ -71,22 +71,22 @@ class ApplicationLink(Protocol):
     def has_room(self) -> bool:
         """Whether a small message can be written now without a wait."""
 
-    def attached(self, answer: peer_protocol.Attached | peer_protocol.Restore) -> None:
+    def attached(self, answer: application_messages.Attached | application_messages.Restore) -> None:
         """Answer an attach request, before any other message: accepted, or a snapshot must be restored first."""
 
     def apply(self, call: ApplyCall, done: ApplyDone) -> None:
         """Send committed entries. `done` is called once, with the answer or with None when the link is gone."""
 
-    def term_lost(self, news: peer_protocol.TermLost) -> None:
+    def term_lost(self, news: application_messages.TermLost) -> None:
         """The peer no longer leads, and does not know what becomes of these proposals."""
 
-    def ask_slice(self, asked: peer_protocol.AskSlice) -> None:
+    def ask_slice(self, asked: application_messages.AskSlice) -> None:
         """Ask for the next bytes of the application's state."""
 
-    def proposal_refused(self, number: int, refusal: peer_protocol.ProposeRefusal) -> None:
+    def proposal_refused(self, number: int, refusal: application_messages.ProposeRefusal) -> None:
         """The application's proposal of this number is not in the log."""
 
-    def read_answered(self, number: int, answer: peer_protocol.ReadAnswer | None) -> None:
+    def read_answered(self, number: int, answer: application_messages.ReadAnswer | None) -> None:
         """Send the read index for read `number`; None if it was not confirmed in time."""
 
     def close(self) -> None:
@@ -154,13 +154,13 @@ class Ports(ChainPorts, SnapshotPorts, InvitationPorts, Protocol):
     def cut_application(self) -> None:
         """Disconnect the application; it will attach again under another epoch."""
 
-    def term_lost(self, news: peer_protocol.TermLost) -> None:
+    def term_lost(self, news: application_messages.TermLost) -> None:
         """Tell the application that leadership was lost, after all earlier calls."""
 
-    def proposal_ended(self, proposal_id: int, answer: peer_protocol.ProposeAnswer) -> None:
+    def proposal_ended(self, proposal_id: int, answer: application_messages.ProposeAnswer) -> None:
         """Deliver the answer to the caller that proposed."""
 
-    def read_ended(self, read_id: int, answer: peer_protocol.ReadAnswer) -> None:
+    def read_ended(self, read_id: int, answer: application_messages.ReadAnswer) -> None:
         """Deliver the answer to the caller that reads."""
 
     def answered(self, answer: Answer) -> None:

@@ -11,7 +11,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from raft_actors.application.peer_protocol import (
+from raft_actors.core.entries import Entry
+from raft_actors.core.log import Log
+from raft_actors.core.types import LogIndex
+from raft_actors.protocol.application_messages import (
     Applied,
     ApplyAnswer,
     Checkpoint,
@@ -21,9 +24,6 @@ from raft_actors.application.peer_protocol import (
     TermLost,
     WrongEpoch,
 )
-from raft_actors.core.entries import Entry
-from raft_actors.core.log import Log
-from raft_actors.core.types import LogIndex
 
 CALLS_MAX: Final = 2
 """Most apply calls in flight."""

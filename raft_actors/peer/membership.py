@@ -15,12 +15,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from raft_actors.application.packing import Codec
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.events import AddMember, ChangeRequested, Question, RemovePlace
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.errors import ConfigError
+from raft_actors.protocol.codec import Codec
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,15 +23,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.slices import Slice
-from raft_actors.codec import CodecError, decode_genesis
 from raft_actors.core.effects import Answer
 from raft_actors.core.entries import Genesis
 from raft_actors.core.events import Question
 from raft_actors.core.state import State
 from raft_actors.core.types import Role
-from raft_actors.envelopes import Hello, decode_join, encode_hello
 from raft_actors.errors import (
     DaemonFailed,
     DirectoryLocked,
@@ -46,7 +42,7 @@ from raft_actors.errors import (
     UnsupportedSystem,
 )
 from raft_actors.failures import SUCCESSOR_S, Failures, describe
-from raft_actors.names import shell_command
+from raft_actors.network.names import shell_command
 from raft_actors.peer.disk import Writer, close_storage
 from raft_actors.peer.environment import Environment, PeerOptions
 from raft_actors.peer.membership import Membership, well_formed
@@ -61,6 +57,10 @@ from raft_actors.peer.status import (
     RunningRow,
     status_of_running,
 )
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.entries import CodecError, decode_genesis
+from raft_actors.protocol.peer_messages import Hello, decode_join, encode_hello
+from raft_actors.protocol.slices import Slice
 from raft_actors.storage.interface import Storage
 
 LOCK_RETRY_S: Final = (0.05, 0.3)
@@ -349,7 +349,8 @@ class Peer:
         self._environment.clear_stopped()
         self._environment.end_process("restarted by hand")
 
-    # -- requests of other peers; bytes may come in pieces (connection.py) --------------------------------------------
+    # -- requests of other peers; bytes may come in pieces (network/actors.py)
+    # --------------------------------------------
 
     def receive(self, *data: bytes) -> bytes | None:
         """Handle any Raft request from a peer (core/messages.py `Request`). Returns the encoded reply, or None."""
@@ -373,28 +374,30 @@ class Peer:
 
     # -- people, and the application ----------------------------------------------------------------------------------
 
-    def running(self) -> Runtime | peer_protocol.NotReady:
+    def running(self) -> Runtime | application_messages.NotReady:
         """Returns the runtime that handles the application's messages, or the reason why it must retry."""
         if (runtime := self.runtime) is not None:
             return runtime
         with self._lock:
             has_failed = self._status.state is PeerState.FAILED
-            return peer_protocol.NotReady(why=self._status.why_not_running(), has_failed=has_failed)
+            return application_messages.NotReady(why=self._status.why_not_running(), has_failed=has_failed)
 
-    def propose(self, data: bytes, timeout_ms: int = ASK_TIMEOUT_MS) -> peer_protocol.ProposeAnswer | None:
+    def propose(self, data: bytes, timeout_ms: int = ASK_TIMEOUT_MS) -> application_messages.ProposeAnswer | None:
         runtime = self.runtime
-        return peer_protocol.NotLeader(leader=None) if runtime is None else runtime.propose(data, timeout_ms)
+        return application_messages.NotLeader(leader=None) if runtime is None else runtime.propose(data, timeout_ms)
 
-    def read(self, timeout_ms: int = ASK_TIMEOUT_MS) -> peer_protocol.ReadAnswer | None:
+    def read(self, timeout_ms: int = ASK_TIMEOUT_MS) -> application_messages.ReadAnswer | None:
         runtime = self.runtime
-        return peer_protocol.NotLeader(leader=None) if runtime is None else runtime.read(timeout_ms)
+        return application_messages.NotLeader(leader=None) if runtime is None else runtime.read(timeout_ms)
 
-    def membership(self) -> Membership | peer_protocol.NotLeader | None:
+    def membership(self) -> Membership | application_messages.NotLeader | None:
         """Returns the confirmed leader's view of the members; None if no majority confirmed in time."""
         runtime = self.runtime
-        return peer_protocol.NotLeader(leader=None) if runtime is None else runtime.membership(ASK_TIMEOUT_MS)
+        return application_messages.NotLeader(leader=None) if runtime is None else runtime.membership(ASK_TIMEOUT_MS)
 
-    def ask(self, question: Callable[..., Question], timeout_s: float) -> Answer | peer_protocol.NotLeader | None:
+    def ask(
+        self, question: Callable[..., Question], timeout_s: float
+    ) -> Answer | application_messages.NotLeader | None:
         """Put a question to the leader, such as `partial(TransferRequested, to=directory_id)`.
 
         Returns None on timeout: the request may be done or still running. Raises `ConfigError` if it is malformed.
@@ -402,7 +405,7 @@ class Peer:
         asked = well_formed(question(question_id=0, now_ms=0))
         runtime = self.runtime
         if runtime is None:
-            return peer_protocol.NotLeader(leader=None)
+            return application_messages.NotLeader(leader=None)
         rebuilt = partial(replace, asked)  # no caller-supplied code runs in the owner's turn
         return runtime.ask(rebuilt, int(timeout_s * 1000))
 

@@ -17,11 +17,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Final, TypedDict, TypeVar
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.packing import Malformed
-from raft_actors.application.slices import INLINE_BYTES_MAX, SLICE_REQUEST, Slice
 from raft_actors.clock import MonotonicClock
-from raft_actors.codec import CodecError
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import Answer
 from raft_actors.core.entries import Genesis
@@ -29,7 +25,6 @@ from raft_actors.core.events import HelloReceived, IncarnationEnded, Question, R
 from raft_actors.core.messages import Envelope
 from raft_actors.core.state import State
 from raft_actors.core.types import RequestId, Role
-from raft_actors.envelopes import decode_ended, decode_envelope, decode_hello, encode_envelope
 from raft_actors.errors import DaemonFailed, SnapshotDamaged, StorageFailed
 from raft_actors.peer.disk import Disk
 from raft_actors.peer.effect_runner import OWNER, TICK_S, EffectRunner, Note, Queues, resolve, result
@@ -41,6 +36,11 @@ from raft_actors.peer.snapshots import SaveAnswer
 from raft_actors.peer.state_hash import CHAIN_REPORT
 from raft_actors.peer.turn import Daemon
 from raft_actors.process import StallGauge, freeze_what_lasts
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.entries import CodecError
+from raft_actors.protocol.peer_messages import decode_ended, decode_envelope, decode_hello, encode_envelope
+from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE_REQUEST, Slice
 from raft_actors.storage.interface import Storage
 
 T = TypeVar("T")
@@ -210,24 +210,24 @@ class Runtime:
             self._queues.inbox.put(lambda engine: engine.dropped.update(["malformed"]))
             return None
 
-    def propose(self, data: bytes, timeout_ms: int) -> peer_protocol.ProposeAnswer | None:
+    def propose(self, data: bytes, timeout_ms: int) -> application_messages.ProposeAnswer | None:
         """Propose one entry (Ruaft's `start`). None means an unknown outcome: the owner did not answer in time."""
         proposal_id, future = self._queues.waiting.begin()
         self._queues.inbox.put_and_work(lambda engine: engine.propose(proposal_id, data))
-        answer: peer_protocol.ProposeAnswer | None = self._queues.waiting.wait(proposal_id, future, timeout_ms)
+        answer: application_messages.ProposeAnswer | None = self._queues.waiting.wait(proposal_id, future, timeout_ms)
         return answer
 
-    def read(self, timeout_ms: int) -> peer_protocol.ReadAnswer | None:
+    def read(self, timeout_ms: int) -> application_messages.ReadAnswer | None:
         """Verify authority: returns the read index, a refusal, or None if no majority confirmed in time.
 
         This works even while the state chains are in doubt, because resolving that may take a membership change.
         """
         read_id, future = self._queues.waiting.begin(deadline_ms=self._clock.now_ms() + timeout_ms)
         self._queues.inbox.put_and_work(lambda engine: engine.verify_authority(read_id))
-        answer: peer_protocol.ReadAnswer | None = self._queues.waiting.wait(read_id, future, timeout_ms)
+        answer: application_messages.ReadAnswer | None = self._queues.waiting.wait(read_id, future, timeout_ms)
         return answer
 
-    def application_attaches(self, request: peer_protocol.Attach, link: ApplicationLink) -> None:
+    def application_attaches(self, request: application_messages.Attach, link: ApplicationLink) -> None:
         """Attach the application and close any previous link. `link.attached` follows, then the entries."""
 
         def job(engine: PeerEngine) -> None:
@@ -235,7 +235,7 @@ class Runtime:
             if before is not None and before is not link:
                 before.close()
             answer = engine.attach(request)
-            self._queues.application = link if isinstance(answer, peer_protocol.Attached) else None
+            self._queues.application = link if isinstance(answer, application_messages.Attached) else None
             self._queues.applies.put(lambda: link.attached(answer))
 
         self._queues.inbox.put(job)
@@ -256,9 +256,11 @@ class Runtime:
         future.add_done_callback(lambda ended: self._proposal_ended(link, number, ended.result()))
         self._queues.inbox.put_and_work(lambda engine: engine.propose(proposal_id, data, is_urgent=is_urgent))
 
-    def _proposal_ended(self, link: ApplicationLink, number: int, answer: peer_protocol.ProposeAnswer | None) -> None:
+    def _proposal_ended(
+        self, link: ApplicationLink, number: int, answer: application_messages.ProposeAnswer | None
+    ) -> None:
         """Handle a proposal's outcome. Runs in the owner's turn in the appending step, before the entry commits."""
-        if isinstance(answer, peer_protocol.Started):
+        if isinstance(answer, application_messages.Started):
             if self._queues.application is link:  # else a newer link replaced it, with its own proposal numbers
                 self.engine.feed.appended(answer.index, number)
         elif answer is None:  # this peer stops
@@ -286,7 +288,7 @@ class Runtime:
         """Report that a slice was lost from the object store."""
         self._queues.inbox.put(lambda engine: engine.snapshots.slice_lost(job, engine.now_ms()))
 
-    def slice_refused(self, refused: peer_protocol.SliceRefused) -> None:
+    def slice_refused(self, refused: application_messages.SliceRefused) -> None:
         """Report that the application cannot provide the requested slice."""
         self._queues.inbox.put(lambda engine: engine.snapshots.slice_refused(refused.job, refused.why, engine.now_ms()))
 
@@ -317,17 +319,17 @@ class Runtime:
 
     # -- membership -------------------------------------------------------------------------------------------------
 
-    def membership(self, timeout_ms: int) -> Membership | peer_protocol.NotLeader | None:
+    def membership(self, timeout_ms: int) -> Membership | application_messages.NotLeader | None:
         """Members of the group, if this peer leads and a majority confirms that. None: not confirmed in time."""
         deadline_ms = self._clock.now_ms() + timeout_ms
         answer = self.read(timeout_ms)
-        if not isinstance(answer, peer_protocol.ReadAt):
-            return answer if isinstance(answer, peer_protocol.NotLeader) else None
+        if not isinstance(answer, application_messages.ReadAt):
+            return answer if isinstance(answer, application_messages.NotLeader) else None
         found = self.look(
-            lambda engine: membership_of(engine.state, engine.now_ms()) or peer_protocol.NotLeader(leader=None),
+            lambda engine: membership_of(engine.state, engine.now_ms()) or application_messages.NotLeader(leader=None),
             deadline_ms - self._clock.now_ms(),
         )
-        return found if isinstance(found, Membership | peer_protocol.NotLeader) else None
+        return found if isinstance(found, Membership | application_messages.NotLeader) else None
 
     def ask(self, question: Callable[..., Question], timeout_ms: int) -> Answer | None:
         """Returns the core's answer to another process's question, or None on timeout; the request continues."""

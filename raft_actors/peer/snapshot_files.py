@@ -16,12 +16,12 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, TypeAlias
 
-from raft_actors.application.packing import Malformed
-from raft_actors.application.slices import Slice, SliceRequest, StateSlicer, checked
-from raft_actors.codec import CHUNK_BYTES_MAX
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex
 from raft_actors.errors import SnapshotFailed, SnapshotGone
+from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.entries import CHUNK_BYTES_MAX
+from raft_actors.protocol.slices import Slice, SliceRequest, StateSlicer, checked
 from raft_actors.storage.interface import SnapshotSink, SnapshotSource, Storage
 
 

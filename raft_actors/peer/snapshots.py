@@ -29,8 +29,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Protocol, TypeAlias
 
-from raft_actors.application.peer_protocol import AskSlice, Provenance
-from raft_actors.application.slices import Slice, SliceRequest, SliceTransferMode
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import FetchSnapshot
 from raft_actors.core.entries import SnapshotMeta
@@ -45,6 +43,8 @@ from raft_actors.peer.snapshot_files import (
     NameSnapshot,
     StoreSlice,
 )
+from raft_actors.protocol.application_messages import AskSlice, Provenance
+from raft_actors.protocol.slices import Slice, SliceRequest, SliceTransferMode
 
 RETRY_MS: Final = (1_000, 60_000)
 """First and longest wait after a snapshot that failed."""

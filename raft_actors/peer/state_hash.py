@@ -17,12 +17,12 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final, Protocol, TypeVar
 
-from raft_actors.application.packing import Codec
-from raft_actors.application.peer_protocol import Checkpoint, ClusterId, Provenance
 from raft_actors.core.configuration import majority
 from raft_actors.core.effects import RoleChanged
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Role
+from raft_actors.protocol.application_messages import Checkpoint, ClusterId, Provenance
+from raft_actors.protocol.codec import Codec
 
 T = TypeVar("T")
 

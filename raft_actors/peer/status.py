@@ -17,15 +17,15 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final, TypedDict
 
-from raft_actors.application.packing import TEXT_CHARS_MAX
-from raft_actors.codec import encode_configuration, encode_genesis
 from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, Incarnation, MemberId
-from raft_actors.envelopes import Join
 from raft_actors.failures import Failures
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.runtime import Gauges, Runtime
+from raft_actors.protocol.codec import TEXT_CHARS_MAX
+from raft_actors.protocol.entries import encode_configuration, encode_genesis
+from raft_actors.protocol.peer_messages import Join
 from raft_actors.recording.recorder import boot_id
 from raft_actors.storage.records import Identity
 from raft_actors.storage.snapshots import SnapshotHeader, encode_header

@@ -1,6 +1,6 @@
 """Other peers as Ray actor handles. A lost reply is a normal outcome.
 
-Never:  deadlines and slots (window.py), when names are looked up (lookups.py), what the bytes mean.
+Never:  deadlines and slots (window.py), when names are looked up (network/lookups.py), what the bytes mean.
 
 Ray completes calls in one thread of its own, where our callbacks only put into a queue.
 """
@@ -15,13 +15,13 @@ from typing import Any, Final
 
 from ray.exceptions import ActorDiedError, RayError
 
-from raft_actors.connection import Wire, call_with_bytes, find_actor
 from raft_actors.core.types import MemberId
-from raft_actors.envelopes import headline
 from raft_actors.failures import Failures
-from raft_actors.lookups import Lookups
-from raft_actors.names import peer_name
+from raft_actors.network.actors import Wire, call_with_bytes, find_actor
+from raft_actors.network.lookups import Lookups
+from raft_actors.network.names import peer_name
 from raft_actors.peer.environment import Done, Fetched, SliceLost
+from raft_actors.protocol.peer_messages import headline
 from raft_actors.recording.calls import CallRecords
 
 _RAFTS_OWN: Final = frozenset({"append_entries", "request_vote", "install_snapshot"})

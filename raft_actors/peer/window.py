@@ -1,6 +1,7 @@
 """The open calls of a peer: which slots they take, which are overdue, and to which process they went.
 
-Never:  how many may be open (slots.py), what is sent and when it is tried again (core), the calls (transport.py).
+Never:  how many may be open (network/slots.py), what is sent and when it is tried again (core), the calls
+        (transport.py).
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Final
 from raft_actors.core.events import Event, HelloReceived, ReplyReceived, RequestReceived
 from raft_actors.core.messages import AppendEntries, InstallSnapshot, Message
 from raft_actors.core.types import DirectoryId, MemberId, RpcId
-from raft_actors.slots import Slots
+from raft_actors.network.slots import Slots
 
 PROBE_INTERVAL_MS: Final = 1000
 """How often one more call is tried while all open ones are overdue and none ends."""

@@ -30,11 +30,11 @@ from struct import error as StructError
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from raft_actors.codec import CodecError, decode_entry, decode_genesis, encode_genesis, entry_parts
 from raft_actors.core.effects import Append, HardState, Reset, Truncate
 from raft_actors.core.entries import Entry, Genesis
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import ForeignDirectory, LogDamaged, NewerFormat, OlderFormat, RaftActorsError
+from raft_actors.protocol.entries import CodecError, decode_entry, decode_genesis, encode_genesis, entry_parts
 from raft_actors.storage.log_state import ImpossibleRecord, LogRecord
 
 FORMAT_VERSION: Final = 2

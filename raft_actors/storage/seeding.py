@@ -25,11 +25,11 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from raft_actors.codec import CHUNK_BYTES_MAX, successor_cluster_id
 from raft_actors.core.effects import Append, HardState, Reset
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Noop, SnapshotMeta
 from raft_actors.core.types import GENESIS_ID, VACANT, DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import CannotRecover, StorageError
+from raft_actors.protocol.entries import CHUNK_BYTES_MAX, successor_cluster_id
 from raft_actors.storage.files import Files, closed_after
 from raft_actors.storage.inspection import FOUNDING_SUFFIX, peek_identity, set_aside
 from raft_actors.storage.interface import Recovered, SnapshotSink

@@ -24,7 +24,10 @@ from struct import Struct
 from struct import error as StructError
 from typing import Final, NoReturn
 
-from raft_actors.codec import (
+from raft_actors.core.entries import Genesis, SnapshotMeta
+from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
+from raft_actors.errors import RaftActorsError, SnapshotDamaged, SnapshotFailed, SnapshotGone, StorageFailed
+from raft_actors.protocol.entries import (
     CHUNK_BYTES_MAX,
     CodecError,
     decode_configuration,
@@ -32,9 +35,6 @@ from raft_actors.codec import (
     encode_configuration,
     encode_genesis,
 )
-from raft_actors.core.entries import Genesis, SnapshotMeta
-from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
-from raft_actors.errors import RaftActorsError, SnapshotDamaged, SnapshotFailed, SnapshotGone, StorageFailed
 from raft_actors.storage.directory import SNAPSHOT_SUFFIX, UNFINISHED_SUFFIX, DataDirectory
 from raft_actors.storage.files import CREATE_NEW, READ, Files, read_all, write_all
 from raft_actors.storage.log_state import ImpossibleRecord

@@ -1,4 +1,4 @@
-"""The silence around a change of leader, as analysis/outages.py defines it. Times are in ms."""
+"""The silence around a change of leader, as analysis/stats/outages.py defines it. Times are in ms."""
 
 from __future__ import annotations
 

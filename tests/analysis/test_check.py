@@ -14,9 +14,11 @@ from click.testing import CliRunner, Result
 
 from raft_actors import analysis
 from raft_actors.analysis import __main__ as command_line
-from raft_actors.analysis import check, history, linearizability
-from raft_actors.analysis.history import Call
-from raft_actors.analysis.linearizability import Judgement, Spent, Verdict
+from raft_actors.analysis.checker import history
+from raft_actors.analysis.checker import search as linearizability
+from raft_actors.analysis.checker import verdict as check
+from raft_actors.analysis.checker.history import Call
+from raft_actors.analysis.checker.search import Judgement, Spent, Verdict
 from raft_actors.recording.schema import OPS, Fingerprint, Row
 from raft_actors.recording.writer import RunFacts, RunWriter
 

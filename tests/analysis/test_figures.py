@@ -23,10 +23,11 @@ from matplotlib.lines import Line2D
 from matplotlib.text import Annotation, Text
 
 from raft_actors import analysis
-from raft_actors.analysis import figures, wording
-from raft_actors.analysis.report import PAGE
-from raft_actors.analysis.roles import spans_of
+from raft_actors.analysis import wording
+from raft_actors.analysis.plots import figures
+from raft_actors.analysis.plots.report import PAGE
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.roles import spans_of
 from raft_actors.recording.schema import FRAMES
 
 MS = 1_000_000

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors.analysis.history import (
+from raft_actors.analysis.checker.history import (
     UNSEEN,
     Deleted,
     Found,
@@ -17,7 +17,7 @@ from raft_actors.analysis.history import (
     calls_of,
     unnamed_writes,
 )
-from raft_actors.analysis.linearizability import Judgement
+from raft_actors.analysis.checker.search import Judgement
 from raft_actors.recording.schema import Fingerprint
 from tests.analysis.test_key_model import NOT_DONE, OK, UNKNOWN, judgement
 

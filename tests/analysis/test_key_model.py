@@ -20,14 +20,25 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.analysis import linearizability
-from raft_actors.analysis.history import UNSEEN, Call, Deleted, Found, Mismatch, Op, Outcome, Result, Written, WrongType
-from raft_actors.analysis.key_model import UNHEARD, KeyModel
-from raft_actors.analysis.linearizability import Judgement, judge
+from raft_actors.analysis.checker import search
+from raft_actors.analysis.checker.history import (
+    UNSEEN,
+    Call,
+    Deleted,
+    Found,
+    Mismatch,
+    Op,
+    Outcome,
+    Result,
+    Written,
+    WrongType,
+)
+from raft_actors.analysis.checker.model import UNHEARD, KeyModel
+from raft_actors.analysis.checker.search import Judgement, judge
 
 History: TypeAlias = list[Call]
 OK, UNKNOWN, NOT_DONE = Outcome.OK, Outcome.UNKNOWN, Outcome.NOT_DONE
-_ranks, _relevant, _number_of = linearizability._ranks, linearizability._relevant, KeyModel._number_of
+_ranks, _relevant, _number_of = search._ranks, search._relevant, KeyModel._number_of
 
 
 # -- calls -------------------------------------------------------------------------------------------------------------
@@ -301,5 +312,5 @@ class TestAgainstTheOracle:
     @pytest.mark.parametrize("why", FAULTS)
     def test_a_judge_with_a_fault_differs_from_the_oracle(self, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
         place, fault = FAULTS[why]
-        monkeypatch.setattr(f"raft_actors.analysis.linearizability.{place}", fault)
+        monkeypatch.setattr(f"raft_actors.analysis.checker.search.{place}", fault)
         assert any(judge_and_oracle_differ(any_history(random.Random(seed))) for seed in range(FAULTY_COUNT))

@@ -13,7 +13,7 @@ from typing import Final
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft_actors.analysis.history import Call, Op, Outcome, lanes, occupied_until
+from raft_actors.analysis.checker.history import Call, Op, Outcome, lanes, occupied_until
 from tests.analysis.test_key_model import NOT_DONE, OK, UNKNOWN, put
 
 FOR_EVER: Final = 10**9

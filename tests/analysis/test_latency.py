@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raft_actors.analysis import frame_from_rows, phases, rate, summary
-from raft_actors.analysis.metrics import quantiles_by
+from raft_actors.analysis.stats.summary import quantiles_by
 
 MS = 1_000_000
 

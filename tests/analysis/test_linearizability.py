@@ -16,8 +16,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.analysis.history import UNSEEN, Call, Deleted, Mismatch, Op, WrongType
-from raft_actors.analysis.linearizability import Judgement, judge
+from raft_actors.analysis.checker.history import UNSEEN, Call, Deleted, Mismatch, Op, WrongType
+from raft_actors.analysis.checker.search import Judgement, judge
 from tests.analysis.test_key_model import (
     NOT_DONE,
     OK,

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from raft_actors.analysis import frame_from_rows
-from raft_actors.analysis.history import calls_of
-from raft_actors.analysis.linearizability import Judgement
-from raft_actors.analysis.plain_order import plain_calls
-from raft_actors.analysis.write_order import judge_by_version
+from raft_actors.analysis.checker.by_version import judge_by_version
+from raft_actors.analysis.checker.by_version_fast import plain_calls
+from raft_actors.analysis.checker.history import calls_of
+from raft_actors.analysis.checker.search import Judgement
 from raft_actors.recording.schema import Fingerprint, Row
 
 

@@ -16,8 +16,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft_actors.analysis.history import UNSEEN, Call, Deleted, Mismatch, Op, Outcome, WrongType
-from raft_actors.analysis.porcupine import write_porcupine
+from raft_actors.analysis.checker.history import UNSEEN, Call, Deleted, Mismatch, Op, Outcome, WrongType
+from raft_actors.analysis.checker.porcupine import write_porcupine
 from raft_actors.recording.schema import Fingerprint
 from tests.analysis.test_key_model import NOT_DONE, UNKNOWN, append, call, delete, get, put
 from tests.analysis.test_lanes import any_call

@@ -16,10 +16,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.analysis.explained import VALUE_SHOWN, asked, short_value, told, why
-from raft_actors.analysis.history import UNSEEN, Call, Deleted, Mismatch, WrongType
-from raft_actors.analysis.linearizability import Judgement, Verdict, judge
-from raft_actors.analysis.timeline import MOMENT_GAP, Bar, Layout, layout, save_timeline, timeline, unit_of
+from raft_actors.analysis.checker.explain import VALUE_SHOWN, asked, short_value, told, why
+from raft_actors.analysis.checker.history import UNSEEN, Call, Deleted, Mismatch, WrongType
+from raft_actors.analysis.checker.search import Judgement, Verdict, judge
+from raft_actors.analysis.plots.violation import MOMENT_GAP, Bar, Layout, layout, save_timeline, timeline, unit_of
 from tests.analysis.test_key_model import NOT_DONE, any_history, append, delete, get, history, put
 from tests.analysis.test_lanes import any_call
 from tests.analysis.test_linearizability import A1, TWINS, many

@@ -15,9 +15,9 @@ from typing import Any, Final, TypeAlias
 
 import pytest
 
-from raft_actors.analysis.history import UNSEEN, Call, Deleted, Found, Mismatch, Op, Written, WrongType
-from raft_actors.analysis.linearizability import Judgement
-from raft_actors.analysis.write_order import OrderVerdict, judge_by_version
+from raft_actors.analysis.checker.by_version import OrderVerdict, judge_by_version
+from raft_actors.analysis.checker.history import UNSEEN, Call, Deleted, Found, Mismatch, Op, Written, WrongType
+from raft_actors.analysis.checker.search import Judgement
 from tests.analysis import test_linearizability
 from tests.analysis.test_key_model import (
     NOT_DONE,

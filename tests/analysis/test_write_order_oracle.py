@@ -19,9 +19,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.analysis import answers_index, write_order
-from raft_actors.analysis.history import Call, Deleted, Found, Mismatch, Op, Written
-from raft_actors.analysis.linearizability import Judgement
+from raft_actors.analysis.checker import by_version as write_order
+from raft_actors.analysis.checker import index
+from raft_actors.analysis.checker.history import Call, Deleted, Found, Mismatch, Op, Written
+from raft_actors.analysis.checker.search import Judgement
 from tests.analysis.test_key_model import (
     NOT_DONE,
     OK,
@@ -202,45 +203,43 @@ def text(calls: History) -> str:
     return "\n".join(f"{call.op_id}: {call}" for call in sorted(calls, key=lambda call: call.invoked))
 
 
-_take, _place = answers_index.AnswersIndex.take, write_order._Order._place
+_take, _place = index.AnswersIndex.take, write_order._Order._place
 
 
-def _ends_early(facts: answers_index.AnswersIndex, call: Call) -> None:
+def _ends_early(facts: index.AnswersIndex, call: Call) -> None:
     returned = call.returned
     _take(facts, call if returned is None or returned == call.invoked else replace(call, returned=returned - 1))
 
 
-def _never_hidden(
-    order: object, is_append: bool, key: answers_index.KeyAnswers, fault: str, *shown: Call | None
-) -> None:
-    raise answers_index.NoOrder(fault, *shown)
+def _never_hidden(order: object, is_append: bool, key: index.KeyAnswers, fault: str, *shown: Call | None) -> None:
+    raise index.NoOrder(fault, *shown)
 
 
-def _only_before_the_first(facts: answers_index.AnswersIndex) -> None:
+def _only_before_the_first(facts: index.AnswersIndex) -> None:
     for key in facts.keys.values():
-        key.missing_intervals = [(0, key.numbers[0] if key.numbers else answers_index.NEVER)]
+        key.missing_intervals = [(0, key.numbers[0] if key.numbers else index.NEVER)]
 
 
 FAULTS: Final[dict[str, tuple[str, Callable[..., object]]]] = {
     "reads have no floor": (
-        "write_order._Order._place",
+        "by_version._Order._place",
         lambda order, operation, floor, holder: _place(order, operation, 0, holder),
     ),
-    "a call ends before one that begins at that moment": ("answers_index.AnswersIndex.take", _ends_early),
-    "removals explain nothing": ("write_order.find_missing_intervals", _only_before_the_first),
-    "numbers inside a put_many": ("write_order._Order._check_ranges", lambda order: None),
-    "a commit depends on nothing": ("write_order._Order._check_reads", lambda order, operation, lowest: None),
-    "values are not looked at": ("write_order._Order._check_values", lambda order, key: None),
-    "an append replaces": ("write_order._Order._joined", lambda order, key, before, append: append.value),
-    "nothing is hidden behind an append": ("write_order._Order._unless_hidden", _never_hidden),
-    "conditions are not looked at": ("write_order._Order._check_conditions", lambda order: None),
-    "anybody may have written it": ("write_order.match_puts", lambda facts, key: None),
+    "a call ends before one that begins at that moment": ("index.AnswersIndex.take", _ends_early),
+    "removals explain nothing": ("by_version.find_missing_intervals", _only_before_the_first),
+    "numbers inside a put_many": ("by_version._Order._check_ranges", lambda order: None),
+    "a commit depends on nothing": ("by_version._Order._check_reads", lambda order, operation, lowest: None),
+    "values are not looked at": ("by_version._Order._check_values", lambda order, key: None),
+    "an append replaces": ("by_version._Order._joined", lambda order, key, before, append: append.value),
+    "nothing is hidden behind an append": ("by_version._Order._unless_hidden", _never_hidden),
+    "conditions are not looked at": ("by_version._Order._check_conditions", lambda order: None),
+    "anybody may have written it": ("by_version.match_puts", lambda facts, key: None),
     "parts that nobody saw did not happen": (
-        "answers_index._number_unseen_parts",
+        "index._number_unseen_parts",
         lambda facts, happened: None,
     ),
-    "all values are one": ("write_order.fits", lambda one, other: True),
-    "puts of unknown outcome write any value": ("answers_index.class_of", lambda value: None),
+    "all values are one": ("by_version.fits", lambda one, other: True),
+    "puts of unknown outcome write any value": ("index.class_of", lambda value: None),
 }
 
 
@@ -302,6 +301,6 @@ class TestAgainstTheOracle:
     @pytest.mark.parametrize("why", FAULTS)
     def test_a_judge_with_a_fault_differs(self, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
         place, fault = FAULTS[why]
-        monkeypatch.setattr(f"raft_actors.analysis.{place}", fault)
+        monkeypatch.setattr(f"raft_actors.analysis.checker.{place}", fault)
         runs = (any_run(random.Random(seed)) for seed in range(20 * RANDOM_COUNT))
         assert any(differs(calls, has_an_order) for calls in runs)

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from raft_actors.errors import NoQuorum, Timeout
-from raft_actors.kv.app.input_files import FileLayout, InputFile, InputItem
-from raft_actors.kv.app.load import BATCH_BYTES_MAX, BATCH_COUNT_MAX, OPEN_MAX, LoadStopped, put_all
 from raft_actors.kv.backup import QueueName
+from raft_actors.kv.cli.input_files import FileLayout, InputFile, InputItem
+from raft_actors.kv.cli.load import BATCH_BYTES_MAX, BATCH_COUNT_MAX, OPEN_MAX, LoadStopped, put_all
 from raft_actors.kv.errors import BatchTooLarge, Full, KeyTooLarge, KVError
 
 

@@ -9,8 +9,8 @@ import pytest
 from ray._raylet import AuthenticationMode  # type: ignore[attr-defined] # it is there; its stub leaves it out
 
 from raft_actors.cluster.nodes import RayNode
-from raft_actors.kv.app import ray_connection
-from raft_actors.kv.app.doctor import (
+from raft_actors.kv.cli import ray_connection
+from raft_actors.kv.cli.doctor import (
     FSYNC_COUNT,
     Findings,
     fsync_ms,

@@ -17,9 +17,9 @@ from click.testing import CliRunner, Result
 
 from raft_actors import kv
 from raft_actors.analysis.__main__ import main as raft_analysis
-from raft_actors.kv.app import top
-from raft_actors.kv.app.cli import cli, losses
-from raft_actors.kv.app.options import Common, command_options
+from raft_actors.kv.cli import top
+from raft_actors.kv.cli.main import cli, losses
+from raft_actors.kv.cli.options import Common, command_options
 from tests.architecture.sources import ROOT
 
 COMMANDS = {
@@ -237,7 +237,7 @@ class TestWithoutExtras:
         return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
 
     def test_the_command_line_works_without_rich_and_pandas(self) -> None:
-        done = self.run("raft_actors.kv.app.cli", "--help", without="rich pandas pyarrow matplotlib")
+        done = self.run("raft_actors.kv.cli.main", "--help", without="rich pandas pyarrow matplotlib")
         assert (done.returncode, done.stderr) == (0, "")
         assert "restart-member" in done.stdout
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml  # type: ignore[import-untyped]
 
-from raft_actors.kv.app.render import cell, document_text, pages_text, plain, rows_text, value_text
+from raft_actors.kv.cli.render import cell, document_text, pages_text, plain, rows_text, value_text
 
 
 class TestValues:

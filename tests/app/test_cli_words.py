@@ -12,13 +12,13 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raft_actors import kv
-from raft_actors.kv.app.cli import cli
-from raft_actors.kv.app.options import Common
-from raft_actors.kv.encoded import pack
-from raft_actors.kv.lease_commands import PLACES_MAX, encode_enter
-from raft_actors.kv.requests import Requests
-from raft_actors.kv.results import Contender
-from raft_actors.kv.values import decode
+from raft_actors.kv.cli.main import cli
+from raft_actors.kv.cli.options import Common
+from raft_actors.kv.protocol.encoded import pack
+from raft_actors.kv.protocol.leases import PLACES_MAX, encode_enter
+from raft_actors.kv.protocol.requests import Requests
+from raft_actors.kv.protocol.results import Contender
+from raft_actors.kv.protocol.values import decode
 from tests.kv.store import Store, to_encoded
 
 

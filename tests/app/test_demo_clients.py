@@ -9,15 +9,15 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.analysis.history import UNSEEN, Found, Op, Outcome, Written
+from raft_actors.analysis.checker.history import UNSEEN, Found, Op, Outcome, Written
 from raft_actors.client import shared_client
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv.app.demo import show_verdict
-from raft_actors.kv.app.demo_jobs import JOB_COUNT, JobsOutcome
-from raft_actors.kv.app.demo_setup import DemoClient, faults_of, load
+from raft_actors.kv.cli.demo import show_verdict
+from raft_actors.kv.cli.demo_jobs import JOB_COUNT, JobsOutcome
+from raft_actors.kv.cli.demo_setup import DemoClient, faults_of, load
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Limits
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.server.machine import KVMachine
 from tests.client.world import FakeGroup, FakeServers
 
 WORDS = {f"a.py:{number}": number for number in range(2100)}

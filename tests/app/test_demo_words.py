@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.kv.app.demo_setup import library_words
+from raft_actors.kv.cli.demo_setup import library_words
 
 
 @pytest.fixture

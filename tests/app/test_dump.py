@@ -11,12 +11,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raft_actors.application.host import STATE_FORMAT
-from raft_actors.application.packing import pack_fields
-from raft_actors.kv.app.cli import cli
-from raft_actors.kv.app.input_files import BadLine, FileLayout, InputFile, dump_lines
 from raft_actors.kv.backup import QueueName, SavedStore
+from raft_actors.kv.cli.input_files import BadLine, FileLayout, InputFile, dump_lines
+from raft_actors.kv.cli.main import cli
 from raft_actors.kv.config import encode_settings
-from raft_actors.kv.queue_commands import encode_claim, encode_enqueue
+from raft_actors.kv.protocol.queues import encode_claim, encode_enqueue
+from raft_actors.protocol.codec import pack_fields
 from raft_actors.storage.backups import BackupReader
 from tests.kv.store import Store, to_encoded
 from tests.kv.test_backup import LIMITS, saved, settings_of

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-import raft_actors.kv.app.input_files
-from raft_actors.kv.app.input_files import BadLine, FileLayout, FormatUnknown, InputFile
+import raft_actors.kv.cli.input_files
+from raft_actors.kv.cli.input_files import BadLine, FileLayout, FormatUnknown, InputFile
 
 
 def read(text: str | bytes, input_format: str | None, **said: Any) -> InputFile:
@@ -78,7 +78,7 @@ class TestFormats:
         assert str(bad.value).startswith(f"in:{line}: ")
 
     def test_a_line_without_end_is_not_read_into_memory(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(raft_actors.kv.app.input_files, "LINE_BYTES_MAX", 1000)
+        monkeypatch.setattr(raft_actors.kv.cli.input_files, "LINE_BYTES_MAX", 1000)
 
         class Endless(io.RawIOBase):
             def readline(self, size: int | None = -1, /) -> bytes:

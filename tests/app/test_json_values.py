@@ -12,9 +12,9 @@ import yaml  # type: ignore[import-untyped]
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft_actors.kv.app.render import document_text, json_text, noted, read_json
-from raft_actors.kv.encoded import Encoded, ValueKind
-from raft_actors.kv.values import INT64_MAX, INT64_MIN, decode
+from raft_actors.kv.cli.render import document_text, json_text, noted, read_json
+from raft_actors.kv.protocol.encoded import Encoded, ValueKind
+from raft_actors.kv.protocol.values import INT64_MAX, INT64_MIN, decode
 from tests.kv.store import to_encoded
 
 TEXTS = st.text(st.characters(codec="utf-8")) | st.sampled_from(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raft_actors import kv
 from raft_actors.cluster.group import MemberStatus
-from raft_actors.kv.app.demo_setup import Killed
+from raft_actors.kv.cli.demo_setup import Killed
 
 
 def led_by(leader: int, *, term: int, role: str = "leader") -> kv.Status:

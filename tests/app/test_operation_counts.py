@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raft_actors.analysis.history import Call, Op, Outcome
-from raft_actors.kv.app.demo import operations
+from raft_actors.analysis.checker.history import Call, Op, Outcome
+from raft_actors.kv.cli.demo import operations
 
 
 def put(outcome: Outcome, begin_s: int, took_ms: int) -> Call:

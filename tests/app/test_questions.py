@@ -11,12 +11,12 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from raft_actors.questions import NO, No, Question, Questions, telling
+from raft_actors.exit_codes import NO, No, Question, Questions, telling
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = """
 import sys, click
-from raft_actors.questions import Question, Questions, telling
+from raft_actors.exit_codes import Question, Questions, telling
 @click.group(cls=Questions)
 def program(): pass
 @program.command(cls=Question)

@@ -15,8 +15,8 @@ import pytest
 from ray._raylet import AuthenticationMode  # type: ignore[attr-defined] # it is there; its stub leaves it out
 from ray.exceptions import AuthenticationError, RaySystemError
 
-from raft_actors.kv.app import ray_connection
-from raft_actors.kv.app.ray_connection import FRAME_HEADER_BYTES, NoRay, connect_to_ray, token_source
+from raft_actors.kv.cli import ray_connection
+from raft_actors.kv.cli.ray_connection import FRAME_HEADER_BYTES, NoRay, connect_to_ray, token_source
 
 GREETING = bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 NO_HTTP2 = b"SSH-2.0-OpenSSH_9.2\r\n"

@@ -9,7 +9,7 @@ from rich.console import Console
 
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.core.types import MemberId
-from raft_actors.kv.app.top import STATE_FROM, Look, _screen, headline, members, quantile
+from raft_actors.kv.cli.top import STATE_FROM, Look, _screen, headline, members, quantile
 from raft_actors.process import BOUNDS_S, RequestTimes
 
 
@@ -64,7 +64,7 @@ def test_a_process_that_is_a_new_one_has_no_rates_yet() -> None:
 
 def test_a_voter_without_actors_is_counted_as_down(monkeypatch: pytest.MonkeyPatch) -> None:
     rows = [answers(member, RequestTimes(), voters=[0, 1, 2]) for member in (0, 2)]
-    monkeypatch.setattr("raft_actors.kv.app.top.member_rows", lambda _: rows)
+    monkeypatch.setattr("raft_actors.kv.cli.top.member_rows", lambda _: rows)
     now = Look.at("prod")
     before = Look(now.at_s - 1, now.rows)
     assert headline(before, now)["running"] == "2/3"

@@ -6,7 +6,20 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
-from raft_actors.application.batches import (
+from raft_actors.application.host import ApplicationHost
+from raft_actors.application.machine import BatchMachine, StateMachine
+from raft_actors.application.proposals import Proposal
+from raft_actors.application.sessions import Sessions
+from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
+from raft_actors.core.entries import Command, Entry, Noop, Payload
+from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.protocol.application_messages import (
+    Applied,
+    Apply,
+    Epoch,
+    encode_apply,
+)
+from raft_actors.protocol.batches import (
     Batch,
     ClientId,
     Computed,
@@ -15,21 +28,8 @@ from raft_actors.application.batches import (
     raw_batch,
     split_batches,
 )
-from raft_actors.application.client_protocol import Answer, Attempt, Done, QueryAnswer, QueryDone
-from raft_actors.application.host import ApplicationHost
-from raft_actors.application.machine import BatchMachine, StateMachine
-from raft_actors.application.packing import join_pieces
-from raft_actors.application.peer_protocol import (
-    Applied,
-    Apply,
-    Epoch,
-    encode_apply,
-)
-from raft_actors.application.proposals import Proposal
-from raft_actors.application.sessions import Sessions
-from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
-from raft_actors.core.entries import Command, Entry, Noop, Payload
-from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.protocol.client_messages import Answer, Attempt, Done, QueryAnswer, QueryDone
+from raft_actors.protocol.codec import join_pieces
 
 EPOCH = Epoch(b"epoch-0123456789")
 OTHER_EPOCH = Epoch(b"epoch-9876543210")

@@ -10,11 +10,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from types import TracebackType
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.ipc_frames import FrameReader, IpcFrame, IpcKind, encode_frame
-from raft_actors.application.peer_protocol import Attach, Attached, ClusterId
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.core.types import DirectoryId, LogIndex
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Attach, Attached, ClusterId
+from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 from tests.application.builders import encoded
 
 LONG_S = 20.0
@@ -66,20 +66,20 @@ class Connection:
         return frame
 
     async def take_attach(self) -> Attach:
-        return peer_protocol.ATTACH.decode((await self.take(IpcKind.ATTACH)).payload)
+        return application_messages.ATTACH.decode((await self.take(IpcKind.ATTACH)).payload)
 
-    async def answer_attach(self, answer: peer_protocol.AttachAnswer) -> Attach:
+    async def answer_attach(self, answer: application_messages.AttachAnswer) -> Attach:
         """Take an attach and answer it."""
         request = await self.take_attach()
-        await self.send((IpcKind.ATTACH_ANSWER, 0, peer_protocol.ATTACH_ANSWER.encode(answer)))
+        await self.send((IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(answer)))
         return request
 
-    async def apply(self, request: peer_protocol.Apply, number: int = 1) -> peer_protocol.ApplyAnswer:
+    async def apply(self, request: application_messages.Apply, number: int = 1) -> application_messages.ApplyAnswer:
         """Send entries and take the answer, which must be the next frame."""
         await self.send((IpcKind.APPLY, number, encoded(request)))
         answer = await self.take(IpcKind.APPLY_ANSWER)
         assert answer.number == number
-        return peer_protocol.APPLY_ANSWER.decode(answer.payload)
+        return application_messages.APPLY_ANSWER.decode(answer.payload)
 
     async def ended(self) -> bool:
         """Wait for the end; False when more frames came before it."""

@@ -9,10 +9,13 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
 
-from raft_actors.application import peer_protocol
 from raft_actors.application.actor import ApplicationActor
-from raft_actors.application.batches import encode_batch
-from raft_actors.application.client_protocol import (
+from raft_actors.application.machine import MachineSource
+from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Applied, Attached
+from raft_actors.protocol.batches import encode_batch
+from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
     Answer,
@@ -21,9 +24,6 @@ from raft_actors.application.client_protocol import (
     encode_query,
     encode_submit,
 )
-from raft_actors.application.machine import MachineSource
-from raft_actors.application.peer_protocol import Applied, Attached
-from raft_actors.core.types import LogIndex, MemberId
 from tests.application.builders import Journal, batch
 from tests.application.fake_peer import LONG_S, Connection, FakePeer, attached, until
 
@@ -58,11 +58,13 @@ class Pair:
         self.actor = actor
         self.listening = listening
 
-    async def attached(self, applied_index: int = 0) -> tuple[Connection, peer_protocol.Attach]:
+    async def attached(self, applied_index: int = 0) -> tuple[Connection, application_messages.Attach]:
         """The next connection, with the attachment accepted; returns when the actor has taken it up."""
         peer = await self.listening.accept()
         request = await peer.answer_attach(attached(applied_index))
-        answer = await peer.apply(peer_protocol.Apply(epoch=request.epoch, first_index=LogIndex(1), entries=()), 10**6)
+        answer = await peer.apply(
+            application_messages.Apply(epoch=request.epoch, first_index=LogIndex(1), entries=()), 10**6
+        )
         assert isinstance(answer, Applied)
         return peer, request
 

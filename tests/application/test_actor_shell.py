@@ -10,10 +10,23 @@ import time
 import pytest
 
 from raft_actors.application import actor as actor_module
-from raft_actors.application import peer_protocol
 from raft_actors.application.actor import ApplicationActor
-from raft_actors.application.batches import Unreadable, encode_batch, join_batches
-from raft_actors.application.client_protocol import (
+from raft_actors.application.proposals import DUPLICATE
+from raft_actors.core.entries import Command
+from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.process import GIVE_BACK_BYTES
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import (
+    Applied,
+    NotLeader,
+    NotReady,
+    ReadAt,
+    Stopped,
+    TermLost,
+    WrongEpoch,
+)
+from raft_actors.protocol.batches import Unreadable, encode_batch, join_batches
+from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
     QueryDone,
@@ -21,12 +34,7 @@ from raft_actors.application.client_protocol import (
     Unknown,
     encode_submit,
 )
-from raft_actors.application.ipc_frames import IpcKind
-from raft_actors.application.peer_protocol import Applied, NotLeader, NotReady, ReadAt, Stopped, TermLost, WrongEpoch
-from raft_actors.application.proposals import DUPLICATE
-from raft_actors.core.entries import Command
-from raft_actors.core.types import LogIndex, MemberId
-from raft_actors.process import GIVE_BACK_BYTES
+from raft_actors.protocol.frames import IpcKind
 from tests.application.builders import Committed, Journal, apply_request, batch, done, encoded, entry, found, noop
 from tests.application.fake_peer import CLUSTER, LONG_S, Connection, attached, until
 from tests.application.running import LONG_MS, Context, Pair, story
@@ -126,7 +134,9 @@ class TestAttaching:
                 peer = await pair.listening.accept()
                 request = await peer.answer_attach(attached())
                 await peer.take_attach()  # it asks again
-                answer = await peer.apply(peer_protocol.Apply(epoch=request.epoch, first_index=LogIndex(1), entries=()))
+                answer = await peer.apply(
+                    application_messages.Apply(epoch=request.epoch, first_index=LogIndex(1), entries=())
+                )
                 assert answer == WrongEpoch()
             assert await pair.error() == "ValueError: machine version 2 is newer than this program"
 
@@ -204,7 +214,7 @@ class TestCommands:
             submitted = pair.submit(b"a")
             refusal = NotLeader(leader=MemberId(2))
             number = (await peer.take(IpcKind.PROPOSE)).number
-            await peer.send((IpcKind.PROPOSE_ANSWER, number, peer_protocol.PROPOSE_ANSWER.encode(refusal)))
+            await peer.send((IpcKind.PROPOSE_ANSWER, number, application_messages.PROPOSE_ANSWER.encode(refusal)))
             assert await submitted == refusal
 
         story(told)
@@ -219,7 +229,7 @@ class TestCommands:
             refused = asyncio.create_task(pair.actor.submit(first))
             number = (await peer.take(IpcKind.PROPOSE)).number
             refusal = NotLeader(leader=MemberId(2))
-            await peer.send((IpcKind.PROPOSE_ANSWER, number, peer_protocol.PROPOSE_ANSWER.encode(refusal)))
+            await peer.send((IpcKind.PROPOSE_ANSWER, number, application_messages.PROPOSE_ANSWER.encode(refusal)))
             assert ANSWER.decode(await refused) == refusal
             assert ANSWER.decode(await pair.actor.submit(first)) == DUPLICATE
             tried = asyncio.create_task(pair.actor.submit(second))
@@ -258,7 +268,7 @@ class TestCommands:
             if end == "closed":
                 peer.close()
             elif end == "term lost":
-                news = peer_protocol.TERM_LOST.encode(TermLost(epoch=request.epoch, proposals=(number,)))
+                news = application_messages.TERM_LOST.encode(TermLost(epoch=request.epoch, proposals=(number,)))
                 await peer.send((IpcKind.TERM_LOST, 0, news))
             else:
                 await peer.send((IpcKind.PROPOSE_ANSWER, number, b"no answer at all"))
@@ -379,7 +389,11 @@ class TestReads:
             later = [pair.query(b"2"), pair.query(b"3")]
             await asyncio.sleep(0)  # they ask
             await peer.send(
-                (IpcKind.READ_ANSWER, question.number, peer_protocol.READ_ANSWER.encode(ReadAt(index=LogIndex(0))))
+                (
+                    IpcKind.READ_ANSWER,
+                    question.number,
+                    application_messages.READ_ANSWER.encode(ReadAt(index=LogIndex(0))),
+                )
             )
             assert await first == found(b"1:", applied_index=0)
             await answer_read(peer, 1)  # one question for both
@@ -414,7 +428,7 @@ class TestReads:
             peer = await pair.listening.accept()
             await peer.take_attach()
             assert await pair.query(b"1") == NotLeader(leader=None)
-            await peer.send((IpcKind.ATTACH_ANSWER, 0, peer_protocol.ATTACH_ANSWER.encode(attached())))
+            await peer.send((IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(attached())))
             await until(lambda: pair.actor._error is None and pair.actor._host is not None)
             read = pair.query(b"1")
             await answer_read(peer, 0)
@@ -447,7 +461,7 @@ class TestReads:
             read = pair.query(b"1")
             number = (await peer.take(IpcKind.READ)).number
             elsewhere = NotLeader(leader=MemberId(2))
-            await peer.send((IpcKind.READ_ANSWER, number, peer_protocol.READ_ANSWER.encode(elsewhere)))
+            await peer.send((IpcKind.READ_ANSWER, number, application_messages.READ_ANSWER.encode(elsewhere)))
             assert await read == elsewhere
 
         story(told)
@@ -511,7 +525,7 @@ class TestMemoryThatWasFreed:
         ids=["leader", "follower"],
     )
     def test_is_given_back_once_by_followers_first(
-        self, monkeypatch: pytest.MonkeyPatch, answer: peer_protocol.ReadAnswer, leader_waits_s: float
+        self, monkeypatch: pytest.MonkeyPatch, answer: application_messages.ReadAnswer, leader_waits_s: float
     ) -> None:
         trims: list[float] = []
         monkeypatch.setattr(actor_module, "trim_memory", lambda: trims.append(time.monotonic()))
@@ -526,7 +540,7 @@ class TestMemoryThatWasFreed:
             monkeypatch.setattr(Shrinking, "size_bytes", 0)
             number = (await peer.take(IpcKind.READ)).number
             asked = time.monotonic()
-            await peer.send((IpcKind.READ_ANSWER, number, peer_protocol.READ_ANSWER.encode(answer)))
+            await peer.send((IpcKind.READ_ANSWER, number, application_messages.READ_ANSWER.encode(answer)))
             await until(lambda: bool(trims))
             assert trims[0] - asked >= 0.1 or isinstance(answer, NotLeader)
             await asyncio.sleep(0.05)
@@ -538,4 +552,6 @@ class TestMemoryThatWasFreed:
 async def answer_read(peer: Connection, index: int) -> None:
     """Take a question for a read index and answer it."""
     number = (await peer.take(IpcKind.READ)).number
-    await peer.send((IpcKind.READ_ANSWER, number, peer_protocol.READ_ANSWER.encode(ReadAt(index=LogIndex(index)))))
+    await peer.send(
+        (IpcKind.READ_ANSWER, number, application_messages.READ_ANSWER.encode(ReadAt(index=LogIndex(index))))
+    )

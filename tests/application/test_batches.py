@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft_actors.application.batches import (
+from raft_actors.protocol.batches import (
     BATCH_OVERHEAD_BYTES,
     CLIENT_ID_BYTES,
     NO_SESSION,
@@ -30,7 +30,7 @@ from raft_actors.application.batches import (
     read_head,
     split_batches,
 )
-from raft_actors.application.client_protocol import (
+from raft_actors.protocol.client_messages import (
     Attempt,
     Query,
     decode_query,
@@ -38,7 +38,7 @@ from raft_actors.application.client_protocol import (
     encode_query,
     encode_submit,
 )
-from raft_actors.application.packing import (
+from raft_actors.protocol.codec import (
     ITEMS_MAX,
     PIECE_OVERHEAD_BYTES,
     Malformed,
@@ -134,7 +134,7 @@ class TestEntry:
     def test_an_entry_of_zeros_is_told_without_an_exception_for_each_frame(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("raft_actors.application.batches.decode_batch", pytest.fail)
+        monkeypatch.setattr("raft_actors.protocol.batches.decode_batch", pytest.fail)
         assert split_batches(bytes(80)) == [None] * 10
 
     @given(st.binary(max_size=200))

@@ -10,20 +10,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.batches import Fenced, SequenceTaken, SessionExpired, Unreadable, WindowExceeded
-from raft_actors.application.client_protocol import (
-    ANSWER,
-    QUERY_ANSWER,
-    Done,
-    QueryDone,
-    QueryFailed,
-    TooLarge,
-    Unknown,
-)
 from raft_actors.application.machine import create_machine
-from raft_actors.application.packing import COUNT_MAX, ITEMS_MAX, Codec, Malformed
-from raft_actors.application.peer_protocol import (
+from raft_actors.application.settings import ApplicationSettings, SessionLimits, decode_settings, encode_settings
+from raft_actors.core.entries import Command, Configuration, Entry, Noop
+from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
+from raft_actors.errors import ConfigError
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import (
     Applied,
     Apply,
     AskSlice,
@@ -46,11 +39,18 @@ from raft_actors.application.peer_protocol import (
     TermLost,
     WrongEpoch,
 )
-from raft_actors.application.settings import ApplicationSettings, SessionLimits, decode_settings, encode_settings
-from raft_actors.application.slices import SLICE, SLICE_REQUEST, Slice, SliceRequest
-from raft_actors.core.entries import Command, Configuration, Entry, Noop
-from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
-from raft_actors.errors import ConfigError
+from raft_actors.protocol.batches import Fenced, SequenceTaken, SessionExpired, Unreadable, WindowExceeded
+from raft_actors.protocol.client_messages import (
+    ANSWER,
+    QUERY_ANSWER,
+    Done,
+    QueryDone,
+    QueryFailed,
+    TooLarge,
+    Unknown,
+)
+from raft_actors.protocol.codec import COUNT_MAX, ITEMS_MAX, Codec, Malformed
+from raft_actors.protocol.slices import SLICE, SLICE_REQUEST, Slice, SliceRequest
 from tests.application.builders import EPOCH, Journal
 
 CLUSTER = ClusterId(b"cluster-12345678")
@@ -59,11 +59,11 @@ CHECKPOINT = Checkpoint(index=LogIndex(5), chain=b"c" * 16)
 
 MESSAGES: list[tuple[Codec[Any], Any]] = [
     (
-        peer_protocol.ATTACH,
+        application_messages.ATTACH,
         Attach(epoch=EPOCH, cluster_id=None, applied_index=LogIndex(0), checkpoints=(), provenance=None),
     ),
     (
-        peer_protocol.ATTACH,
+        application_messages.ATTACH,
         Attach(
             epoch=EPOCH,
             cluster_id=CLUSTER,
@@ -73,13 +73,13 @@ MESSAGES: list[tuple[Codec[Any], Any]] = [
         ),
     ),
     (
-        peer_protocol.ATTACH_ANSWER,
+        application_messages.ATTACH_ANSWER,
         Attached(cluster_id=CLUSTER, settings=b"s", first_index=LogIndex(8), directory_id=DIRECTORY, start_count=3),
     ),
-    (peer_protocol.ATTACH_ANSWER, NotReady(why="starting")),
-    (peer_protocol.ATTACH_ANSWER, Restore(cluster_id=CLUSTER, settings=b"s", term=Term(2), index=LogIndex(9))),
+    (application_messages.ATTACH_ANSWER, NotReady(why="starting")),
+    (application_messages.ATTACH_ANSWER, Restore(cluster_id=CLUSTER, settings=b"s", term=Term(2), index=LogIndex(9))),
     (
-        peer_protocol.ASK_SLICE,
+        application_messages.ASK_SLICE,
         AskSlice(
             job=3,
             offset=70_000,
@@ -88,7 +88,7 @@ MESSAGES: list[tuple[Codec[Any], Any]] = [
             provenance=Provenance(computed_by=DIRECTORY, agreed=None),
         ),
     ),
-    (peer_protocol.SLICE_REFUSED, SliceRefused(job=3, why="it cannot be read")),
+    (application_messages.SLICE_REFUSED, SliceRefused(job=3, why="it cannot be read")),
     (SLICE, Slice(term=Term(2), index=LogIndex(9), offset=70_000, size=5, checksums=(1 << 31,), ends=True)),
     (
         SLICE_REQUEST,
@@ -103,7 +103,7 @@ MESSAGES: list[tuple[Codec[Any], Any]] = [
         ),
     ),
     (
-        peer_protocol.APPLY_ANSWER,
+        application_messages.APPLY_ANSWER,
         Applied(
             applied_index=LogIndex(9),
             chain=b"h",
@@ -111,18 +111,18 @@ MESSAGES: list[tuple[Codec[Any], Any]] = [
             next_due_ms=700,
         ),
     ),
-    (peer_protocol.APPLY_ANSWER, Gap(applied_index=LogIndex(3))),
-    (peer_protocol.APPLY_ANSWER, WrongEpoch()),
-    (peer_protocol.APPLY_ANSWER, Stopped(index=LogIndex(4), why="ValueError in apply")),
-    (peer_protocol.TERM_LOST, TermLost(epoch=EPOCH, proposals=(3, COUNT_MAX))),
-    (peer_protocol.PROPOSE_ANSWER, NotLeader(leader=MemberId(0))),
-    (peer_protocol.PROPOSE_ANSWER, NotLeader(leader=None)),
-    (peer_protocol.PROPOSE_ANSWER, Overloaded()),
-    (peer_protocol.PROPOSE_ANSWER, LogFull()),
-    (peer_protocol.READ, Read()),
-    (peer_protocol.READ_ANSWER, ReadAt(index=LogIndex(12))),
-    (peer_protocol.READ_ANSWER, NotLeader(leader=MemberId(2))),
-    (peer_protocol.READ_ANSWER, Overloaded()),
+    (application_messages.APPLY_ANSWER, Gap(applied_index=LogIndex(3))),
+    (application_messages.APPLY_ANSWER, WrongEpoch()),
+    (application_messages.APPLY_ANSWER, Stopped(index=LogIndex(4), why="ValueError in apply")),
+    (application_messages.TERM_LOST, TermLost(epoch=EPOCH, proposals=(3, COUNT_MAX))),
+    (application_messages.PROPOSE_ANSWER, NotLeader(leader=MemberId(0))),
+    (application_messages.PROPOSE_ANSWER, NotLeader(leader=None)),
+    (application_messages.PROPOSE_ANSWER, Overloaded()),
+    (application_messages.PROPOSE_ANSWER, LogFull()),
+    (application_messages.READ, Read()),
+    (application_messages.READ_ANSWER, ReadAt(index=LogIndex(12))),
+    (application_messages.READ_ANSWER, NotLeader(leader=MemberId(2))),
+    (application_messages.READ_ANSWER, Overloaded()),
     (ANSWER, Done(results=b"r", index=LogIndex(5), term=Term(2))),
     (ANSWER, SessionExpired(applied_index=9)),
     (ANSWER, Fenced()),
@@ -171,13 +171,13 @@ class TestEveryMessage:
         assert codec.decode(codec.encode(message)) == message
 
     def test_of_another_version_is_malformed(self) -> None:
-        encoded = peer_protocol.READ.encode(Read())
-        with pytest.raises(Malformed, match=f"version {peer_protocol.EXCHANGE_VERSION}"):
-            peer_protocol.READ.decode(b"\x01" + encoded[1:])
+        encoded = application_messages.READ.encode(Read())
+        with pytest.raises(Malformed, match=f"version {application_messages.EXCHANGE_VERSION}"):
+            application_messages.READ.decode(b"\x01" + encoded[1:])
 
     def test_is_never_unpickled(self) -> None:
         with pytest.raises(Malformed):
-            peer_protocol.READ.decode(pickle.dumps(Read()))
+            application_messages.READ.decode(pickle.dumps(Read()))
 
     @pytest.mark.parametrize("value", [["x"], [-1, 1], [2**63, 1], [1.0, 1], [True, 1], [None, 1], [1, 1, 1], {}, 7])
     def test_with_a_field_of_the_wrong_kind_is_malformed(self, value: Any) -> None:
@@ -203,7 +203,7 @@ class TestEveryMessage:
 
     def test_says_nothing_of_the_values_in_a_complaint(self) -> None:
         with pytest.raises(Malformed) as refused:
-            peer_protocol.READ.decode(peer_protocol.READ.encode(Read())[:1] + msgpack.packb(["secret"]))
+            application_messages.READ.decode(application_messages.READ.encode(Read())[:1] + msgpack.packb(["secret"]))
         assert "secret" not in str(refused.value)
 
 
@@ -215,10 +215,10 @@ class TestAnApplyCall:
         Entry(id=EntryId(Term(2), LogIndex(9)), payload=Noop(), stamp_ms=6),
         Entry(id=EntryId(Term(3), LogIndex(10)), payload=Configuration(members=()), stamp_ms=7),
     )
-    CALL = b"".join(peer_protocol.encode_apply(EPOCH, LogIndex(8), ENTRIES, {LogIndex(8): 41}))
+    CALL = b"".join(application_messages.encode_apply(EPOCH, LogIndex(8), ENTRIES, {LogIndex(8): 41}))
 
     def test_says_what_each_entry_carries_and_which_the_application_proposed(self) -> None:
-        assert peer_protocol.decode_apply(self.CALL) == Apply(
+        assert application_messages.decode_apply(self.CALL) == Apply(
             epoch=EPOCH, first_index=LogIndex(8), entries=self.ENTRIES, proposals={LogIndex(8): 41}
         )
 
@@ -226,14 +226,14 @@ class TestAnApplyCall:
         assert self.CALL.hex().startswith("03" + EPOCH.hex() + "0800000000000000" + "03000000" + "01000000")
 
     def test_without_entries_is_one(self) -> None:
-        probe = b"".join(peer_protocol.encode_apply(EPOCH, LogIndex(8), [], {}))
-        assert peer_protocol.decode_apply(probe) == Apply(epoch=EPOCH, first_index=LogIndex(8), entries=())
+        probe = b"".join(application_messages.encode_apply(EPOCH, LogIndex(8), [], {}))
+        assert application_messages.decode_apply(probe) == Apply(epoch=EPOCH, first_index=LogIndex(8), entries=())
 
     def test_is_malformed_when_cut_lengthened_or_of_another_version(self) -> None:
         cut = [self.CALL[:length] for length in range(len(self.CALL))]
         for wrong in (*cut, self.CALL + b"\x00", b"\x01" + self.CALL[1:]):
             with pytest.raises(Malformed):
-                peer_protocol.decode_apply(wrong)
+                application_messages.decode_apply(wrong)
 
         settings_bytes = encode_settings(ApplicationSettings(sessions=SessionLimits(), machine=b"m"))
         assert settings_bytes.hex() == "029294cd8000ce00800000ce000186a0ce0036ee80c4016d"

@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import pytest
 
-from raft_actors.application.batches import Batch, ClientId
 from raft_actors.application.frozen import BLOCK_KEYS_MAX
-from raft_actors.application.packing import join_pieces
 from raft_actors.application.sessions import Sessions
 from raft_actors.application.settings import SessionLimits
+from raft_actors.protocol.batches import Batch, ClientId
+from raft_actors.protocol.codec import join_pieces
 from tests.application.builders import batch, clients_of
 
 LIMITS = SessionLimits(commands_max=5, sessions_max=7, idle_ms_max=100)

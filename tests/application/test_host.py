@@ -10,11 +10,12 @@ from weakref import ref
 import pytest
 
 from raft_actors.application import host as host_module
-from raft_actors.application.batches import Unreadable, encode_batch
-from raft_actors.application.client_protocol import Attempt, QueryDone
 from raft_actors.application.host import PEER_GONE, STOPPED, ApplicationHost, ApplicationStopped
-from raft_actors.application.packing import split_pieces
-from raft_actors.application.peer_protocol import (
+from raft_actors.application.reads import READ_DEADLINE
+from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
+from raft_actors.core.entries import Command, Configuration
+from raft_actors.core.types import LogIndex
+from raft_actors.protocol.application_messages import (
     Applied,
     Gap,
     NotLeader,
@@ -22,10 +23,9 @@ from raft_actors.application.peer_protocol import (
     Stopped,
     WrongEpoch,
 )
-from raft_actors.application.reads import READ_DEADLINE
-from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
-from raft_actors.core.entries import Command, Configuration
-from raft_actors.core.types import LogIndex
+from raft_actors.protocol.batches import Unreadable, encode_batch
+from raft_actors.protocol.client_messages import Attempt, QueryDone
+from raft_actors.protocol.codec import split_pieces
 from tests.application.builders import (
     EPOCH,
     LATE_MS,

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.application.ipc_frames import PAYLOAD_BYTES_MAX, FrameReader, IpcFrame, IpcKind, encode_frame
-from raft_actors.application.packing import Malformed
-from raft_actors.application.peer_protocol import listener_address
 from raft_actors.core.types import MemberId
+from raft_actors.protocol.application_messages import listener_address
+from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.frames import PAYLOAD_BYTES_MAX, FrameReader, IpcFrame, IpcKind, encode_frame
 
 HEAD_BYTES = 13
 U64_MAX = 2**64 - 1

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from raft_actors.application.client_protocol import QueryDone
 from raft_actors.application.host import ApplicationHost, ApplicationStopped
 from raft_actors.application.machine import create_machine
-from raft_actors.application.peer_protocol import Provenance
 from raft_actors.application.settings import SessionLimits, Ticket
 from raft_actors.core.types import DirectoryId, LogIndex
+from raft_actors.protocol.application_messages import Provenance
+from raft_actors.protocol.client_messages import QueryDone
 from tests.application.builders import LATE_MS, Journal, apply, apply_request, attached_host, entry, query_answers
 
 OWN = Provenance(computed_by=DirectoryId(b"directory-123456"), agreed=None)

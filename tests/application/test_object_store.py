@@ -10,10 +10,16 @@ from typing import Any
 import pytest
 from ray.exceptions import GetTimeoutError, ObjectLostError, ObjectStoreFullError, RayActorError
 
-from raft_actors.application import slices, snapshot_transfer
-from raft_actors.application.packing import Malformed
-from raft_actors.application.peer_protocol import ClusterId, Restore
-from raft_actors.application.slices import (
+from raft_actors.application import snapshot_transfer
+from raft_actors.application.snapshot_transfer import PATIENCE_S, RETRY_S, read_snapshot
+from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.errors import SnapshotFailed, SnapshotGone
+from raft_actors.network import object_store
+from raft_actors.network.object_store import share, shared
+from raft_actors.protocol import slices
+from raft_actors.protocol.application_messages import ClusterId, Restore
+from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.slices import (
     INLINE_BYTES_MAX,
     INLINE_RUN,
     SLICE,
@@ -22,9 +28,6 @@ from raft_actors.application.slices import (
     StateSlicer,
     describe,
 )
-from raft_actors.application.snapshot_transfer import PATIENCE_S, RETRY_S, read_snapshot, share, shared
-from raft_actors.core.types import EntryId, LogIndex, Term
-from raft_actors.errors import SnapshotFailed, SnapshotGone
 
 LAST = EntryId(Term(2), LogIndex(9))
 RESTORE = Restore(cluster_id=ClusterId(b"cluster-01234567"), settings=b"", term=Term(2), index=LogIndex(9))
@@ -95,6 +98,7 @@ class World:
 def world(monkeypatch: pytest.MonkeyPatch) -> World:
     world = World()
     monkeypatch.setattr(snapshot_transfer, "ray", world)
+    monkeypatch.setattr(object_store, "ray", world)
     monkeypatch.setattr(snapshot_transfer, "time", world)
     return world
 

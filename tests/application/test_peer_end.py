@@ -15,7 +15,7 @@ from ray.exceptions import RayError
 from raft_actors.application import peer_link as peer_end_module
 from raft_actors.application.peer_link import PeerEnd
 from raft_actors.core.types import MemberId
-from raft_actors.envelopes import PeerEnded, decode_ended
+from raft_actors.protocol.peer_messages import PeerEnded, decode_ended
 from tests.application.fake_peer import CLUSTER, attached, until
 
 QUIET_S = 0.05

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.ipc_frames import IpcKind
 from raft_actors.application.peer_link import PeerLink
-from raft_actors.application.peer_protocol import Applied, Attach, NotLeader, NotReady, ReadAt, TermLost, WrongEpoch
 from raft_actors.application.proposals import Proposal
 from raft_actors.core.types import LogIndex
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Applied, Attach, NotLeader, NotReady, ReadAt, TermLost, WrongEpoch
+from raft_actors.protocol.frames import IpcKind
 from tests.application.builders import EPOCH, apply_request, encoded, entry
 from tests.application.fake_peer import LONG_S, Connection, FakePeer, attached, ending, fresh_address
 
@@ -29,19 +29,19 @@ class Application:
 
     def __init__(self) -> None:
         self.told: list[object] = []
-        self.answer: peer_protocol.ApplyAnswer = APPLIED
+        self.answer: application_messages.ApplyAnswer = APPLIED
 
-    def peer_attached(self, answer: peer_protocol.AttachAnswer) -> None:
+    def peer_attached(self, answer: application_messages.AttachAnswer) -> None:
         self.told.append(answer)
 
-    def peer_applies(self, request: peer_protocol.Apply) -> peer_protocol.ApplyAnswer:
+    def peer_applies(self, request: application_messages.Apply) -> application_messages.ApplyAnswer:
         self.told.append(request)
         return self.answer
 
-    def peer_refuses(self, number: int, refusal: peer_protocol.ProposeRefusal) -> None:
+    def peer_refuses(self, number: int, refusal: application_messages.ProposeRefusal) -> None:
         self.told.append((number, refusal))
 
-    def peer_lost_term(self, news: peer_protocol.TermLost) -> None:
+    def peer_lost_term(self, news: application_messages.TermLost) -> None:
         self.told.append(news)
 
     def peer_gone(self) -> None:
@@ -117,7 +117,7 @@ class TestAttaching:
             async with connected() as pair:
                 request = apply_request(1, entry(b"a"))
                 await pair.peer.send(
-                    (IpcKind.ATTACH_ANSWER, 0, peer_protocol.ATTACH_ANSWER.encode(attached())),
+                    (IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(attached())),
                     (IpcKind.APPLY, 1, encoded(request)),
                 )
                 assert (await pair.peer.take(IpcKind.APPLY_ANSWER)).number == 1
@@ -149,7 +149,7 @@ class TestEntries:
         async def story() -> None:
             async with connected() as pair:
                 news = TermLost(epoch=EPOCH, proposals=(4,))
-                await pair.peer.send((IpcKind.TERM_LOST, 0, peer_protocol.TERM_LOST.encode(news)))
+                await pair.peer.send((IpcKind.TERM_LOST, 0, application_messages.TERM_LOST.encode(news)))
                 pair.peer.close()
                 await pair.gone()
                 assert pair.application.told == [news, "gone"]
@@ -167,7 +167,7 @@ class TestProposals:
                     frame = await pair.peer.take(kind)
                     assert (frame.number, frame.payload) == (number, data)
                 refusal = NotLeader(leader=None)
-                await pair.peer.send((IpcKind.PROPOSE_ANSWER, 5, peer_protocol.PROPOSE_ANSWER.encode(refusal)))
+                await pair.peer.send((IpcKind.PROPOSE_ANSWER, 5, application_messages.PROPOSE_ANSWER.encode(refusal)))
                 assert await pair.peer.apply(apply_request(1)) == APPLIED  # behind the answer
                 assert pair.application.told[0] == (5, refusal)
 
@@ -183,8 +183,8 @@ class TestReads:
                 pair.link.read(lambda answer: ended.update(two=answer))
                 one, two = await pair.peer.take(IpcKind.READ), await pair.peer.take(IpcKind.READ)
                 await pair.peer.send(
-                    (IpcKind.READ_ANSWER, two.number, peer_protocol.READ_ANSWER.encode(NotLeader(leader=None))),
-                    (IpcKind.READ_ANSWER, one.number, peer_protocol.READ_ANSWER.encode(READ_AT)),
+                    (IpcKind.READ_ANSWER, two.number, application_messages.READ_ANSWER.encode(NotLeader(leader=None))),
+                    (IpcKind.READ_ANSWER, one.number, application_messages.READ_ANSWER.encode(READ_AT)),
                 )
                 assert await pair.peer.apply(apply_request(1)) == APPLIED  # behind the answers
                 assert ended == {"one": READ_AT, "two": NotLeader(leader=None)}
@@ -211,9 +211,9 @@ class TestReads:
                 pair.link.read(ended.append)
                 number = (await pair.peer.take(IpcKind.READ)).number
                 await pair.peer.send(
-                    (IpcKind.READ_ANSWER, number + 1, peer_protocol.READ_ANSWER.encode(READ_AT)),
-                    (IpcKind.READ_ANSWER, number, peer_protocol.READ_ANSWER.encode(READ_AT)),
-                    (IpcKind.READ_ANSWER, number, peer_protocol.READ_ANSWER.encode(ReadAt(index=LogIndex(10)))),
+                    (IpcKind.READ_ANSWER, number + 1, application_messages.READ_ANSWER.encode(READ_AT)),
+                    (IpcKind.READ_ANSWER, number, application_messages.READ_ANSWER.encode(READ_AT)),
+                    (IpcKind.READ_ANSWER, number, application_messages.READ_ANSWER.encode(ReadAt(index=LogIndex(10)))),
                 )
                 assert await pair.peer.apply(apply_request(1)) == APPLIED
                 assert ended == [READ_AT]
@@ -253,7 +253,7 @@ class TestEnd:
             (IpcKind.APPLY, b"no entries"),
             (IpcKind.TERM_LOST, b"no term"),
             (IpcKind.PROPOSE_ANSWER, b""),
-            (IpcKind.ATTACH, peer_protocol.ATTACH.encode(ATTACH)),
+            (IpcKind.ATTACH, application_messages.ATTACH.encode(ATTACH)),
             (IpcKind.PROPOSE, b""),
         ],
     )

@@ -7,16 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.application.batches import Fenced, SequenceTaken, WindowExceeded, join_batches
-from raft_actors.application.client_protocol import TooLarge
 from raft_actors.application.host import PEER_GONE, ApplicationHost
-from raft_actors.application.peer_protocol import (
-    LogFull,
-    NotLeader,
-    Overloaded,
-    ProposeRefusal,
-    TermLost,
-)
 from raft_actors.application.proposals import (
     DEADLINE,
     DUPLICATE,
@@ -28,6 +19,15 @@ from raft_actors.application.proposals import (
 from raft_actors.application.settings import HostLimits, SessionLimits
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError
+from raft_actors.protocol.application_messages import (
+    LogFull,
+    NotLeader,
+    Overloaded,
+    ProposeRefusal,
+    TermLost,
+)
+from raft_actors.protocol.batches import Fenced, SequenceTaken, WindowExceeded, join_batches
+from raft_actors.protocol.client_messages import TooLarge
 from tests.application.builders import (
     EPOCH,
     LATE_MS,

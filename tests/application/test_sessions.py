@@ -11,7 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.application.batches import (
+from raft_actors.application.sessions import Sessions
+from raft_actors.application.settings import SessionLimits
+from raft_actors.errors import ConfigError
+from raft_actors.protocol.batches import (
     NO_SESSION,
     Batch,
     Computed,
@@ -23,10 +26,7 @@ from raft_actors.application.batches import (
     WindowExceeded,
     encode_outcomes,
 )
-from raft_actors.application.packing import FieldReader, join_pieces, pack_fields
-from raft_actors.application.sessions import Sessions
-from raft_actors.application.settings import SessionLimits
-from raft_actors.errors import ConfigError
+from raft_actors.protocol.codec import FieldReader, join_pieces, pack_fields
 from tests.application.builders import Journal, batch, client, clients_of, computed, fence, result_count
 
 HOUR_MS = 3_600_000

@@ -14,7 +14,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.application.batches import (
+from raft_actors.application.sessions import Sessions
+from raft_actors.application.settings import SessionLimits
+from raft_actors.protocol.batches import (
     Batch,
     Computed,
     Fenced,
@@ -23,9 +25,7 @@ from raft_actors.application.batches import (
     SessionExpired,
     WindowExceeded,
 )
-from raft_actors.application.packing import join_pieces
-from raft_actors.application.sessions import Sessions
-from raft_actors.application.settings import SessionLimits
+from raft_actors.protocol.codec import join_pieces
 from tests.application.builders import batch, clients_of, fence, result_count
 
 LIMITS = SessionLimits(commands_max=4, result_bytes_max=12, sessions_max=3, idle_ms_max=20)

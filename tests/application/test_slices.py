@@ -11,9 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft_actors.application import slices
-from raft_actors.application.packing import Malformed
-from raft_actors.application.slices import (
+from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.protocol import slices
+from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.entries import CHUNK_BYTES_MAX
+from raft_actors.protocol.slices import (
     INLINE_BYTES_MAX,
     SLICE,
     STEP_BYTES,
@@ -23,8 +25,6 @@ from raft_actors.application.slices import (
     checked,
     describe,
 )
-from raft_actors.codec import CHUNK_BYTES_MAX
-from raft_actors.core.types import EntryId, LogIndex, Term
 
 LAST = EntryId(Term(2), LogIndex(7))
 

@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 
-from raft_actors.application import peer_protocol, snapshot_transfer
-from raft_actors.application.client_protocol import Unknown
+from raft_actors.application import snapshot_transfer
 from raft_actors.application.host import ApplicationHost
-from raft_actors.application.ipc_frames import IpcKind
-from raft_actors.application.packing import COUNT_MAX
-from raft_actors.application.peer_protocol import (
+from raft_actors.application.settings import SessionLimits
+from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
+from raft_actors.errors import SnapshotFailed, SnapshotGone
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import (
     ASK_SLICE,
     SLICE_REFUSED,
     AskSlice,
@@ -25,10 +26,10 @@ from raft_actors.application.peer_protocol import (
     SliceRefused,
     decode_slice,
 )
-from raft_actors.application.settings import SessionLimits
-from raft_actors.application.slices import INLINE_BYTES_MAX, SLICE, STEP_BYTES, Slice, checked
-from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
-from raft_actors.errors import SnapshotFailed, SnapshotGone
+from raft_actors.protocol.client_messages import Unknown
+from raft_actors.protocol.codec import COUNT_MAX
+from raft_actors.protocol.frames import IpcKind
+from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, STEP_BYTES, Slice, checked
 from tests.application.builders import EPOCH, Journal, apply, apply_request, entry, found
 from tests.application.fake_peer import CLUSTER, SETTINGS, Connection, attached, until
 from tests.application.running import Pair, story
@@ -85,7 +86,7 @@ async def refused(peer: Connection) -> SliceRefused:
     return SLICE_REFUSED.decode((await peer.take(IpcKind.SLICE_REFUSED)).payload)
 
 
-async def applied(pair: Pair, *commands: bytes) -> tuple[Connection, peer_protocol.Attach]:
+async def applied(pair: Pair, *commands: bytes) -> tuple[Connection, application_messages.Attach]:
     """Attached, and these were applied, one entry each."""
     peer, request = await pair.attached()
     await peer.apply(apply_request(1, *(entry(command) for command in commands), epoch=request.epoch))
@@ -381,7 +382,7 @@ class TestRestoring:
             assert await pair.error() is not None
             assert not (await pair.actor.status())["attached"]
             ray.has_name = True
-            await peer.send((IpcKind.ATTACH_ANSWER, 0, peer_protocol.ATTACH_ANSWER.encode(RESTORE)))
+            await peer.send((IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(RESTORE)))
             assert (await peer.take_attach()).applied_index == 2
 
         story(told)
@@ -410,7 +411,7 @@ class TestRestoring:
         async def told(pair: Pair) -> None:
             peer = await pair.listening.accept()
             await peer.answer_attach(RESTORE)
-            assert await pair.submit(b"a") == peer_protocol.NotLeader(leader=None)
+            assert await pair.submit(b"a") == application_messages.NotLeader(leader=None)
             answer = await pair.query(b"1", linearizable=False)
             assert isinstance(answer, Unknown)
             await peer.take_attach()

@@ -12,12 +12,12 @@ from zlib import crc32
 
 import pytest
 
-from raft_actors.application.batches import Batch
 from raft_actors.application.host import ApplicationHost, ApplicationStopped
-from raft_actors.application.packing import FieldReader, Malformed, join_pieces, pack_fields
-from raft_actors.application.peer_protocol import Applied, Checkpoint, Provenance
 from raft_actors.application.settings import SessionLimits
 from raft_actors.core.types import DirectoryId, LogIndex
+from raft_actors.protocol.application_messages import Applied, Checkpoint, Provenance
+from raft_actors.protocol.batches import Batch
+from raft_actors.protocol.codec import FieldReader, Malformed, join_pieces, pack_fields
 from tests.application.builders import EPOCH, OTHER_EPOCH, Committed, Journal, apply, apply_request, batch, entry, noop
 
 BY = b"directory-123456"

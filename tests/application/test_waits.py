@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from raft_actors.application.waits import Waits
+from raft_actors.network.pending import Waits
 
 
 def test_each_gets_the_answer_to_its_number_once() -> None:

@@ -21,42 +21,44 @@ from tests.architecture.sources import Import, Source, Sources, module_name
 LAYERS: tuple[tuple[str, ...], ...] = (
     ("raft_actors._version",),
     ("raft_actors.core.*",),
-    ("raft_actors.faults.rules", "raft_actors.faults.plan"),
     (
         "raft_actors.clock",
         "raft_actors.errors",
-        "raft_actors.names",
+        "raft_actors.exit_codes",
         "raft_actors.failures",
         "raft_actors.process",
         "raft_actors.system",
-        "raft_actors.config",
-        "raft_actors.codec",
-        "raft_actors.envelopes",
-        "raft_actors.connection",
-        "raft_actors.head",
-        "raft_actors.lookups",
-        "raft_actors.slots",
-        "raft_actors.questions",
     ),
-    ("raft_actors.faults.transit", "raft_actors.faults.wire"),
-    ("raft_actors.storage.*",),
-    ("raft_actors.application.*",),
-    ("raft_actors.recording.*",),
-    ("raft_actors.peer.*",),
-    ("raft_actors.client.*",),
+    ("raft_actors.protocol.*",),
+    ("raft_actors.config", "raft_actors.network.*"),
+    ("raft_actors.storage.*", "raft_actors.recording.*"),
+    ("raft_actors.peer.*", "raft_actors.application.*", "raft_actors.client.*"),
     ("raft_actors.cluster.*",),
     ("raft_actors.faults.*",),
     ("raft_actors",),
-    ("raft_actors.kv.*",),
+    ("raft_actors.kv.errors", "raft_actors.kv.config"),
+    ("raft_actors.kv.protocol.*",),
+    ("raft_actors.kv.calls",),
+    ("raft_actors.kv.server.*", "raft_actors.kv.recipes.*"),
+    ("raft_actors.kv.client", "raft_actors.kv.admin", "raft_actors.kv.backup"),
     ("raft_actors.kv",),
     ("raft_actors.analysis.*",),
-    ("raft_actors.kv.app.*", "raft_actors.kv.__main__"),
+    ("raft_actors.kv.cli.*", "raft_actors.kv.__main__"),
 )
-"""Bottom to top. A module is in the layer that names it, else in the one with the longest pattern for it; `a.b.*` is
-for the package `a.b` too. The public face of a package stands above its modules: they must not import through it."""
+"""Bottom to top: folders, and the files that lie at the top of a package. A module is in the layer that names it, else
+in the one with the longest pattern for it; `a.b.*` is for the package `a.b` too. The public face of a package stands
+above its modules: they must not import through it."""
+
+APART: tuple[tuple[str, ...], ...] = (
+    ("raft_actors.peer.*", "raft_actors.application.*", "raft_actors.client.*"),
+    ("raft_actors.kv.server.*", "raft_actors.kv.recipes.*"),
+    ("raft_actors.analysis.stats.*", "raft_actors.analysis.checker.*"),
+)
+"""Folders that import nothing from each other: they run in different processes, or answer different questions."""
 
 RAY_AT_THE_RIM = (
-    "raft_actors/connection.py",
+    "raft_actors/network/object_store.py",
+    "raft_actors/network/actors.py",
     "raft_actors/peer/transport.py",
     "raft_actors/peer/actor.py",
     "raft_actors/application/actor.py",
@@ -64,15 +66,15 @@ RAY_AT_THE_RIM = (
     "raft_actors/application/snapshot_transfer.py",
     "raft_actors/client/*",
     "raft_actors/cluster/*",
-    "raft_actors/faults/wire.py",
+    "raft_actors/network/faulty_wire.py",
     "raft_actors/faults/node_agent.py",
     "raft_actors/faults/process_faults.py",
     "raft_actors/faults/injector.py",
     "raft_actors/faults/control.py",
-    "kv/actor.py",
+    "kv/server/actor.py",
     "kv/client.py",
-    "kv/cluster.py",
-    "kv/app/*",
+    "kv/admin.py",
+    "kv/cli/*",
 )
 
 SHELLS = (
@@ -84,52 +86,38 @@ SHELLS = (
 
 PURE = (
     "raft_actors/core/*",
-    "raft_actors/faults/rules.py",
-    "raft_actors/faults/plan.py",
-    "raft_actors/faults/transit.py",
+    "raft_actors/protocol/*",
+    "raft_actors/network/fault_*.py",
+    "raft_actors/network/transit.py",
+    "raft_actors/network/slots.py",
+    "raft_actors/network/pending.py",
     "raft_actors/faults/fault_log.py",
-    "raft_actors/codec.py",
-    "raft_actors/envelopes.py",
-    "raft_actors/slots.py",
     "raft_actors/application/*",
-    "kv/machine.py",
-    "kv/rate_limits.py",
-    "kv/change_log.py",
-    "kv/watch_messages.py",
-    "kv/keyspace.py",
-    "kv/*_table.py",
-    "kv/*commands.py",
+    "kv/server/*",
+    "kv/protocol/commands.py",
+    "kv/protocol/leases.py",
+    "kv/protocol/queues.py",
+    "kv/protocol/watch.py",
 )
 """Files that decide. What is at the rim is none of them, whatever its folder."""
 
-CORE = ("raft_actors/core/*", "raft_actors/faults/rules.py", "raft_actors/faults/plan.py")
+CORE = ("raft_actors/core/*", "raft_actors/network/fault_rules.py", "raft_actors/network/fault_plan.py")
 
 STDLIB_FOR_CORE = frozenset(
     {"__future__", "bisect", "collections", "dataclasses", "enum", "functools", "heapq", "itertools", "typing"}
 )
 """What the core needs of the standard library."""
 
-NAMED_BY_THE_PLAN = ("random.*", "raft_actors.faults.rules.*")
+NAMED_BY_THE_PLAN = ("random.*", "raft_actors.network.fault_rules.*")
 """What the fault plan may import beside that: the type of the random generator that it is handed, and its rules."""
 
 ANALYSIS_READS = (
     "raft_actors._version",
     "raft_actors.errors",
-    "raft_actors.questions",
+    "raft_actors.exit_codes",
     "raft_actors.recording.*",
     "raft_actors.analysis.*",
 )
-
-
-def _in_kv(names: str) -> tuple[str, ...]:
-    return tuple(f"raft_actors.kv.{name}" for name in names.split())
-
-
-KV_SERVER = _in_kv("actor machine keyspace lease_table queue_table rate_limits change_log snapshot")
-KV_CALLER = _in_kv("client coordination locks leases renewal queues transactions waiting watch watch_hub")
-KV_PROTOCOL = _in_kv("values encoded conditions requests history_rows *commands watch_messages results")
-KV_SIDES = ((KV_SERVER, KV_CALLER), (KV_CALLER, KV_SERVER), (KV_PROTOCOL, KV_SERVER + KV_CALLER))
-"""Each side of the store, and what it may not import."""
 
 
 def matches(name: str, patterns: tuple[str, ...]) -> bool:
@@ -157,7 +145,7 @@ def outside_of_core(sources: Sources) -> Iterator[str]:
     """The core and the fault model import a little of the standard library, and the core."""
     for file in sources.files:
         if matches(file.path, CORE):
-            ours = ("raft_actors.core.*", *(NAMED_BY_THE_PLAN if file.path.endswith("/plan.py") else ()))
+            ours = ("raft_actors.core.*", *(NAMED_BY_THE_PLAN if file.path.endswith("/fault_plan.py") else ()))
             for found in file.imports:
                 if not matches(found.name, ours) and found.name.split(".")[0] not in STDLIB_FOR_CORE:
                     yield f"{file.path}:{found.line}: the core may not import {found.name}; pass the value in an Event"
@@ -181,6 +169,16 @@ def upward_imports(sources: Sources) -> Iterator[str]:
                 yield f"{file.path}:{found.line}: {target} is above {file.module}; move what both need further down"
 
 
+def imports_across(sources: Sources) -> Iterator[str]:
+    """Folders that stand apart share only what lies below them."""
+    for file in sources.files:
+        for folders in (each for each in APART if matches(file.module, each)):
+            others = tuple(folder for folder in folders if not matches(file.module, (folder,)))
+            for found in file.imports:
+                if matches(target := sources.target(found), others):
+                    yield f"{file.path}:{found.line}: {target} stands apart from it; move what both need further down"
+
+
 def analysis_reads_more_than_rows(sources: Sources) -> Iterator[str]:
     """The analysis knows a run on disk, not the system that wrote it."""
     for file in sources.files:
@@ -189,16 +187,6 @@ def analysis_reads_more_than_rows(sources: Sources) -> Iterator[str]:
                 target = sources.target(found)
                 if target.split(".")[0] == "raft_actors" and not matches(target, ANALYSIS_READS):
                     yield f"{file.path}:{found.line}: the analysis may not know {target}; read it from the run"
-
-
-def crossed_sides(sources: Sources) -> Iterator[str]:
-    """The store's servers and its callers share the protocol, and import nothing of each other."""
-    for file in sources.files:
-        for side, forbidden in KV_SIDES:
-            if matches(file.module, side):
-                for found in file.imports:
-                    if matches(target := sources.target(found), forbidden):
-                        yield f"{file.path}:{found.line}: {target} is of another side; move it into the protocol"
 
 
 def ray_off_the_rim(sources: Sources) -> Iterator[str]:
@@ -266,8 +254,8 @@ BANS = (
         names=tuple(
             f"{module}.{name}" for module in ("pickle", "cloudpickle") for name in ("load", "loads", "Unpickler")
         ),
-        instead="whoever wrote these bytes would run code here; use msgpack, or leave it to the client (kv/values.py)",
-        allowed_in=("kv/values.py",),
+        instead="the writer of these bytes would run code here; use msgpack, or leave it to kv/protocol/values.py",
+        allowed_in=("kv/protocol/values.py",),
     ),
     Ban(
         names=("time.*", "datetime.*.now", "datetime.*.utcnow", "datetime.*.today"),
@@ -298,7 +286,7 @@ BANS = (
     Ban(
         names=("print",),
         instead="use logging, or return it; only the command lines talk",
-        allowed_in=("kv/app/*", "analysis/__main__.py"),
+        allowed_in=("kv/cli/*", "analysis/__main__.py"),
     ),
     Ban(
         names=("importlib.import_module", "__import__"),
@@ -371,7 +359,7 @@ def unbounded_head_calls(sources: Sources) -> Iterator[str]:
         found += [(ast.unparse(call.func), call.lineno) for call in calls if _starts_actor_or_task(call)]
         for name, line in found:
             if line not in bounded:
-                yield f"{file.path}:{line}: {name} hangs while Ray's head is lost; pass it to ask_head (head.py)"
+                yield f"{file.path}:{line}: {name} hangs while Ray's head is lost; pass it to ask_head"
 
 
 def _starts_actor_or_task(call: ast.Call) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from itertools import chain
 from typing import get_args
 
 import pytest
@@ -16,8 +17,8 @@ from tests.architecture.sources import Sources
 RULES: tuple[Callable[[Sources], Iterator[str]], ...] = (
     rules.outside_of_core,
     rules.upward_imports,
+    rules.imports_across,
     rules.analysis_reads_more_than_rows,
-    rules.crossed_sides,
     rules.ray_off_the_rim,
     rules.pandas_outside_analysis,
     rules.hidden_imports,
@@ -40,6 +41,20 @@ def test_there_is_something_to_check(ours: Sources) -> None:
 def test_no_file_breaks(rule: Callable[[Sources], Iterator[str]], ours: Sources) -> None:
     complaints = list(rule(ours))
     assert not complaints, "\n" + "\n".join(complaints)
+
+
+def test_every_pattern_of_the_rules_matches_a_file(ours: Sources) -> None:
+    """A file that has moved would otherwise escape its rule in silence."""
+    modules = (*chain(*rules.LAYERS, *rules.APART), *rules.ANALYSIS_READS)
+    allowed = chain.from_iterable(ban.allowed_in for ban in rules.BANS)
+    paths = (*rules.RAY_AT_THE_RIM, *rules.SHELLS, *rules.PURE, *rules.CORE, *rules.WAITS_FOR_THE_HEAD, *allowed)
+    assert [each for each in modules if not any(rules.matches(name, (each,)) for name in ours.modules)] == []
+    assert [each for each in paths if not any(rules.matches(file.path, (each,)) for file in ours.files)] == []
+
+
+def test_the_layers_name_no_file_inside_a_folder() -> None:
+    files = [name for name in chain(*rules.LAYERS) if not name.endswith(".*")]
+    assert {name.rpartition(".")[0] for name in files} == {"", "raft_actors", "raft_actors.kv"}
 
 
 def test_what_carries_questions_to_the_leader_names_none_of_them(ours: Sources) -> None:

@@ -16,41 +16,40 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv import (
-    barriers,
-    claims,
-    client,
-    counters,
-    elections,
-    handles,
-    leases,
-    locks,
-    queues,
-    rate_limiters,
+from raft_actors.kv import calls, client
+from raft_actors.kv.recipes import (
+    barrier,
+    counter,
+    election,
+    handle,
+    lock,
+    queue,
+    rate_limiter,
     renewal,
-    subscriptions,
-    transactions,
-    waiting,
+    subscription,
+    transaction,
     watch,
     watch_hub,
 )
+from raft_actors.kv.recipes import claim as claims
+from raft_actors.kv.recipes import lease as leases
 from tests.kv.watched import WatchedServers
 
 MODULES = (
-    barriers,
+    barrier,
     claims,
     client,
-    counters,
-    elections,
-    handles,
+    counter,
+    election,
+    handle,
     leases,
-    locks,
-    queues,
-    rate_limiters,
+    lock,
+    queue,
+    rate_limiter,
     renewal,
-    subscriptions,
-    transactions,
-    waiting,
+    subscription,
+    transaction,
+    calls,
     watch,
     watch_hub,
 )

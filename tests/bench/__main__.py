@@ -22,9 +22,9 @@ from ray.exceptions import RayError
 
 from raft_actors import kv
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.app.demo_setup import fresh_directory, ray_running
-from raft_actors.kv.app.render import rows_text
-from raft_actors.questions import Question, Questions
+from raft_actors.exit_codes import Question, Questions
+from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
+from raft_actors.kv.cli.render import rows_text
 from tests.bench.against import COLUMNS, run_against
 from tests.bench.coordination import run_coordination
 from tests.bench.costs import COLUMNS as COLUMNS_OF_COSTS

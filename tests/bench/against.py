@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias
 
 import click
 
-from raft_actors.kv.app.demo_setup import fresh_directory
+from raft_actors.kv.cli.demo_setup import fresh_directory
 from tests.bench.figures import median_ratio
 
 TURN: Final = Path(__file__).with_name("turn.py")

@@ -25,9 +25,9 @@ from ray.util.queue import Queue as RayQueue
 
 from raft_actors import kv
 from raft_actors.client.operation import OperationKind
-from raft_actors.connection import IN_NO_GROUP
-from raft_actors.kv.lease_commands import encode_renew
-from raft_actors.kv.results import decode_ended
+from raft_actors.kv.protocol.leases import encode_renew
+from raft_actors.kv.protocol.results import decode_ended
+from raft_actors.network.actors import IN_NO_GROUP
 from tests.bench.figures import Figure, median_ratio, timed_ms
 from tests.bench.load import Outstanding
 from tests.bench.rivals.registry import RIVALS

@@ -17,7 +17,7 @@ from statistics import median
 from typing import Final
 
 from raft_actors import kv
-from raft_actors.kv.app.demo_setup import StatusPoller, kill_leader
+from raft_actors.kv.cli.demo_setup import StatusPoller, kill_leader
 from tests.bench.figures import Figure, first_after
 from tests.bench.stores import wait_until_whole
 

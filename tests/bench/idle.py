@@ -19,7 +19,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.config import RaftConfig
-from raft_actors.connection import IN_NO_GROUP
+from raft_actors.network.actors import IN_NO_GROUP
 from raft_actors.peer.actor import CONCURRENCY_GROUPS
 from tests.bench.figures import Figure
 from tests.bench.processes import kinds_of

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from raft_actors.kv.config import Limits
-from raft_actors.kv.machine import KVMachine
-from raft_actors.kv.requests import Requests
+from raft_actors.kv.protocol.requests import Requests
+from raft_actors.kv.server.machine import KVMachine
 
 COUNT: Final = 1_000
 """Operations in one round; the commands of a batch."""

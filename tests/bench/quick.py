@@ -18,7 +18,7 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
-from raft_actors.connection import IN_NO_GROUP
+from raft_actors.network.actors import IN_NO_GROUP
 from tests.bench.figures import Figure, median_ratio, timed_ms
 from tests.bench.load import Outstanding
 

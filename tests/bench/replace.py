@@ -18,7 +18,7 @@ from typing import Final
 from raft_actors import kv
 from raft_actors.config import MIB
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.app.demo_setup import NotInTime, StatusPoller, fresh_directory
+from raft_actors.kv.cli.demo_setup import NotInTime, StatusPoller, fresh_directory
 from tests.bench.figures import Figure
 from tests.bench.load import Puts
 from tests.bench.nodes import ray_of_nodes

@@ -24,8 +24,8 @@ import ray
 from raft_actors import kv
 from raft_actors.config import MIB, RaftConfig
 from raft_actors.core.types import MemberId
-from raft_actors.kv.app.demo_setup import StatusPoller
-from raft_actors.names import NAMESPACE, peer_name
+from raft_actors.kv.cli.demo_setup import StatusPoller
+from raft_actors.network.names import NAMESPACE, peer_name
 from raft_actors.process import KEPT_S
 from tests.bench.figures import Figure
 from tests.bench.load import Paced

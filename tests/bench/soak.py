@@ -21,7 +21,7 @@ import psutil
 
 from raft_actors import kv
 from raft_actors.config import MIB
-from raft_actors.kv.app.demo_setup import StatusPoller
+from raft_actors.kv.cli.demo_setup import StatusPoller
 from tests.bench.figures import Figure
 from tests.bench.load import Outstanding
 from tests.bench.stores import wait_until_whole

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from raft_actors import kv
-from raft_actors.kv.app.demo_setup import StatusPoller, ended_afterwards, fresh_directory, fresh_name
+from raft_actors.kv.cli.demo_setup import StatusPoller, ended_afterwards, fresh_directory, fresh_name
 
 
 @contextmanager

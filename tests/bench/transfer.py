@@ -25,12 +25,12 @@ import psutil
 import ray
 
 from raft_actors import kv
-from raft_actors.codec import CHUNK_BYTES_MAX
 from raft_actors.config import MIB, RaftConfig
-from raft_actors.connection import IN_NO_GROUP
 from raft_actors.core.types import MemberId
-from raft_actors.kv.app.demo_setup import NotInTime, StatusPoller, fresh_directory
-from raft_actors.names import NAMESPACE, peer_name
+from raft_actors.kv.cli.demo_setup import NotInTime, StatusPoller, fresh_directory
+from raft_actors.network.actors import IN_NO_GROUP
+from raft_actors.network.names import NAMESPACE, peer_name
+from raft_actors.protocol.entries import CHUNK_BYTES_MAX
 from tests.bench.figures import Figure
 from tests.bench.load import Outstanding, Puts
 from tests.bench.nodes import ray_of_nodes

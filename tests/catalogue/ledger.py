@@ -1,7 +1,7 @@
 """A state machine that keeps every command it was given, so that a test can read what a member applied.
 
 Here:   `Ledger`, and what its answer says.
-Never:  the machine that users have (kv/machine.py).
+Never:  the machine that users have (kv/server/machine.py).
 """
 
 from __future__ import annotations

@@ -24,8 +24,8 @@ import raft_actors
 from raft_actors import faults
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError
-from raft_actors.faults.rules import Rule
-from raft_actors.names import NAMESPACE, peer_name
+from raft_actors.network.fault_rules import Rule
+from raft_actors.network.names import NAMESPACE, peer_name
 from tests.catalogue.lab import Lab
 from tests.catalogue.ledger import Ledger, read_commands
 from tests.catalogue.row import Row

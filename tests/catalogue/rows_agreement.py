@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from raft_actors.core.messages import PreVote, RequestVote
-from raft_actors.faults.rules import Delay, Part
+from raft_actors.network.fault_rules import Delay, Part
 from tests.catalogue.lab import COMMIT_S, LEADER_S, Lab
 from tests.catalogue.row import Row, rows
 

@@ -18,8 +18,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from raft_actors.analysis.history import Outcome
-from raft_actors.faults.plan import Plan
+from raft_actors.analysis.checker.history import Outcome
+from raft_actors.network.fault_plan import Plan
 from tests.catalogue.lab import COMMIT_S
 from tests.catalogue.row import config_of
 from tests.catalogue.service import BEGIN_S, DOWN_S, GET_ON_S, OPERATION_S, SPLIT_S, SPLITS, ServiceRow

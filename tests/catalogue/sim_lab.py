@@ -17,14 +17,14 @@ import traceback
 from collections.abc import Sequence
 from typing import Final
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.batches import join_batches, raw_batch
 from raft_actors.application.settings import HostLimits, SessionLimits
 from raft_actors.client.limits import ClientLimits
 from raft_actors.config import RaftConfig
 from raft_actors.core.types import MemberId, Role
-from raft_actors.faults.rules import Rule
+from raft_actors.network.fault_rules import Rule
 from raft_actors.peer.engine import PeerEngine
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.batches import join_batches, raw_batch
 from tests.catalogue.all_rows import row_named
 from tests.catalogue.lab import Lab
 from tests.catalogue.ledger import Ledger
@@ -158,13 +158,13 @@ class SimLab(Lab):
         peer = self._at(member).peer
         if peer is None:
             return None
-        answers: list[peer_protocol.ProposeAnswer] = []
+        answers: list[application_messages.ProposeAnswer] = []
         peer.propose(join_batches([raw_batch([command])]), answers.append)
         match answers:
-            case [peer_protocol.Started(index=index)]:
+            case [application_messages.Started(index=index)]:
                 self.world.tell(peer.name, f"is offered {command!r:.40}: index {index}")
                 return index
-            case [peer_protocol.NotLeader()]:
+            case [application_messages.NotLeader()]:
                 return None
             case _:
                 raise AssertionError(f"member {member} was offered {command!r:.40} and answers {answers}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from raft_actors.errors import FaultFailed
-from raft_actors.faults.rules import Node, Part
+from raft_actors.network.fault_rules import Node, Part
 from tests.chaos.disturbance import Begun, Kind
 from tests.chaos.scene import NotNow, Scene
 

@@ -20,7 +20,7 @@ from ray.exceptions import RayError
 
 from raft_actors.core.types import MemberId
 from raft_actors.faults import Faults
-from raft_actors.names import NAMESPACE, peer_name
+from raft_actors.network.names import NAMESPACE, peer_name
 from tests.chaos.members import Members, NotNow, rack_of
 from tests.cluster.three_nodes import RACKS, Nodes
 from tests.cluster.world import eventually

@@ -17,7 +17,7 @@ from random import Random
 from typing import Final
 
 from raft_actors import RaftConfig, faults, kv
-from raft_actors.application.slices import INLINE_BYTES_MAX
+from raft_actors.protocol.slices import INLINE_BYTES_MAX
 from tests.campaigns import Finding, UnitResult
 from tests.chaos.disturbance import Disturbance
 from tests.chaos.driver import BALLAST

@@ -11,8 +11,8 @@ import pytest
 
 from raft_actors.cluster.group import MemberStatus
 from raft_actors.faults import Faults
-from raft_actors.faults.plan import Plan
-from raft_actors.faults.rules import Message, Node, Part, Unavailable
+from raft_actors.network.fault_plan import Plan
+from raft_actors.network.fault_rules import Message, Node, Part, Unavailable
 from tests.chaos import kinds
 from tests.chaos.disturbance import Kind
 from tests.chaos.members import NotNow

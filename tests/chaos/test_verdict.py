@@ -15,7 +15,7 @@ from raft_actors import kv
 from raft_actors.client import shared_client
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.config import Limits
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.server.machine import KVMachine
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.chaos import verdict
 from tests.chaos.driver import FAREWELL, KEYS, WINDOW_S, keys_since

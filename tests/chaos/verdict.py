@@ -15,8 +15,8 @@ import ray
 
 from raft_actors import kv
 from raft_actors.analysis import check_run, load_run
-from raft_actors.analysis.linearizability import Judgement
-from raft_actors.names import NAMESPACE, recorder_name
+from raft_actors.analysis.checker.search import Judgement
+from raft_actors.network.names import NAMESPACE, recorder_name
 from raft_actors.recording.recorder import RunClock
 from tests.chaos.driver import FAREWELL, keys_since
 from tests.cluster.world import eventually

@@ -11,10 +11,10 @@ from collections import Counter
 
 import pytest
 
-from raft_actors.application.peer_protocol import Overloaded
 from raft_actors.application.settings import SessionLimits
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, ServerCall
+from raft_actors.protocol.application_messages import Overloaded
 from tests.client.world import FakeGroup, Rig, applied
 
 FATES = ("deliver", "lose", "mute", "fail", "break", "refuse", "hold")

@@ -6,7 +6,7 @@ import pytest
 import ray.util.client
 
 from raft_actors import RayNotInitialised, kv
-from raft_actors.connection import members_with
+from raft_actors.network.actors import members_with
 
 
 @pytest.mark.parametrize("call", [kv.start, kv.connect, kv.status, kv.shutdown], ids=lambda call: call.__name__)

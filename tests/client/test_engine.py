@@ -4,8 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.application.batches import SequenceTaken, Unreadable
-from raft_actors.application.client_protocol import (
+from raft_actors.client.engine import RETURN_SHARE
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.operation import Operation, OperationKind
+from raft_actors.core.types import LogIndex, Term
+from raft_actors.errors import LogFull, NoQuorum, OperationError, Overloaded, Timeout
+from raft_actors.protocol.application_messages import LogFull as ServerLogFull
+from raft_actors.protocol.application_messages import Overloaded as ServerOverloaded
+from raft_actors.protocol.batches import SequenceTaken, Unreadable
+from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
     Answer,
@@ -15,14 +22,7 @@ from raft_actors.application.client_protocol import (
     Unknown,
     decode_query,
 )
-from raft_actors.application.packing import join_pieces
-from raft_actors.application.peer_protocol import LogFull as ServerLogFull
-from raft_actors.application.peer_protocol import Overloaded as ServerOverloaded
-from raft_actors.client.engine import RETURN_SHARE
-from raft_actors.client.limits import ClientLimits
-from raft_actors.client.operation import Operation, OperationKind
-from raft_actors.core.types import LogIndex, Term
-from raft_actors.errors import LogFull, NoQuorum, OperationError, Overloaded, Timeout
+from raft_actors.protocol.codec import join_pieces
 from tests.application.builders import Journal
 from tests.client.world import FakeGroup, Rig, applied, attempt_at, submits
 

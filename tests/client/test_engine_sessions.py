@@ -6,11 +6,11 @@ from typing import cast
 
 import pytest
 
-from raft_actors.application.peer_protocol import Overloaded as ServerOverloaded
 from raft_actors.application.settings import SessionLimits
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, ServerCall
 from raft_actors.errors import SessionLost
+from raft_actors.protocol.application_messages import Overloaded as ServerOverloaded
 from tests.application.builders import Journal
 from tests.client.world import FakeGroup, Rig, applied, attempt_at, submits
 

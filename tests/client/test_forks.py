@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 import raft_actors
-import raft_actors.connection
+import raft_actors.network.actors
 from raft_actors import kv
 from raft_actors.client import shared_client
 from raft_actors.client.sender import GroupClient
@@ -22,7 +22,7 @@ from raft_actors.cluster.recorder import RemoteRecorder
 from raft_actors.errors import ForkedProcess
 from raft_actors.faults.control import Faults
 from raft_actors.kv.config import Limits
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.server.machine import KVMachine
 from raft_actors.process import keep_from_forks
 from raft_actors.recording.recorder import RunClock
 from tests.client.world import FakeGroup, FakeServers
@@ -82,7 +82,7 @@ def connected(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     driver = SimpleNamespace(mode=None)
     context = SimpleNamespace(get_session_name=lambda: "session", get_worker_id=lambda: "worker", worker=driver)
     ray = SimpleNamespace(is_initialized=lambda: True, get_runtime_context=lambda: context)
-    monkeypatch.setattr(raft_actors.connection, "ray", ray)
+    monkeypatch.setattr(raft_actors.network.actors, "ray", ray)
     yield
     shared_client.close_all()
 

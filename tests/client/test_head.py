@@ -9,8 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raft_actors import HeadUnreachable, RayNotInitialised, head
-from raft_actors.head import Head, ask_head, note_change, scope, slices
+from raft_actors import HeadUnreachable, RayNotInitialised
+from raft_actors.network import head
+from raft_actors.network.head import Head, ask_head, note_change, scope, slices
 from tests.peer.running import wait_for
 
 LONG_S = 30.0

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 from ray.exceptions import ActorDiedError, ActorUnavailableError
 
-from raft_actors.application.ipc_frames import IpcKind
 from raft_actors.client import ray_servers
 from raft_actors.client.ray_servers import RayServers
 from raft_actors.client.server_link import LinkEnded
-from raft_actors.connection import DIRECT
 from raft_actors.core.types import MemberId
-from raft_actors.names import member_of
+from raft_actors.network.actors import DIRECT
+from raft_actors.network.names import member_of
+from raft_actors.protocol.frames import IpcKind
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.recorder import NullRecorder
 from tests.peer.running import wait_for

@@ -17,9 +17,9 @@ import pytest
 
 from raft_actors.application import client_listener
 from raft_actors.application.client_listener import CALLS_MAX, ClientListener
-from raft_actors.application.ipc_frames import FrameReader, IpcKind, encode_frame
 from raft_actors.client import server_link
 from raft_actors.client.server_link import LinkEnded, NoAnswer, ServerLink, is_link_thread
+from raft_actors.protocol.frames import FrameReader, IpcKind, encode_frame
 from tests.peer.running import wait_for
 
 LONG_S = 30.0

@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raft_actors.application.client_protocol import decode_submit
 from raft_actors.client import shared_client
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient
 from raft_actors.errors import ClientClosed
+from raft_actors.protocol.client_messages import decode_submit
 from tests.client.world import FakeGroup, FakeServers
 
 LONG_S = 30.0

@@ -14,22 +14,8 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, cast
 
-from raft_actors.application.batches import Batch, ClientId, decode_batch
-from raft_actors.application.client_protocol import (
-    ANSWER,
-    QUERY_ANSWER,
-    QueryAnswer,
-    decode_query,
-    decode_submit,
-)
 from raft_actors.application.host import ApplicationHost
 from raft_actors.application.machine import StateMachine
-from raft_actors.application.peer_protocol import (
-    LogFull,
-    NotLeader,
-    Overloaded,
-    Provenance,
-)
 from raft_actors.application.proposals import Proposal
 from raft_actors.application.settings import SessionLimits, Ticket
 from raft_actors.client.engine import ClientEngine
@@ -37,6 +23,20 @@ from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind, OperationReport, Result, ServerCall
 from raft_actors.core.entries import Command
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
+from raft_actors.protocol.application_messages import (
+    LogFull,
+    NotLeader,
+    Overloaded,
+    Provenance,
+)
+from raft_actors.protocol.batches import Batch, ClientId, decode_batch
+from raft_actors.protocol.client_messages import (
+    ANSWER,
+    QUERY_ANSWER,
+    QueryAnswer,
+    decode_query,
+    decode_submit,
+)
 from tests.application.builders import EPOCH, Committed, Journal, apply_request
 
 FOREVER_MS = 10**9

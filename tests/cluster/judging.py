@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raft_actors.analysis import check_run, load_run
-from raft_actors.analysis.linearizability import Judgement
+from raft_actors.analysis.checker.search import Judgement
 
 
 @contextmanager

@@ -15,7 +15,7 @@ import ray
 
 from raft_actors import FaultFailed, faults, kv
 from raft_actors.core.types import MemberId
-from raft_actors.names import NAMESPACE, peer_name
+from raft_actors.network.names import NAMESPACE, peer_name
 from tests.cluster.three_nodes import NAME, OPTIONS, RACKS, Nodes
 from tests.cluster.world import all_running, eventually, killed_in_time, row_of
 

@@ -17,7 +17,6 @@ from raft_actors.cluster import seeder as seeder_module
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.recovery import plan_recovery
 from raft_actors.cluster.seeder import seeder_of
-from raft_actors.codec import supersedes
 from raft_actors.core.types import MemberId
 from raft_actors.errors import (
     AlreadyThere,
@@ -29,12 +28,13 @@ from raft_actors.errors import (
     StartTimeout,
     UnknownGroup,
 )
-from raft_actors.kv.actor import KVServer
-from raft_actors.kv.app.cli import cli
-from raft_actors.kv.machine import KVMachine
-from raft_actors.names import NAMESPACE, peer_name, server_name
+from raft_actors.kv.cli.main import cli
+from raft_actors.kv.server.actor import KVServer
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from raft_actors.peer.actor import CONCURRENCY_GROUPS, RayPeer, peer_actor_options
 from raft_actors.peer.environment import PeerOptions
+from raft_actors.protocol.entries import supersedes
 from raft_actors.storage.directory import write_stopped
 from raft_actors.storage.inspection import member_path, set_aside
 from raft_actors.storage.seeding import SeedTarget, SeedWriter

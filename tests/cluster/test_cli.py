@@ -16,7 +16,7 @@ import ray
 from click.testing import CliRunner, Result
 
 from raft_actors import kv
-from raft_actors.kv.app.cli import cli
+from raft_actors.kv.cli.main import cli
 from raft_actors.storage.directory import write_stopped
 from tests.cluster.world import all_running, eventually, kill_process, nothing_left_of
 

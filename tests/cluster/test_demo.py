@@ -15,7 +15,7 @@ import ray
 
 from raft_actors import analysis
 from raft_actors.analysis.wording import number
-from raft_actors.kv.app.demo_kills import kill_process, own_kills_unreported
+from raft_actors.kv.cli.demo_kills import kill_process, own_kills_unreported
 from tests.cluster.conftest import STARTS_ARE_NOT_STARVED
 from tests.cluster.world import REPOSITORY, eventually
 

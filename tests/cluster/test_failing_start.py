@@ -16,7 +16,7 @@ from raft_actors import kv
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.cluster import group as group_module
 from raft_actors.errors import ConfigError, OptionsDiffer, StartFailed
-from raft_actors.kv.app.doctor import examine
+from raft_actors.kv.cli.doctor import examine
 from raft_actors.kv.config import Limits
 from raft_actors.storage.wal import FileStorage
 from tests.cluster.test_cli import Shell

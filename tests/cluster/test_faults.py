@@ -27,8 +27,8 @@ from raft_actors import (
 )
 from raft_actors.analysis import load_run
 from raft_actors.faults import Faults
-from raft_actors.faults.rules import Part
-from raft_actors.names import NAMESPACE, faults_name
+from raft_actors.network.fault_rules import Part
+from raft_actors.network.names import NAMESPACE, faults_name
 from tests.cluster.world import (
     FAST,
     REPOSITORY,

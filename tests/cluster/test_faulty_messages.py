@@ -13,8 +13,13 @@ import pytest
 import ray
 
 from raft_actors import kv
-from raft_actors.application.batches import Unreadable, raw_batch
-from raft_actors.application.client_protocol import (
+from raft_actors.cluster.group import MemberStatus
+from raft_actors.core.messages import AppendEntries, Envelope, Message, PreVote, PreVoteReply, RequestVote
+from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Term
+from raft_actors.network.names import NAMESPACE, peer_name, server_name
+from raft_actors.protocol.application_messages import ATTACH, READ, Read, listener_address
+from raft_actors.protocol.batches import Unreadable, raw_batch
+from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
     Done,
@@ -23,15 +28,10 @@ from raft_actors.application.client_protocol import (
     encode_query,
     encode_submit,
 )
-from raft_actors.application.ipc_frames import IpcKind, encode_frame
-from raft_actors.application.packing import Malformed, split_pieces
-from raft_actors.application.peer_protocol import ATTACH, READ, Read, listener_address
-from raft_actors.cluster.group import MemberStatus
-from raft_actors.codec import decode_genesis, encode_genesis
-from raft_actors.core.messages import AppendEntries, Envelope, Message, PreVote, PreVoteReply, RequestVote
-from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Term
-from raft_actors.envelopes import Hello, encode_envelope, encode_hello
-from raft_actors.names import NAMESPACE, peer_name, server_name
+from raft_actors.protocol.codec import Malformed, split_pieces
+from raft_actors.protocol.entries import decode_genesis, encode_genesis
+from raft_actors.protocol.frames import IpcKind, encode_frame
+from raft_actors.protocol.peer_messages import Hello, encode_envelope, encode_hello
 from tests.cluster.world import FAST, all_running, eventually, nothing_left_of
 
 pytestmark = pytest.mark.cluster

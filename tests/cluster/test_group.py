@@ -15,9 +15,9 @@ import pytest
 import ray
 
 import raft_actors
-from raft_actors.application.peer_protocol import NotLeader, ReadAt, Started
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.names import NAMESPACE, peer_name
+from raft_actors.network.names import NAMESPACE, peer_name
+from raft_actors.protocol.application_messages import NotLeader, ReadAt, Started
 from raft_actors.storage.interface import Storage
 from tests.cluster.world import FAST, Load, Tally, all_running, eventually, keeper_of, kill_process, nothing_left_of
 from tests.rig.memory_storage import MemoryDisk, MemoryStorage

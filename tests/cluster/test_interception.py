@@ -17,13 +17,13 @@ import pytest
 import ray
 
 from raft_actors import RaftConfig, TransferFailed, faults, kv
-from raft_actors.application.client_protocol import QUERY_ANSWER, Query, QueryDone, encode_query
 from raft_actors.application.settings import CHECKPOINT_INTERVAL
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed
 from raft_actors.faults import Faults
-from raft_actors.faults.rules import Part
-from raft_actors.names import NAMESPACE, peer_name, server_name
+from raft_actors.network.fault_rules import Part
+from raft_actors.network.names import NAMESPACE, peer_name, server_name
+from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from tests.cluster.judging import judged
 from tests.cluster.world import all_running, eventually, leader_of, nothing_left_of, others_of_three, row_of
 

@@ -18,7 +18,7 @@ import raft_actors
 from raft_actors import kv
 from raft_actors.cluster.group import MemberStatus
 from raft_actors.cluster.membership import Members
-from raft_actors.kv.app.cli import cli
+from raft_actors.kv.cli.main import cli
 from tests.cluster.world import (
     FAST,
     PATIENCE_S,

@@ -14,12 +14,12 @@ import pytest
 import ray
 
 import raft_actors
-import raft_actors.kv.cluster
+import raft_actors.kv.admin
 from raft_actors import analysis, faults, kv
-from raft_actors.analysis.linearizability import Judgement
+from raft_actors.analysis.checker.search import Judgement
 from raft_actors.cluster import group, recorder
-from raft_actors.connection import answer_of, find_actor
-from raft_actors.names import NAMESPACE, faults_name, recorder_name
+from raft_actors.network.actors import answer_of, find_actor
+from raft_actors.network.names import NAMESPACE, faults_name, recorder_name
 from raft_actors.recording import recorder as recording
 from raft_actors.recording.recorder import RecorderSilent
 from tests.campaigns.outcome import ROOT
@@ -169,7 +169,7 @@ class TestARun:
         runs = str(tmp_path)
         with kv.start(group_name, members=1, data_dir=data_dir, record_dir=runs, faults=True):
             injector = faults.connect(group_name)
-            monkeypatch.setattr(raft_actors.kv.cluster, "group_options", lambda *_: {})
+            monkeypatch.setattr(raft_actors.kv.admin, "group_options", lambda *_: {})
             with kv.connect(group_name, label="late") as late:
                 late.put("k", 1)
                 assert "late" in injector.followers()

@@ -14,7 +14,7 @@ from raft_actors import faults, kv
 from raft_actors.cluster import shutdown
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OptionsDiffer, PeerFailed, UnknownGroup
-from raft_actors.names import NAMESPACE, peer_name, server_name
+from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from tests.cluster.world import FAST, actors_of, eventually, keeper_of, kill_process
 
 pytestmark = pytest.mark.cluster

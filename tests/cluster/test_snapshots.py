@@ -18,7 +18,7 @@ from raft_actors import kv
 from raft_actors.cluster.group import MemberStatus
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
-from raft_actors.names import NAMESPACE, peer_name
+from raft_actors.network.names import NAMESPACE, peer_name
 from tests.cluster.world import FAST, Load, Tally, all_running, eventually, kill_process, nothing_left_of, row_of
 
 pytestmark = pytest.mark.cluster

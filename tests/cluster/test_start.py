@@ -208,7 +208,9 @@ class TestBesideAUsersOwnModules:
 
     def test_on_the_driver_and_in_members(self, running: str, group_name: str, data_dir: str, script: Path) -> None:
         script.write_text(BESIDE_HIS_OWN)
-        assert self.run(script, group_name, data_dir) == "b'his in a member' raft_actors.analysis.check b'his'\n"
+        assert (
+            self.run(script, group_name, data_dir) == "b'his in a member' raft_actors.analysis.checker.verdict b'his'\n"
+        )
 
     def test_in_a_job_that_brings_both(self, running: str, script: Path) -> None:
         """Ray packs the folders that the links in our package lead to."""

@@ -21,15 +21,15 @@ import ray
 
 import raft_actors
 from raft_actors import kv
-from raft_actors.application.peer_protocol import Started
 from raft_actors.client import ray_servers, shared_client
 from raft_actors.client.ray_servers import RayServers
 from raft_actors.cluster.group import MemberStatus
 from raft_actors.core.types import MemberId
-from raft_actors.kv.commands import encode_put
 from raft_actors.kv.config import Limits
-from raft_actors.kv.values import encode
-from raft_actors.names import NAMESPACE, peer_name
+from raft_actors.kv.protocol.commands import encode_put
+from raft_actors.kv.protocol.values import encode
+from raft_actors.network.names import NAMESPACE, peer_name
+from raft_actors.protocol.application_messages import Started
 from tests.cluster.world import (
     FAST,
     REPOSITORY,

@@ -20,7 +20,7 @@ from raft_actors import faults, kv
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.recovery import RecoveryPlan
 from raft_actors.core.types import MemberId
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.server.machine import KVMachine
 
 NAME: Final = "headless"
 TIMEOUT_S: Final = 3.0

@@ -27,13 +27,13 @@ import ray.util
 
 import raft_actors
 from raft_actors import kv
-from raft_actors.application.client_protocol import QUERY_ANSWER, Query, QueryDone, encode_query
-from raft_actors.application.packing import split_pieces
 from raft_actors.cluster.group import MemberStatus
 from raft_actors.cluster.shutdown import stop_group
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError, PeerFailed, UnknownGroup
-from raft_actors.names import NAMESPACE, keeper_name, server_name
+from raft_actors.network.names import NAMESPACE, keeper_name, server_name
+from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
+from raft_actors.protocol.codec import split_pieces
 
 T = TypeVar("T")
 

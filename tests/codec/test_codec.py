@@ -13,19 +13,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.codec import (
-    CODEC_VERSION,
-    FRAME_BYTES_MAX,
-    CodecError,
-    cluster_id_of,
-    decode_entry,
-    decode_genesis,
-    encode_entry,
-    encode_genesis,
-    entry_parts,
-    read_entry,
-    successor_cluster_id,
-)
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Noop, SnapshotMeta
 from raft_actors.core.messages import (
     AppendEntries,
@@ -41,7 +28,20 @@ from raft_actors.core.messages import (
     TimeoutNowReply,
 )
 from raft_actors.core.types import VACANT, EntryId, Incarnation
-from raft_actors.envelopes import (
+from raft_actors.protocol.entries import (
+    CODEC_VERSION,
+    FRAME_BYTES_MAX,
+    CodecError,
+    cluster_id_of,
+    decode_entry,
+    decode_genesis,
+    encode_entry,
+    encode_genesis,
+    entry_parts,
+    read_entry,
+    successor_cluster_id,
+)
+from raft_actors.protocol.peer_messages import (
     Hello,
     Join,
     PeerEnded,

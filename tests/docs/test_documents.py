@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raft_actors.analysis.__main__ import main as raft_analysis
-from raft_actors.kv.app.cli import cli as raft_kv
+from raft_actors.kv.cli.main import cli as raft_kv
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "findings" / "README.md"])

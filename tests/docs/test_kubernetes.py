@@ -13,7 +13,7 @@ from typing import Any
 
 import yaml
 
-from raft_actors.kv.app.cli import cli
+from raft_actors.kv.cli.main import cli
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "docs" / "examples" / "kuberay.yaml"
 CLUSTER, *CLAIMS = yaml.safe_load_all(EXAMPLE.read_text())

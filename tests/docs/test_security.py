@@ -16,10 +16,10 @@ import pytest
 from raft_actors.core.types import MemberId
 from raft_actors.errors import InvalidName
 from raft_actors.kv.config import Limits
-from raft_actors.kv.encoded import ValueKind
 from raft_actors.kv.errors import KVError
-from raft_actors.kv.machine import KVMachine
-from raft_actors.names import check_group, keeper_name, peer_name
+from raft_actors.kv.protocol.encoded import ValueKind
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.network.names import check_group, keeper_name, peer_name
 from tests.kv.store import Store, to_encoded
 
 SECRET = "hunter2"

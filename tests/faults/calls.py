@@ -12,9 +12,9 @@ from __future__ import annotations
 from concurrent.futures import Future
 from queue import Queue
 
-from raft_actors.connection import Wire
-from raft_actors.faults.rules import Cut, Delay, Drop, Duplicate, Node, Rule
-from raft_actors.faults.wire import FaultyWire
+from raft_actors.network.actors import Wire
+from raft_actors.network.fault_rules import Cut, Delay, Drop, Duplicate, Node, Rule
+from raft_actors.network.faulty_wire import FaultyWire
 
 DEADLINE_S = 20.0
 """A test that waits longer has failed."""

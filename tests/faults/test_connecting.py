@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from raft_actors import FaultFailed, connection
+from raft_actors import FaultFailed
 from raft_actors.faults import control
+from raft_actors.network import actors
 
 
 class World:
@@ -37,7 +38,7 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Any:
         context = SimpleNamespace(get_node_id=lambda: "here")
         fake_ray = SimpleNamespace(get_runtime_context=lambda: context)
         monkeypatch.setattr(control, "get", lambda ref, timeout_s: ref())
-        monkeypatch.setattr(connection, "find_actor", lambda _: None)
+        monkeypatch.setattr(actors, "find_actor", lambda _: None)
         monkeypatch.setattr(control, "ray", fake_ray)
         monkeypatch.setattr(control, "time", world)
         monkeypatch.setattr(control, "pin_here", dict)
@@ -65,7 +66,7 @@ def test_an_injector_that_has_just_ended_is_a_sentence(connect: Any, monkeypatch
     def taken(*_: Any) -> None:
         raise ValueError("the name is taken")
 
-    monkeypatch.setattr(connection, "find_actor", lambda _: None)
+    monkeypatch.setattr(actors, "find_actor", lambda _: None)
     with pytest.raises(FaultFailed, match="connect again"):
         connect(World(0.0, 0.0), SimpleNamespace(remote=taken))
 

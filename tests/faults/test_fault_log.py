@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from raft_actors.faults.fault_log import CALLS_ENOUGH, FAULTS_MAX, PROCESSES_MAX, Counts, Fault, FaultLog, Totals
-from raft_actors.faults.plan import LINKS_MAX, Plan
-from raft_actors.faults.rules import (
+from raft_actors.network.fault_plan import LINKS_MAX, Plan
+from raft_actors.network.fault_rules import (
     Cut,
     Delay,
     Drop,
@@ -22,7 +22,7 @@ from raft_actors.faults.rules import (
     Rule,
     Unavailable,
 )
-from raft_actors.faults.transit import Report
+from raft_actors.network.transit import Report
 from raft_actors.recording.columns import columns_of
 from raft_actors.recording.schema import FRAMES
 

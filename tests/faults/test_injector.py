@@ -14,8 +14,8 @@ import raft_actors.faults.injector
 from raft_actors.errors import FaultFailed, TargetGone
 from raft_actors.faults.control import Faults
 from raft_actors.faults.injector import FaultInjector
-from raft_actors.faults.rules import Cut, Isolate, Node
-from raft_actors.faults.transit import Report
+from raft_actors.network.fault_rules import Cut, Isolate, Node
+from raft_actors.network.transit import Report
 
 
 @pytest.fixture

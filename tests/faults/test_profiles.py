@@ -13,8 +13,8 @@ from statistics import fmean, pstdev
 
 import pytest
 
-from raft_actors.faults.plan import Plan
-from raft_actors.faults.rules import Fate, Message, Part
+from raft_actors.network.fault_plan import Plan
+from raft_actors.network.fault_rules import Fate, Message, Part
 
 DRAWS = 20_000
 

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 from ray.exceptions import ActorDiedError, ActorUnavailableError, GetTimeoutError, RayError
 
-import raft_actors.connection
-import raft_actors.faults.wire
+import raft_actors.network.actors
+import raft_actors.network.faulty_wire
 from raft_actors.errors import RayNotInitialised
-from raft_actors.faults.rules import CallLost, Cut, Isolate, Unavailable
-from raft_actors.faults.transit import Orders, Report
-from raft_actors.faults.wire import FaultyWire, subscribe
+from raft_actors.network.fault_rules import CallLost, Cut, Isolate, Unavailable
+from raft_actors.network.faulty_wire import FaultyWire, subscribe
+from raft_actors.network.transit import Orders, Report
 from tests.peer.running import wait_for
 
 DEADLINE_S = 20.0
@@ -84,9 +84,9 @@ class Ray:
 def fixture_ray(monkeypatch: pytest.MonkeyPatch) -> Iterator[Ray]:
     """Until all who follow have ended: they would ask the next test's."""
     ray = Ray()
-    monkeypatch.setattr(raft_actors.faults.wire, "ray", ray)
-    monkeypatch.setattr(raft_actors.connection, "ray", ray)
-    monkeypatch.setattr(raft_actors.faults.wire, "LOOK_S", LOOK_S)
+    monkeypatch.setattr(raft_actors.network.faulty_wire, "ray", ray)
+    monkeypatch.setattr(raft_actors.network.actors, "ray", ray)
+    monkeypatch.setattr(raft_actors.network.faulty_wire, "LOOK_S", LOOK_S)
     yield ray
     for thread in threading.enumerate():
         if thread.name.startswith("faults for"):

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from raft_actors.faults.rules import (
+from raft_actors.network.fault_rules import (
     UNTOLD_MS,
     Cut,
     Delay,
@@ -21,7 +21,7 @@ from raft_actors.faults.rules import (
     Rule,
     Unavailable,
 )
-from raft_actors.faults.transit import UNDER_WAY_MAX, Transit
+from raft_actors.network.transit import UNDER_WAY_MAX, Transit
 
 TO_1 = Message(0, 1, "append_entries", Part.REQUEST)
 TO_2 = Message(0, 2, "append_entries", Part.REQUEST)

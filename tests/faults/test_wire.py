@@ -10,9 +10,9 @@ from random import Random
 
 import pytest
 
-import raft_actors.faults.wire
-from raft_actors.connection import DIRECT
-from raft_actors.faults.rules import (
+import raft_actors.network.faulty_wire
+from raft_actors.network.actors import DIRECT
+from raft_actors.network.fault_rules import (
     CallLost,
     Cut,
     Delay,
@@ -23,7 +23,7 @@ from raft_actors.faults.rules import (
     Rule,
     Unavailable,
 )
-from raft_actors.faults.wire import FaultyWire, size_of
+from raft_actors.network.faulty_wire import FaultyWire, size_of
 from tests.faults.calls import (
     DEADLINE_S,
     HERE,
@@ -43,7 +43,7 @@ from tests.faults.calls import (
 @pytest.fixture(name="wire")
 def fixture_wire(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyWire]:
     """Of this node. Its thread sleeps until it is woken, so that who forgets to wake it is found."""
-    monkeypatch.setattr(raft_actors.faults.wire, "IDLE_S", 10 * DEADLINE_S)
+    monkeypatch.setattr(raft_actors.network.faulty_wire, "IDLE_S", 10 * DEADLINE_S)
     wire = FaultyWire(HERE, Random(1))
     yield wire
     wire.close()
@@ -433,7 +433,7 @@ class TestClose:
         assert call.is_silent
 
     def test_close_waits_for_who_is_being_told(self, wire: FaultyWire, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(raft_actors.faults.wire, "CLOSE_S", DEADLINE_S)
+        monkeypatch.setattr(raft_actors.network.faulty_wire, "CLOSE_S", DEADLINE_S)
         wire.obey([LATE_REQUESTS])
         entered, leave = threading.Event(), threading.Event()
 

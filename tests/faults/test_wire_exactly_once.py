@@ -12,8 +12,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.faults.rules import CallLost, Cut, Delay, Drop, Duplicate, Isolate, Part, Reorder, Rule, Unavailable
-from raft_actors.faults.wire import FaultyWire
+from raft_actors.network.fault_rules import (
+    CallLost,
+    Cut,
+    Delay,
+    Drop,
+    Duplicate,
+    Isolate,
+    Part,
+    Reorder,
+    Rule,
+    Unavailable,
+)
+from raft_actors.network.faulty_wire import FaultyWire
 from tests.faults.calls import (
     DEADLINE_S,
     HERE,

@@ -16,10 +16,10 @@ from raft_actors.cluster import keeper
 from raft_actors.cluster.keeper import Keeper
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.plan import ALIVE, blocking_failures, newest_configuration, of_the_present_cluster, record_of
-from raft_actors.codec import cluster_id_of, decode_genesis, encode_genesis, successor_cluster_id
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import VACANT, DirectoryId, MemberId
 from raft_actors.errors import NothingToResume
+from raft_actors.protocol.entries import cluster_id_of, decode_genesis, encode_genesis, successor_cluster_id
 from tests.keeper.options import options_of
 from tests.rig.disks import directory_id
 

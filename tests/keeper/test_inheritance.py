@@ -9,18 +9,18 @@ from typing import Any
 
 import pytest
 
-from raft_actors import connection
 from raft_actors.application.actor import application_actor_options
 from raft_actors.cluster import actors, lifecycle
 from raft_actors.cluster.actors import from_pieces, packed
 from raft_actors.cluster.keeper import keeper_actor_options
 from raft_actors.cluster.nodes import own_variables, pin_to_address
 from raft_actors.cluster.recorder import recorder_options
-from raft_actors.connection import create_or_find, in_pieces
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError
 from raft_actors.faults.injector import injector_actor_options
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.network import actors as connection
+from raft_actors.network.actors import create_or_find, in_pieces
 from raft_actors.peer.actor import peer_actor_options
 from raft_actors.storage.inspection import root_without
 from tests.keeper.options import options_of

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.application.peer_protocol import NotLeader
 from raft_actors.cluster import membership
 from raft_actors.cluster.membership import Members
 from raft_actors.core.effects import Answer, ChangeRefusal, ChangeRefused, ChangeStarted, TransferEnd, TransferEnded
@@ -27,6 +26,7 @@ from raft_actors.errors import (
     UnknownGroup,
 )
 from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.protocol.application_messages import NotLeader
 from tests.core.builders import configuration, directory
 from tests.core.several import add, add_vacant, promote, remove
 

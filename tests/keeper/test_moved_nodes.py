@@ -20,7 +20,7 @@ from raft_actors.cluster.plan import ALIVE, Descriptions
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import CannotRecover
-from raft_actors.names import member_of, recorder_name
+from raft_actors.network.names import member_of, recorder_name
 from raft_actors.peer.membership import MemberLine, Membership
 from tests.keeper.options import options_of
 from tests.rig.disks import directory_id

@@ -8,7 +8,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv import leases, renewal
+from raft_actors.kv.recipes import lease, renewal
 from tests.kv.test_leases import ByHand, Clocks
 from tests.kv.test_locks import LONG_S
 from tests.kv.watched import WatchedServers
@@ -22,10 +22,10 @@ def servers() -> WatchedServers:
 @pytest.fixture
 def clocks(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
     clocks = Clocks(servers)
-    for module in ("renewal", "leases"):
-        monkeypatch.setattr(f"raft_actors.kv.{module}.clock_s", lambda: clocks.now_s)
+    for module in ("renewal", "lease"):
+        monkeypatch.setattr(f"raft_actors.kv.recipes.{module}.clock_s", lambda: clocks.now_s)
     monkeypatch.setattr(renewal, "_renewer", ByHand())
-    leases._unsettled.clear()
+    lease._unsettled.clear()
     return clocks
 
 

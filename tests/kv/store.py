@@ -10,7 +10,8 @@ from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
 
-from raft_actors.kv.commands import (
+from raft_actors.kv.config import Limits
+from raft_actors.kv.protocol.commands import (
     ConditionKind,
     Opcode,
     encode_append,
@@ -22,11 +23,9 @@ from raft_actors.kv.commands import (
     encode_put_many,
     encode_scan,
 )
-from raft_actors.kv.config import Limits
-from raft_actors.kv.encoded import Encoded, Versioned
-from raft_actors.kv.lease_commands import encode_for_lease, encode_grant, encode_renew
-from raft_actors.kv.machine import KVMachine
-from raft_actors.kv.results import (
+from raft_actors.kv.protocol.encoded import Encoded, Versioned
+from raft_actors.kv.protocol.leases import encode_for_lease, encode_grant, encode_renew
+from raft_actors.kv.protocol.results import (
     Page,
     decode_committed,
     decode_ended,
@@ -37,7 +36,8 @@ from raft_actors.kv.results import (
     decode_version,
     decode_versions,
 )
-from raft_actors.kv.values import decode, encode
+from raft_actors.kv.protocol.values import decode, encode
+from raft_actors.kv.server.machine import KVMachine
 
 GENEROUS = Limits(key_bytes_max=2**20, value_bytes_max=2**22, batch_bytes_max=2**24)
 """What the client's side checks against: more than any machine of these tests allows, so that the machine decides."""

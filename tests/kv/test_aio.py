@@ -16,13 +16,13 @@ from raft_actors.client.futures import TURN_BYTES_MAX
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.sender import NOT_SENT, SENT, GroupClient
 from raft_actors.errors import OperationError
+from raft_actors.kv.calls import GIVEN_BACK
 from raft_actors.kv.client import AsyncClient, Client
 from raft_actors.kv.config import Limits
-from raft_actors.kv.encoded import Versioned
 from raft_actors.kv.errors import KeyInvalid, TypeMismatch, VersionMismatch
-from raft_actors.kv.machine import KVMachine
-from raft_actors.kv.queue_commands import CLAIM_VALUE_BYTES_MAX
-from raft_actors.kv.waiting import GIVEN_BACK
+from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.protocol.queues import CLAIM_VALUE_BYTES_MAX
+from raft_actors.kv.server.machine import KVMachine
 from tests.client.test_sender import ctrl_c_at_each_line
 from tests.client.world import FakeGroup, FakeServers
 from tests.kv.test_client import Opaque, Rows

@@ -11,10 +11,8 @@ import pytest
 from raft_actors import kv
 from raft_actors.application import settings as application_settings
 from raft_actors.application.host import STATE_FORMAT
-from raft_actors.application.packing import pack_fields
 from raft_actors.application.settings import ApplicationSettings, SessionLimits
 from raft_actors.cluster.options import GroupOptions
-from raft_actors.codec import cluster_id_of
 from raft_actors.core.entries import Configuration, Genesis, Member, SnapshotMeta
 from raft_actors.core.types import GENESIS_ID, DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import (
@@ -28,6 +26,8 @@ from raft_actors.errors import (
 )
 from raft_actors.kv import backup
 from raft_actors.kv.config import Limits, encode_settings
+from raft_actors.protocol.codec import pack_fields
+from raft_actors.protocol.entries import cluster_id_of
 from raft_actors.storage.backups import BackupWriter
 from raft_actors.storage.records import Identity
 from raft_actors.storage.snapshots import SnapshotHeader

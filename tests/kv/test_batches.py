@@ -8,10 +8,10 @@ from itertools import islice
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.kv.commands import encode_append, encode_delete, encode_put, encode_put_many, encode_skip
 from raft_actors.kv.config import Limits
-from raft_actors.kv.encoded import Encoded, ValueKind
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.protocol.commands import encode_append, encode_delete, encode_put, encode_put_many, encode_skip
+from raft_actors.kv.protocol.encoded import Encoded, ValueKind
+from raft_actors.kv.server.machine import KVMachine
 
 LIMITS = Limits(key_bytes_max=4, value_bytes_max=8, batch_bytes_max=100)
 WIDER = Limits(key_bytes_max=5, value_bytes_max=9, batch_bytes_max=120)

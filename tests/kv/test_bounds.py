@@ -12,12 +12,12 @@ import pytest
 from click.testing import CliRunner
 
 from raft_actors import kv
-from raft_actors.kv.app.cli import cli
-from raft_actors.kv.app.options import Common
-from raft_actors.kv.commands import CALL_KEYS_MAX, encode_put_many
-from raft_actors.kv.lease_commands import PLACES_MAX
-from raft_actors.kv.queue_commands import ITEMS_SHOWN_MAX, encode_enqueue
-from raft_actors.kv.results import decode_version
+from raft_actors.kv.cli.main import cli
+from raft_actors.kv.cli.options import Common
+from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, encode_put_many
+from raft_actors.kv.protocol.leases import PLACES_MAX
+from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, encode_enqueue
+from raft_actors.kv.protocol.results import decode_version
 from tests.kv.store import GENEROUS, Store, to_encoded
 
 

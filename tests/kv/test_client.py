@@ -24,7 +24,6 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.errors import ClientClosed, ConfigError, InvalidName, RayNotInitialised, Timeout, UnknownGroup
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Limits
-from raft_actors.kv.encoded import ValueKind, Versioned
 from raft_actors.kv.errors import (
     ArgumentInvalid,
     BatchTooLarge,
@@ -36,8 +35,9 @@ from raft_actors.kv.errors import (
     ValueUnreadable,
     VersionMismatch,
 )
-from raft_actors.kv.history_rows import PARTS_KEY_CHARS_MAX, PARTS_MAX
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.protocol.encoded import ValueKind, Versioned
+from raft_actors.kv.protocol.history_rows import PARTS_KEY_CHARS_MAX, PARTS_MAX
+from raft_actors.kv.server.machine import KVMachine
 from raft_actors.recording.columns import columns_of
 from raft_actors.recording.schema import FRAMES, Fingerprint, Row
 from tests.client.world import FakeGroup, FakeServers

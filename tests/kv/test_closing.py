@@ -16,7 +16,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.core.types import MemberId
-from raft_actors.kv import leases
+from raft_actors.kv.recipes import lease as leases
 from tests.kv.test_locks import LONG_S, until
 from tests.kv.watched import WatchedServers
 

@@ -9,7 +9,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.kv.commands import (
+from raft_actors.kv.config import Limits
+from raft_actors.kv.errors import (
+    AnswerMalformed,
+    ArgumentInvalid,
+    BatchTooLarge,
+    KeyInvalid,
+    KeyTooLarge,
+    ValueTooLarge,
+    VersionMismatch,
+)
+from raft_actors.kv.protocol.commands import (
     LEAP,
     SCAN_LIMIT_MAX,
     ConditionKind,
@@ -34,18 +44,17 @@ from raft_actors.kv.commands import (
     encode_scan,
     encode_skip,
 )
-from raft_actors.kv.config import Limits
-from raft_actors.kv.encoded import ROW_FIELDS_MAX, Encoded, Rope, Versioned, pack, pack_many, unpack, unpack_many
-from raft_actors.kv.errors import (
-    AnswerMalformed,
-    ArgumentInvalid,
-    BatchTooLarge,
-    KeyInvalid,
-    KeyTooLarge,
-    ValueTooLarge,
-    VersionMismatch,
+from raft_actors.kv.protocol.encoded import (
+    ROW_FIELDS_MAX,
+    Encoded,
+    Rope,
+    Versioned,
+    pack,
+    pack_many,
+    unpack,
+    unpack_many,
 )
-from raft_actors.kv.lease_commands import (
+from raft_actors.kv.protocol.leases import (
     decode_enter,
     decode_fenced,
     decode_for_lease,
@@ -57,7 +66,7 @@ from raft_actors.kv.lease_commands import (
     encode_grant,
     encode_renew,
 )
-from raft_actors.kv.results import (
+from raft_actors.kv.protocol.results import (
     decode_found,
     decode_found_many,
     decode_number,

@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raft_actors import kv
-from raft_actors.analysis.history import calls_of
-from raft_actors.analysis.linearizability import Judgement
-from raft_actors.analysis.write_order import judge_by_version
+from raft_actors.analysis.checker.by_version import judge_by_version
+from raft_actors.analysis.checker.history import calls_of
+from raft_actors.analysis.checker.search import Judgement
 from raft_actors.client.sender import GroupClient
 from tests.kv.test_client import Rows
 from tests.kv.test_leases import Clocks

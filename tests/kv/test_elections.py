@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.application.peer_protocol import LogFull
-from raft_actors.kv.leases import HeldLease
+from raft_actors.kv.recipes.lease import HeldLease
+from raft_actors.protocol.application_messages import LogFull
 from tests.kv.test_leases import Clocks
 from tests.kv.test_locks import LONG_S, standing, until
 from tests.kv.watched import WatchedServers
@@ -80,7 +80,7 @@ class TestAnElection:
     def test_a_standby_outlives_a_store_that_is_out_of_order(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("raft_actors.kv.locks.PAUSE_S", 0.01)
+        monkeypatch.setattr("raft_actors.kv.recipes.lock.PAUSE_S", 0.01)
         store.put("a", 1)
         servers.group.refusal = LogFull()
         with pytest.raises(kv.LogFull):  # who has a time hears why
@@ -192,8 +192,8 @@ class TestABarrier:
         self, store: kv.Client, servers: WatchedServers, clocks: Clocks, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Without news for longer than `ttl_s`: the others count on it, and it must not wait for the next meeting."""
-        monkeypatch.setattr("raft_actors.kv.watch_hub.HOLD_MS", 0)
-        monkeypatch.setattr("raft_actors.kv.watch_hub.LATE_S", 0.1)  # it soon asks again
+        monkeypatch.setattr("raft_actors.kv.recipes.watch_hub.HOLD_MS", 0)
+        monkeypatch.setattr("raft_actors.kv.recipes.watch_hub.LATE_S", 0.1)  # it soon asks again
         machine: Any = servers.group.machines[0]
         other = store._calls.wait(store._requests.enter("x", 15, 3, b"", is_barrier=True), None)
         with ThreadPoolExecutor(1) as threads:

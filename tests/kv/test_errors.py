@@ -10,7 +10,6 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.errors import OperationError, RaftActorsError
-from raft_actors.kv.encoded import pack
 from raft_actors.kv.errors import (
     AnswerMalformed,
     KVError,
@@ -20,7 +19,8 @@ from raft_actors.kv.errors import (
     TypeMismatch,
     VersionMismatch,
 )
-from raft_actors.kv.results import REFUSAL_CODES, decode_version, encode_number, encode_refusal
+from raft_actors.kv.protocol.encoded import pack
+from raft_actors.kv.protocol.results import REFUSAL_CODES, decode_version, encode_number, encode_refusal
 
 ALL = [
     item for item in (getattr(kv, name) for name in kv.__all__) if inspect.isclass(item) and issubclass(item, Exception)

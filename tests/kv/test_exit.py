@@ -52,7 +52,7 @@ def main(end: str) -> None:
 
     from raft_actors import kv
     from raft_actors.client.sender import GroupClient
-    from raft_actors.kv.watch_hub import hub_of
+    from raft_actors.kv.recipes.watch_hub import hub_of
     from tests.kv.test_locks import LONG_S, until
     from tests.kv.watched import WatchedServers
 

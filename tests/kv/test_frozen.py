@@ -10,8 +10,8 @@ import pytest
 
 from raft_actors.application.frozen import Frozen, SortedKeys
 from raft_actors.kv.config import Limits
-from raft_actors.kv.encoded import Rope
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.protocol.encoded import Rope
+from raft_actors.kv.server.machine import KVMachine
 from tests.kv.store import Store
 
 

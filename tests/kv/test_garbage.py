@@ -18,8 +18,8 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.errors import OperationError, Timeout
 from raft_actors.kv.client import Client
 from raft_actors.kv.errors import VersionMismatch
-from raft_actors.kv.leases import HeldLease
-from raft_actors.kv.subscriptions import Subscription
+from raft_actors.kv.recipes.lease import HeldLease
+from raft_actors.kv.recipes.subscription import Subscription
 from tests.client.world import FakeServers
 
 LONG_S = 30.0
@@ -100,7 +100,10 @@ def test_a_coroutine_that_waits_holds_its_value_once(store: Client) -> None:
         waiting = store.aio.put("a", bytes(VALUE_BYTES))
         waiting.send(None)  # up to its wait
         # The sender thread may have made a batch by now, so count only what this file and the store's encoders made.
-        makers = [tracemalloc.Filter(True, pattern) for pattern in (__file__, "*/kv/values.py", "*/kv/commands.py")]
+        makers = [
+            tracemalloc.Filter(True, pattern)
+            for pattern in (__file__, "*/kv/protocol/values.py", "*/kv/protocol/commands.py")
+        ]
         traces = tracemalloc.take_snapshot().filter_traces(makers).traces
         waiting.close()
         return sum(trace.size for trace in traces)

@@ -14,7 +14,7 @@ import ray.util.queue
 import raft_actors
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv import renewal
+from raft_actors.kv.recipes import renewal
 from tests.kv.store import Store
 from tests.kv.test_leases import Clocks
 from tests.kv.test_locks import LONG_S, standing, until

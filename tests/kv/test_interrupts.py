@@ -14,12 +14,15 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv import leases, locks, queues, renewal, subscriptions, waiting
-from raft_actors.kv.watch_hub import hub_of
+from raft_actors.kv import calls
+from raft_actors.kv.recipes import lease, queue, renewal
+from raft_actors.kv.recipes import lock as locks
+from raft_actors.kv.recipes import subscription as subscriptions
+from raft_actors.kv.recipes.watch_hub import hub_of
 from tests.kv.test_leases import Clocks
 from tests.kv.test_locks import standing, until
 
-FILES = {module.__file__ for module in (leases, locks, queues, renewal, subscriptions, waiting)}
+FILES = {module.__file__ for module in (lease, locks, queue, renewal, subscriptions, calls)}
 
 
 def interrupt(call: Callable[[], Any], logic: str, line_number: int) -> tuple[Any, bool]:

@@ -10,15 +10,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.kv import lease_table
-from raft_actors.kv.commands import Opcode
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import LeaseEnded, LeaseFull, LeaseTtlInvalid, TooManyLeases
-from raft_actors.kv.lease_commands import BARRIER, encode_enter, encode_for_lease, encode_grant
-from raft_actors.kv.lease_table import LeaseTable
-from raft_actors.kv.machine import KVMachine
-from raft_actors.kv.results import decode_standing, decode_version
-from raft_actors.kv.watch_messages import LINE
+from raft_actors.kv.protocol.commands import Opcode
+from raft_actors.kv.protocol.leases import BARRIER, encode_enter, encode_for_lease, encode_grant
+from raft_actors.kv.protocol.results import decode_standing, decode_version
+from raft_actors.kv.protocol.watch import LINE
+from raft_actors.kv.server import leases as lease_table
+from raft_actors.kv.server.leases import LeaseTable
+from raft_actors.kv.server.machine import KVMachine
 from tests.kv.store import GENEROUS, GONE, Store
 
 TTL_MS = 10_000

@@ -17,9 +17,10 @@ from raft_actors import kv
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.sender import NOT_SENT, GroupClient
 from raft_actors.errors import ForkedProcess
-from raft_actors.kv import leases, renewal
-from raft_actors.kv.machine import KVMachine
-from raft_actors.kv.waiting import POLL_S
+from raft_actors.kv.calls import POLL_S
+from raft_actors.kv.recipes import lease as leases
+from raft_actors.kv.recipes import renewal
+from raft_actors.kv.server.machine import KVMachine
 from tests.client.world import FakeGroup, FakeServers
 
 LONG_S = 30.0

@@ -12,10 +12,10 @@ from raft_actors.application.settings import HostLimits
 from raft_actors.client.limits import ClientLimits
 from raft_actors.config import MIB, RaftConfig
 from raft_actors.errors import ConfigError, VersionDiffers
-from raft_actors.kv.commands import encode_skip
 from raft_actors.kv.config import BATCH_BYTES_LARGEST, MACHINE_VERSION, Config, Limits, decode_settings, encode_settings
 from raft_actors.kv.errors import BatchTooLarge, KeyInvalid, KeyTooLarge, ValueTooLarge
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.protocol.commands import encode_skip
+from raft_actors.kv.server.machine import KVMachine
 from tests.application.builders import answers, attached_host, attempt_at, submit
 from tests.client import world
 

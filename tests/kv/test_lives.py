@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
-from raft_actors.kv.commands import encode_skip
 from raft_actors.kv.errors import VersionMismatch
-from raft_actors.kv.keyspace import NUMBER_MAX
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.protocol.commands import encode_skip
+from raft_actors.kv.server.keyspace import NUMBER_MAX
+from raft_actors.kv.server.machine import KVMachine
 from tests.kv.store import Store
 
 NOW_US = 1_800_000_000_000_000

@@ -17,11 +17,12 @@ import numpy as np
 import pytest
 
 from raft_actors import kv
-from raft_actors.analysis.history import calls_of
-from raft_actors.analysis.linearizability import Judgement
-from raft_actors.analysis.write_order import judge_by_version
+from raft_actors.analysis.checker.by_version import judge_by_version
+from raft_actors.analysis.checker.history import calls_of
+from raft_actors.analysis.checker.search import Judgement
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv import locks, renewal
+from raft_actors.kv.recipes import lock as locks
+from raft_actors.kv.recipes import renewal
 from tests.kv.test_client import Rows
 from tests.kv.test_leases import Clocks
 from tests.kv.watched import WatchedServers

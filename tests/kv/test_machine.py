@@ -8,9 +8,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors.kv.commands import SCAN_LIMIT_MAX, encode_delete, encode_get
 from raft_actors.kv.config import Limits
-from raft_actors.kv.encoded import Encoded, Versioned, pack, pack_many
 from raft_actors.kv.errors import (
     BatchTooLarge,
     CommandMalformed,
@@ -21,7 +19,9 @@ from raft_actors.kv.errors import (
     ValueTooLarge,
     VersionMismatch,
 )
-from raft_actors.kv.results import encode_refusal
+from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX, encode_delete, encode_get
+from raft_actors.kv.protocol.encoded import Encoded, Versioned, pack, pack_many
+from raft_actors.kv.protocol.results import encode_refusal
 from tests.kv.store import GONE, Store
 
 SMALL = Limits(key_bytes_max=8, value_bytes_max=20, batch_bytes_max=400)

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.kv.commands import ConditionKind, Scanned
 from raft_actors.kv.config import Limits
-from raft_actors.kv.encoded import ValueKind, Versioned
 from raft_actors.kv.errors import BatchTooLarge, KVError, TypeMismatch, ValueTooLarge, VersionMismatch
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.protocol.commands import ConditionKind, Scanned
+from raft_actors.kv.protocol.encoded import ValueKind, Versioned
+from raft_actors.kv.server.machine import KVMachine
 from tests.kv.store import GONE, VALUE_KINDS, Store, to_encoded
 
 LIMITS = Limits(key_bytes_max=8, value_bytes_max=24, batch_bytes_max=128)

@@ -12,17 +12,17 @@ from typing import Any
 
 import pytest
 
-from raft_actors.application.batches import Batch, ClientId
-from raft_actors.application.packing import join_pieces
 from raft_actors.application.sessions import Sessions
 from raft_actors.application.settings import SessionLimits
 from raft_actors.client.operation import Request
 from raft_actors.config import MIB
-from raft_actors.kv.commands import encode_append, encode_get, encode_put
 from raft_actors.kv.config import Limits
-from raft_actors.kv.machine import KVMachine
-from raft_actors.kv.requests import Requests
-from raft_actors.kv.values import encode
+from raft_actors.kv.protocol.commands import encode_append, encode_get, encode_put
+from raft_actors.kv.protocol.requests import Requests
+from raft_actors.kv.protocol.values import encode
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.protocol.batches import Batch, ClientId
+from raft_actors.protocol.codec import join_pieces
 
 pytestmark = pytest.mark.slow
 

@@ -9,10 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.kv import rate_limits
-from raft_actors.kv.commands import Opcode, encode_add, encode_get, encode_put, encode_take
 from raft_actors.kv.config import Limits
-from raft_actors.kv.encoded import Encoded
 from raft_actors.kv.errors import (
     ClaimLost,
     CounterOverflow,
@@ -23,8 +20,10 @@ from raft_actors.kv.errors import (
     RateExceeded,
     TooManyLimiters,
 )
-from raft_actors.kv.lease_commands import encode_for_lease
-from raft_actors.kv.queue_commands import (
+from raft_actors.kv.protocol.commands import Opcode, encode_add, encode_get, encode_put, encode_take
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.leases import encode_for_lease
+from raft_actors.kv.protocol.queues import (
     DROP_ALL,
     DROP_DEAD,
     RETRY_DEAD,
@@ -37,8 +36,9 @@ from raft_actors.kv.queue_commands import (
     encode_purge,
     encode_queue_query,
 )
-from raft_actors.kv.results import Added, decode_added, decode_found, decode_number, decode_version
-from raft_actors.kv.values import decode
+from raft_actors.kv.protocol.results import Added, decode_added, decode_found, decode_number, decode_version
+from raft_actors.kv.protocol.values import decode
+from raft_actors.kv.server import rate_limits
 from tests.kv.store import GENEROUS, Store, to_encoded
 
 TTL_MS = 10_000
@@ -176,7 +176,7 @@ class TestAQueue:
 
     def test_members_drop_the_same_dead_letters(self, store: QueueStore, monkeypatch: pytest.MonkeyPatch) -> None:
         """They die in another order than they came; a snapshot holds them in that of their keys."""
-        monkeypatch.setattr("raft_actors.kv.machine.TIDIED_MAX", 1)
+        monkeypatch.setattr("raft_actors.kv.server.machine.TIDIED_MAX", 1)
         store.enqueue("a", "b")
         for claimed in reversed([store.claim(tries=1), store.claim(tries=1)]):
             assert claimed is not None

@@ -18,9 +18,11 @@ import pytest
 from raft_actors import kv
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv import lease_table, queues, renewal
-from raft_actors.kv.claims import HeldClaim
-from raft_actors.kv.encoded import Encoded
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.recipes import queue as queues
+from raft_actors.kv.recipes import renewal
+from raft_actors.kv.recipes.claim import HeldClaim
+from raft_actors.kv.server import leases as lease_table
 from tests.kv.test_client import Opaque
 from tests.kv.test_leases import Clocks
 from tests.kv.test_locks import LONG_S, standing, until
@@ -355,7 +357,7 @@ class TestRaysCalls:
             patched.setattr(type(store._requests), "purge_queue", tidy_beside_a_producer)
             assert items.clear() == 6
         items.put_nowait_batch(range(5))
-        monkeypatch.setattr("raft_actors.kv.machine.TIDIED_MAX", 2)
+        monkeypatch.setattr("raft_actors.kv.server.machine.TIDIED_MAX", 2)
         monkeypatch.setattr(queues, "TIDIED_MAX", 2)
         assert items.clear() == 5
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft_actors.kv.encoded import Rope
+from raft_actors.kv.protocol.encoded import Rope
 
 BASE = b"\x02" + b"." * 1_000_000
 

@@ -13,14 +13,14 @@ import msgpack
 import pytest
 
 from raft_actors.errors import VersionDiffers
-from raft_actors.kv.commands import Opcode
 from raft_actors.kv.config import MACHINE_VERSION, Limits, encode_settings
-from raft_actors.kv.encoded import pack_many
 from raft_actors.kv.errors import SnapshotMalformed
-from raft_actors.kv.lease_commands import encode_enter, encode_for_lease
-from raft_actors.kv.machine import KVMachine
-from raft_actors.kv.results import WaitPosition, decode_standing
-from raft_actors.kv.snapshot import SNAPSHOT_FORMAT
+from raft_actors.kv.protocol.commands import Opcode
+from raft_actors.kv.protocol.encoded import pack_many
+from raft_actors.kv.protocol.leases import encode_enter, encode_for_lease
+from raft_actors.kv.protocol.results import WaitPosition, decode_standing
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT
 from tests.kv.store import Store
 
 ROOT = Path(__file__).resolve().parents[2]

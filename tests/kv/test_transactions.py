@@ -14,8 +14,8 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv.commands import SCAN_LIMIT_MAX
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX
+from raft_actors.kv.server.machine import KVMachine
 from tests.client.world import FakeGroup, FakeServers
 
 LONG_S = 30.0

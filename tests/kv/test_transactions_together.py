@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.analysis.history import calls_of
-from raft_actors.analysis.linearizability import Judgement, judge
-from raft_actors.analysis.write_order import judge_by_version
+from raft_actors.analysis.checker.by_version import judge_by_version
+from raft_actors.analysis.checker.history import calls_of
+from raft_actors.analysis.checker.search import Judgement, judge
 from raft_actors.client.sender import GroupClient
 from raft_actors.core.types import MemberId
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.server.machine import KVMachine
 from tests.client.world import FakeGroup, FakeServers
 
 KEYS = ["a", "b", "c/1", "c/2", "c/3"]

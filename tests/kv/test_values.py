@@ -21,9 +21,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.kv.encoded import Encoded, ValueKind
 from raft_actors.kv.errors import ValueInvalid, ValueNotNative, ValueOpaque, ValueTooLarge, ValueUnreadable
-from raft_actors.kv.values import DEPTH_MAX, LOGGED_MAX, _log_pickled, decode, encode
+from raft_actors.kv.protocol.encoded import Encoded, ValueKind
+from raft_actors.kv.protocol.values import DEPTH_MAX, LOGGED_MAX, _log_pickled, decode, encode
 
 MIB = 1024 * 1024
 Point = namedtuple("Point", "x y")

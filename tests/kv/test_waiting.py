@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from raft_actors.kv import waiting
-from raft_actors.kv.waiting import LoopWaiter, ThreadWaiter, run
+from raft_actors.kv import calls as waiting
+from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, run
 
 NO_STORE: Any = None
 THREAD, LOOP = ThreadWaiter(NO_STORE), LoopWaiter(NO_STORE)

@@ -14,12 +14,14 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv import change_log, subscriptions, watch, watch_hub, watch_messages
-from raft_actors.kv.commands import encode_append, encode_get, encode_put, encode_skip
 from raft_actors.kv.config import Limits
-from raft_actors.kv.machine import KVMachine
-from raft_actors.kv.requests import Requests
-from raft_actors.kv.values import encode
+from raft_actors.kv.protocol import watch as watch_messages
+from raft_actors.kv.protocol.commands import encode_append, encode_get, encode_put, encode_skip
+from raft_actors.kv.protocol.requests import Requests
+from raft_actors.kv.protocol.values import encode
+from raft_actors.kv.recipes import subscription, watch, watch_hub
+from raft_actors.kv.server import change_log
+from raft_actors.kv.server.machine import KVMachine
 from tests.kv.watched import WatchedServers
 
 LONG_S = 10.0
@@ -363,7 +365,7 @@ class TestGaps:
             def monotonic() -> float:
                 return time.monotonic() + slept_s
 
-        monkeypatch.setattr(subscriptions, "time", Clock)
+        monkeypatch.setattr(subscription, "time", Clock)
         store.put("a", 1)
         with store.watch() as changes:
             next(changes)

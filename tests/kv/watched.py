@@ -12,9 +12,9 @@ from functools import partial
 
 from raft_actors.clock import monotonic_ms
 from raft_actors.core.types import MemberId
-from raft_actors.kv.change_log import Watched, Watchers
 from raft_actors.kv.config import Limits
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.server.change_log import Watched, Watchers
+from raft_actors.kv.server.machine import KVMachine
 from tests.client.world import FakeGroup, FakeServers
 
 

@@ -12,9 +12,6 @@ from collections.abc import Callable
 
 import pytest
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.peer_protocol import Attach
-from raft_actors.codec import cluster_id_of
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId
@@ -22,6 +19,9 @@ from raft_actors.errors import PeerFailed
 from raft_actors.peer.environment import Done, Transport
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.runtime import Runtime
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Attach
+from raft_actors.protocol.entries import cluster_id_of
 from raft_actors.storage.interface import Storage
 from tests.application.builders import EPOCH
 from tests.peer.running import LONG_S, Application, wait_for
@@ -134,10 +134,10 @@ class Link(Application):
         super().__init__()
         self.answered: queue.SimpleQueue[tuple[int, object]] = queue.SimpleQueue()
 
-    def proposal_refused(self, number: int, refusal: peer_protocol.ProposeRefusal) -> None:
+    def proposal_refused(self, number: int, refusal: application_messages.ProposeRefusal) -> None:
         self.answered.put((number, refusal))
 
-    def read_answered(self, number: int, answer: peer_protocol.ReadAnswer | None) -> None:
+    def read_answered(self, number: int, answer: application_messages.ReadAnswer | None) -> None:
         self.answered.put((number, answer))
 
 

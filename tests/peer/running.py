@@ -10,11 +10,8 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from raft_actors.application import peer_protocol
 from raft_actors.application.host import ApplicationHost
-from raft_actors.application.peer_protocol import Attach, ClusterId, Epoch
 from raft_actors.application.settings import SessionLimits
-from raft_actors.application.slices import SLICE, Slice, StateSlicer
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Genesis
 from raft_actors.core.state import State
@@ -22,6 +19,9 @@ from raft_actors.core.types import MemberId, Role
 from raft_actors.peer.environment import ApplyDone, Done, Fetched, SliceLost, Transport
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.runtime import Runtime
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Attach, ClusterId, Epoch
+from raft_actors.protocol.slices import SLICE, Slice, StateSlicer
 from tests.application.builders import Journal
 from tests.rig.disks import GROUP, directory_id
 from tests.rig.memory_storage import MemoryDisk, MemoryStorage
@@ -92,7 +92,7 @@ class Application:
         self.host = ApplicationHost(self.journal, SessionLimits())
         self.ready = threading.Event()
         self.answers: dict[int, object] = {}
-        self.restores: queue.SimpleQueue[peer_protocol.Restore] = queue.SimpleQueue()
+        self.restores: queue.SimpleQueue[application_messages.Restore] = queue.SimpleQueue()
         self.gives: Callable[[int, Slice, memoryview], None] | None = None
         """Takes slices of its state."""
         self.closed = False
@@ -100,30 +100,32 @@ class Application:
 
     has_room = True
 
-    def attached(self, answer: peer_protocol.Attached | peer_protocol.Restore) -> None:
-        if isinstance(answer, peer_protocol.Restore):
+    def attached(self, answer: application_messages.Attached | application_messages.Restore) -> None:
+        if isinstance(answer, application_messages.Restore):
             self.restores.put(answer)
         else:
             self.ready.set()
 
     def apply(self, call: ApplyCall, done: ApplyDone) -> None:
-        request = b"".join(peer_protocol.encode_apply(call.epoch, call.first_index, call.entries, call.proposals))
-        done(self.host.apply(peer_protocol.decode_apply(request)))
+        request = b"".join(
+            application_messages.encode_apply(call.epoch, call.first_index, call.entries, call.proposals)
+        )
+        done(self.host.apply(application_messages.decode_apply(request)))
 
-    def term_lost(self, news: peer_protocol.TermLost) -> None:
+    def term_lost(self, news: application_messages.TermLost) -> None:
         self.host.term_lost(news)
 
-    def ask_slice(self, asked: peer_protocol.AskSlice) -> None:
+    def ask_slice(self, asked: application_messages.AskSlice) -> None:
         if asked.offset == 0:
             self._slicer = StateSlicer(self.host.applied, self.host.snapshot(asked.provenance))
         if self.gives is not None and self._slicer is not None:
             slice_, data = self._slicer.again(asked.offset, asked.bytes_max) or self._slicer.read(asked.bytes_max)
             self.gives(asked.job, slice_, memoryview(data))
 
-    def proposal_refused(self, number: int, refusal: peer_protocol.ProposeRefusal) -> None:
+    def proposal_refused(self, number: int, refusal: application_messages.ProposeRefusal) -> None:
         self.answers[number] = refusal
 
-    def read_answered(self, number: int, answer: peer_protocol.ReadAnswer | None) -> None:
+    def read_answered(self, number: int, answer: application_messages.ReadAnswer | None) -> None:
         self.answers[number] = answer
 
     def close(self) -> None:

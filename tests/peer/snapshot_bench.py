@@ -5,8 +5,6 @@ The state is that of a follower in term 1 with ten entries, eight of them commit
 
 from __future__ import annotations
 
-from raft_actors.application.peer_protocol import AskSlice, Provenance
-from raft_actors.application.slices import Slice, SliceRequest, describe
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import FetchSnapshot
 from raft_actors.core.entries import SnapshotMeta
@@ -20,6 +18,8 @@ from raft_actors.peer.snapshot_files import (
     StoreSlice,
 )
 from raft_actors.peer.snapshots import SaveAnswer, SnapshotManager
+from raft_actors.protocol.application_messages import AskSlice, Provenance
+from raft_actors.protocol.slices import Slice, SliceRequest, describe
 from tests.core.builders import Peer, append, directory, follower, log_of, snapshot
 
 CONFIG = RaftConfig(snapshot_log_bytes=1_000, snapshot_slice_bytes_max=100_000)

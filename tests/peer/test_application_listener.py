@@ -12,9 +12,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.ipc_frames import FrameReader, IpcFrame, IpcKind, encode_frame
-from raft_actors.application.peer_protocol import (
+from raft_actors.core.entries import Command, Entry
+from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.failures import Failures
+from raft_actors.peer import application_listener
+from raft_actors.peer.application_listener import ApplicationConnection, ApplicationListener
+from raft_actors.peer.effect_runner import DIRECT_BYTES_MAX
+from raft_actors.peer.environment import ApplicationLink
+from raft_actors.peer.feed import ApplyCall
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import (
     Applied,
     Attach,
     Attached,
@@ -24,24 +31,17 @@ from raft_actors.application.peer_protocol import (
     NotReady,
     ReadAt,
 )
-from raft_actors.application.slices import Slice
-from raft_actors.core.entries import Command, Entry
-from raft_actors.core.types import EntryId, LogIndex, Term
-from raft_actors.failures import Failures
-from raft_actors.peer import application_listener
-from raft_actors.peer.application_listener import ApplicationConnection, ApplicationListener
-from raft_actors.peer.effect_runner import DIRECT_BYTES_MAX
-from raft_actors.peer.environment import ApplicationLink
-from raft_actors.peer.feed import ApplyCall
+from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
+from raft_actors.protocol.slices import Slice
 from tests.application.builders import EPOCH, Committed, apply_request
 from tests.application.fake_peer import attached, fresh_address
 from tests.peer.running import LONG_S, wait_for
 
-ATTACH = peer_protocol.ATTACH.encode(
+ATTACH = application_messages.ATTACH.encode(
     Attach(epoch=Epoch(EPOCH), cluster_id=None, applied_index=LogIndex(0), checkpoints=(), provenance=None)
 )
 ANSWER = Applied(applied_index=LogIndex(1), chain=bytes(16), checkpoints=())
-APPLIED = peer_protocol.APPLY_ANSWER.encode(ANSWER)
+APPLIED = application_messages.APPLY_ANSWER.encode(ANSWER)
 THREADS = {"application listener", "application link"}
 
 
@@ -67,7 +67,7 @@ class Host:
     def running(self) -> Host | NotReady:
         return self if self.ready else NotReady(why="still starting")
 
-    def application_attaches(self, request: peer_protocol.Attach, link: ApplicationLink) -> None:
+    def application_attaches(self, request: application_messages.Attach, link: ApplicationLink) -> None:
         self.links.put(link)
 
     def application_proposes(self, data: bytes, link: ApplicationLink, number: int, *, is_urgent: bool) -> None:
@@ -79,7 +79,7 @@ class Host:
     def slice_arrived(self, job: int, slice_: Slice, data: memoryview) -> None:
         self.asked.put(("gives", job, slice_, bytes(data)))
 
-    def slice_refused(self, refused: peer_protocol.SliceRefused) -> None:
+    def slice_refused(self, refused: application_messages.SliceRefused) -> None:
         self.asked.put(("refuses", refused))
 
     def application_gone(self, link: ApplicationLink) -> None:
@@ -160,11 +160,11 @@ class TestAttaching:
         client.send(IpcKind.ATTACH, 0, ATTACH)
         answer = client.take()
         assert answer.kind is IpcKind.ATTACH_ANSWER
-        assert peer_protocol.ATTACH_ANSWER.decode(answer.payload) == NotReady(why="still starting")
+        assert application_messages.ATTACH_ANSWER.decode(answer.payload) == NotReady(why="still starting")
         house.host.ready = True
         client.send(IpcKind.ATTACH, 0, ATTACH)  # asked again on the same connection
         house.host.links.get(timeout=LONG_S).attached(attached())
-        assert peer_protocol.ATTACH_ANSWER.decode(client.take().payload) == attached()
+        assert application_messages.ATTACH_ANSWER.decode(client.take().payload) == attached()
 
     @pytest.mark.parametrize("kind", [IpcKind.PROPOSE, IpcKind.READ])
     def test_who_asks_a_host_that_runs_no_more_is_cut_off_and_not_left_waiting(
@@ -181,10 +181,10 @@ class TestAttaching:
         link.attached(answer)
         link.apply(call(5, b"x"), lambda answer: None)
         first, second = client.take(), client.take()
-        assert peer_protocol.ATTACH_ANSWER.decode(first.payload) == answer
+        assert application_messages.ATTACH_ANSWER.decode(first.payload) == answer
         assert isinstance(answer, Attached)
         assert second.kind is IpcKind.APPLY
-        assert peer_protocol.decode_apply(second.payload) == apply_request(
+        assert application_messages.decode_apply(second.payload) == apply_request(
             5, Committed(Command(data=b"x"), stamp_ms=7, proposal=41)
         )
 
@@ -201,9 +201,9 @@ class TestQuestionsOfTheApplication:
         link.proposal_refused(7, refusal)
         read, proposal = client.take(), client.take()
         assert (read.kind, read.number) == (IpcKind.READ_ANSWER, 8)
-        assert peer_protocol.READ_ANSWER.decode(read.payload) == read_at
+        assert application_messages.READ_ANSWER.decode(read.payload) == read_at
         assert (proposal.kind, proposal.number) == (IpcKind.PROPOSE_ANSWER, 7)
-        assert peer_protocol.PROPOSE_ANSWER.decode(proposal.payload) == refusal
+        assert application_messages.PROPOSE_ANSWER.decode(proposal.payload) == refusal
 
     def test_nobody_knows_is_an_answer_without_payload(self, house: House) -> None:
         client, link = house.attach()
@@ -212,16 +212,16 @@ class TestQuestionsOfTheApplication:
 
     def test_the_loss_of_a_term_is_told(self, house: House) -> None:
         client, link = house.attach()
-        news = peer_protocol.TermLost(epoch=EPOCH, proposals=(3,))
+        news = application_messages.TermLost(epoch=EPOCH, proposals=(3,))
         link.term_lost(news)
         told = client.take()
-        assert (told.kind, peer_protocol.TERM_LOST.decode(told.payload)) == (IpcKind.TERM_LOST, news)
+        assert (told.kind, application_messages.TERM_LOST.decode(told.payload)) == (IpcKind.TERM_LOST, news)
 
 
 class TestEntries:
     def test_answers_find_their_calls_by_number_in_any_order(self, house: House) -> None:
         client, link = house.attach()
-        ended: queue.SimpleQueue[tuple[str, peer_protocol.ApplyAnswer | None]] = queue.SimpleQueue()
+        ended: queue.SimpleQueue[tuple[str, application_messages.ApplyAnswer | None]] = queue.SimpleQueue()
         link.apply(call(1), lambda answer: ended.put(("first", answer)))
         link.apply(call(2), lambda answer: ended.put(("second", answer)))
         first, second = client.take(), client.take()
@@ -233,7 +233,7 @@ class TestEntries:
 
     def test_calls_end_without_an_answer_when_the_application_goes(self, house: House) -> None:
         client, link = house.attach()
-        ended: list[peer_protocol.ApplyAnswer | None] = []
+        ended: list[application_messages.ApplyAnswer | None] = []
         link.apply(call(1), ended.append)
         link.apply(call(2), ended.append)
         assert (client.take().kind, client.take().kind) == (IpcKind.APPLY, IpcKind.APPLY)
@@ -242,7 +242,7 @@ class TestEntries:
         assert ended == [None, None]
         link.apply(call(3), ended.append)  # the daemon does not know yet
         assert ended == [None, None, None]
-        link.term_lost(peer_protocol.TermLost(epoch=EPOCH, proposals=(3,)))
+        link.term_lost(application_messages.TermLost(epoch=EPOCH, proposals=(3,)))
         link.close()
         house.listener.close(LONG_S)
         assert house.host.gone == [link]
@@ -268,7 +268,7 @@ class TestEntries:
         """The apply command daemon writes: it may be held up for a while, not for ever."""
         monkeypatch.setattr(application_listener, "WRITE_TIMEOUT_S", 0.02)
         _, link = house.attach()
-        ended: queue.SimpleQueue[peer_protocol.ApplyAnswer | None] = queue.SimpleQueue()
+        ended: queue.SimpleQueue[application_messages.ApplyAnswer | None] = queue.SimpleQueue()
         link.apply(call(1, bytes(8 * 1024 * 1024)), ended.put)
         assert ended.get(timeout=LONG_S) is None
         wait_for(lambda: house.host.gone == [link])
@@ -350,7 +350,7 @@ class TestMalformed:
     def test_it_ends_that_connection_and_no_other(self, house: House, data: bytes) -> None:
         good, good_link = house.attach()
         bad, bad_link = house.attach()
-        ended: queue.SimpleQueue[peer_protocol.ApplyAnswer | None] = queue.SimpleQueue()
+        ended: queue.SimpleQueue[application_messages.ApplyAnswer | None] = queue.SimpleQueue()
         bad_link.apply(call(1), ended.put)
         bad.take()
         bad.socket.sendall(data)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.application.peer_protocol import Checkpoint, ClusterId, Provenance
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId
 from raft_actors.peer.state_hash import KEPT_MAX, ChainComparison, ChainReport, ChainWatch, OwnChains
+from raft_actors.protocol.application_messages import Checkpoint, ClusterId, Provenance
 from tests.core.builders import directory, restored
 
 RIGHT, WRONG = b"right", b"wrong"

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.application.batches import join_batches, raw_batch
-from raft_actors.codec import encode_genesis
 from raft_actors.core.types import DirectoryId
 from raft_actors.errors import DirectoryLocked, PeerFailed
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.peer import Peer
+from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.protocol.entries import encode_genesis
 from raft_actors.storage.files import Files
 from raft_actors.storage.interface import Storage
 from raft_actors.storage.wal import FileStorage

@@ -10,12 +10,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from raft_actors.application.batches import join_batches, raw_batch
-from raft_actors.codec import encode_genesis
 from raft_actors.core.types import DirectoryId
 from raft_actors.errors import PeerFailed
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.peer import Peer
+from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.protocol.entries import encode_genesis
 from raft_actors.storage.interface import Storage
 from raft_actors.storage.wal import FileStorage
 from tests.peer.node import ONE, QUICK, Node, genesis, state_of

@@ -10,12 +10,10 @@ from typing import Any
 
 import pytest
 
-from raft_actors.application.slices import SLICE_REQUEST, SliceRequest, describe
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import Append, Compact, Persist, Record
 from raft_actors.core.messages import Envelope, PreVote
 from raft_actors.core.types import EntryId, Incarnation, LogIndex, MemberId, Term, WriteSeq
-from raft_actors.envelopes import encode_envelope
 from raft_actors.errors import SnapshotDamaged, StorageFailed
 from raft_actors.peer.disk import Disk, close_storage
 from raft_actors.peer.effect_runner import Queues
@@ -27,6 +25,8 @@ from raft_actors.peer.snapshot_files import (
     SnapshotSliceReader,
     StoreSlice,
 )
+from raft_actors.protocol.peer_messages import encode_envelope
+from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest, describe
 from tests.core.builders import directory, entry, snapshot
 from tests.peer.node import Unreachable, genesis
 from tests.peer.running import LONG_S, runtime_of, wait_for

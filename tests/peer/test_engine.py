@@ -6,19 +6,6 @@ import random
 
 import pytest
 
-from raft_actors.application.peer_protocol import (
-    Attach,
-    Attached,
-    Checkpoint,
-    ClusterId,
-    Epoch,
-    LogFull,
-    ProposeAnswer,
-    Provenance,
-    Restore,
-    Started,
-)
-from raft_actors.application.slices import SLICE, describe
 from raft_actors.core.effects import Persist
 from raft_actors.core.entries import Genesis
 from raft_actors.core.events import RequestReceived
@@ -31,6 +18,19 @@ from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.snapshot_files import FileOrderResult, FileStep
 from raft_actors.peer.snapshots import NotSaved, Saved
 from raft_actors.peer.state_hash import ChainReport
+from raft_actors.protocol.application_messages import (
+    Attach,
+    Attached,
+    Checkpoint,
+    ClusterId,
+    Epoch,
+    LogFull,
+    ProposeAnswer,
+    Provenance,
+    Restore,
+    Started,
+)
+from raft_actors.protocol.slices import SLICE, describe
 from tests.core.builders import (
     CLUSTER_ID,
     Peer,

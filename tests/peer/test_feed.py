@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.application.peer_protocol import Applied, Checkpoint, Epoch, Gap, Stopped, TermLost, WrongEpoch
 from raft_actors.core.log import Log
 from raft_actors.core.types import LogIndex
 from raft_actors.peer.feed import CALLS_MAX, PROBE_INTERVAL_MS, ApplicationFeed, ApplyCall
+from raft_actors.protocol.application_messages import Applied, Checkpoint, Epoch, Gap, Stopped, TermLost, WrongEpoch
 from tests.core.builders import entry
 
 EPOCH, OTHER = Epoch(b"e" * 16), Epoch(b"f" * 16)

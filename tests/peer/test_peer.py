@@ -8,11 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft_actors.application.batches import join_batches, raw_batch
-from raft_actors.application.peer_protocol import NotLeader, NotReady
-from raft_actors.codec import encode_genesis
 from raft_actors.core.types import MemberId
-from raft_actors.envelopes import Join, decode_hello, encode_join
 from raft_actors.errors import (
     DirectoryLocked,
     DirectoryNotWritable,
@@ -24,6 +20,10 @@ from raft_actors.errors import (
 )
 from raft_actors.peer import peer as peer_module
 from raft_actors.peer.runtime import Runtime
+from raft_actors.protocol.application_messages import NotLeader, NotReady
+from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.protocol.entries import encode_genesis
+from raft_actors.protocol.peer_messages import Join, decode_hello, encode_join
 from tests.peer.node import (
     ATTACH,
     ONE,

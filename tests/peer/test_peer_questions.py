@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.client_protocol import Done
-from raft_actors.application.packing import TEXT_CHARS_MAX
-from raft_actors.application.peer_protocol import Epoch, NotLeader, NotReady, Overloaded, ReadAt
 from raft_actors.core.effects import TransferEnd, TransferEnded
 from raft_actors.core.entries import Genesis
 from raft_actors.core.events import ChangeRequested, ReadAbandoned, RemovePlace, TransferRequested
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, StorageError
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Epoch, NotLeader, NotReady, Overloaded, ReadAt
+from raft_actors.protocol.client_messages import Done
+from raft_actors.protocol.codec import TEXT_CHARS_MAX
 from raft_actors.storage.backups import header_of
 from tests.application.builders import EPOCH, attempt, propose, submit
 from tests.peer.node import (
@@ -142,7 +142,7 @@ class TestQuestions:
         wait_for_state(peer, "failed")
         answer = peer.running()
         assert isinstance(answer, NotReady)
-        assert peer_protocol.ATTACH_ANSWER.decode(peer_protocol.ATTACH_ANSWER.encode(answer)) == answer
+        assert application_messages.ATTACH_ANSWER.decode(application_messages.ATTACH_ANSWER.encode(answer)) == answer
 
     @pytest.mark.slow
     def test_what_is_no_message_is_counted_timing_sensitive(self, begin: Begin) -> None:

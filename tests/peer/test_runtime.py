@@ -11,11 +11,6 @@ from functools import partial
 
 import pytest
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.batches import join_batches, raw_batch
-from raft_actors.application.peer_protocol import Checkpoint, ClusterId, ReadAt, Started
-from raft_actors.application.slices import SLICE_REQUEST, SliceRequest, checked
-from raft_actors.codec import cluster_id_of
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import ElectionTimedOut
@@ -25,6 +20,11 @@ from raft_actors.peer.environment import Done
 from raft_actors.peer.membership import Membership
 from raft_actors.peer.snapshots import Saved
 from raft_actors.peer.state_hash import ChainReport
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Checkpoint, ClusterId, ReadAt, Started
+from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.protocol.entries import cluster_id_of
+from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest, checked
 from tests.peer.node import QUIET, Unreachable, genesis
 from tests.peer.running import DAEMONS, LONG_S, QUICK, Application, InProcess, Peer, runtime_of, wait_for
 from tests.rig.disks import GROUP, directory_id
@@ -214,7 +214,7 @@ def save(peer: Peer, known: int) -> int:
     return saved.index
 
 
-def read_through(peer: Peer, restore: peer_protocol.Restore) -> Iterator[memoryview]:
+def read_through(peer: Peer, restore: application_messages.Restore) -> Iterator[memoryview]:
     """The peer's snapshot, as its application reads it."""
     offset, ends = 0, False
     while not ends:

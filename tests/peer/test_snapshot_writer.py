@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.application.slices import Slice, describe
-from raft_actors.codec import CHUNK_BYTES_MAX
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import EntryId, LogIndex, MemberId
 from raft_actors.peer.snapshot_files import (
@@ -16,6 +14,8 @@ from raft_actors.peer.snapshot_files import (
     SnapshotFileWriter,
     StoreSlice,
 )
+from raft_actors.protocol.entries import CHUNK_BYTES_MAX
+from raft_actors.protocol.slices import Slice, describe
 from tests.core.builders import snapshot
 from tests.peer.node import genesis
 from tests.rig.disks import GROUP, directory_id

@@ -6,10 +6,10 @@ from itertools import pairwise
 
 import pytest
 
-from raft_actors.application.slices import INLINE_BYTES_MAX
 from raft_actors.core.types import EntryId
 from raft_actors.peer.snapshot_files import FileStep
 from raft_actors.peer.snapshots import ASK_AGAIN_MS, PATIENCE_MS, RETRY_MS, SLICES_AHEAD_MAX, NotSaved, Saved
+from raft_actors.protocol.slices import INLINE_BYTES_MAX
 from tests.core.builders import (
     CLUSTER_ID,
     append,

@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 from ray.exceptions import ActorDiedError
 
-import raft_actors.connection
-from raft_actors.application.slices import SLICE, describe
-from raft_actors.connection import DIRECT, PIECE_BYTES
+import raft_actors.network.actors
 from raft_actors.core.types import EntryId, MemberId
 from raft_actors.failures import Failures
+from raft_actors.network.actors import DIRECT, PIECE_BYTES
 from raft_actors.peer import transport
 from raft_actors.peer.environment import Fetched, SliceLost
 from raft_actors.peer.transport import RayTransport, _slice_answered
+from raft_actors.protocol.slices import SLICE, describe
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.recorder import NullRecorder
 
@@ -82,7 +82,7 @@ def test_whatever_ray_raises_members_are_found_in_the_end(monkeypatch: pytest.Mo
             raise answer
         return answer
 
-    monkeypatch.setattr(raft_actors.connection, "ray", SimpleNamespace(get_actor=get_actor))
+    monkeypatch.setattr(raft_actors.network.actors, "ray", SimpleNamespace(get_actor=get_actor))
     monkeypatch.setattr(transport, "LOOKUP_RETRY_S", (0.001, 0.001))
     peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, CallRecords(0, NullRecorder()), Failures())
     assert greeted.get(timeout=20.0) == b"hello"

@@ -15,7 +15,7 @@ import pytest
 
 from raft_actors import process
 from raft_actors.errors import DirectoryNotWritable, NoDirectory, UnsupportedSystem
-from raft_actors.kv import renewal
+from raft_actors.kv.recipes import renewal
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import try_place
 from raft_actors.system import require_calls
@@ -100,7 +100,7 @@ del os.fdatasync, os.sched_getaffinity, socket.SO_PEERCRED, socket.MSG_NOSIGNAL,
 del psutil.RLIMIT_FSIZE
 import raft_actors
 from raft_actors import kv
-from raft_actors.kv.app.cli import cli
+from raft_actors.kv.cli.main import cli
 for call in (kv.start, kv.connect, lambda: raft_actors.start("g", object)):
     try:
         call()

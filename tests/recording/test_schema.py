@@ -90,7 +90,7 @@ class TestTheSchemaDescribesItself:
 def test_operations_that_go_through_the_log_are_known_as_writes() -> None:
     """Else a run of locks and queues has no writes, and its silences are told as those of reads."""
     writes = {"submit"}  # of a state machine that is no store
-    requests = Path(__file__).parents[2] / "kv" / "requests.py"
+    requests = Path(__file__).parents[2] / "kv" / "protocol" / "requests.py"
     for node in ast.walk(ast.parse(requests.read_text())):
         match node:
             case ast.Call(func=ast.Name("StoreRequest"), args=[ast.Constant(str(name)), _, _, *rest]):

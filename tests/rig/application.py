@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from raft_actors.application.client_protocol import Answer, QueryAnswer
 from raft_actors.application.host import ApplicationHost, ApplicationStopped
-from raft_actors.application.peer_protocol import (
+from raft_actors.application.settings import decode_settings
+from raft_actors.peer.engine import PeerEngine
+from raft_actors.peer.feed import ApplyCall
+from raft_actors.protocol.application_messages import (
     APPLY_ANSWER,
     ASK_SLICE,
     ATTACH,
@@ -26,10 +28,8 @@ from raft_actors.application.peer_protocol import (
     decode_apply,
     encode_apply,
 )
-from raft_actors.application.settings import decode_settings
-from raft_actors.application.slices import Slice, StateSlicer
-from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.feed import ApplyCall
+from raft_actors.protocol.client_messages import Answer, QueryAnswer
+from raft_actors.protocol.slices import Slice, StateSlicer
 from tests.application.builders import Journal
 
 

@@ -10,12 +10,8 @@ import random
 from collections.abc import Callable
 from itertools import groupby
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.client_protocol import Attempt
 from raft_actors.application.host import ApplicationHost
-from raft_actors.application.peer_protocol import AskSlice, Attached, Epoch, Restore
 from raft_actors.application.settings import Ticket
-from raft_actors.application.slices import SLICE_REQUEST, SliceRequest
 from raft_actors.clock import Clock
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import Answer, ChangeRefused, ChangeStarted, Compact, Persist, Record, TransferEnded
@@ -23,13 +19,17 @@ from raft_actors.core.entries import Genesis
 from raft_actors.core.messages import Envelope
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, Incarnation, LogIndex, MemberId, RequestId, RpcId
-from raft_actors.envelopes import Join, encode_envelope, encode_join
 from raft_actors.peer.effect_runner import METHODS
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.snapshot_files import FileOrder
 from raft_actors.peer.snapshots import SaveAnswer
 from raft_actors.peer.state_hash import CHAIN_REPORT, ChainReport
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import AskSlice, Attached, Epoch, Restore
+from raft_actors.protocol.client_messages import Attempt
+from raft_actors.protocol.peer_messages import Join, encode_envelope, encode_join
+from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest
 from raft_actors.storage.interface import Storage
 from tests.rig.application import Application
 from tests.rig.network import Flight, Network, Part
@@ -68,7 +68,7 @@ class Member:
         self._clock: Clock | None = None
         self._request_count = 0
         self._proposal_count = 0
-        self._proposal_answers: dict[int, peer_protocol.ProposeAnswer] = {}
+        self._proposal_answers: dict[int, application_messages.ProposeAnswer] = {}
         self._numbers_of_application: dict[int, int] = {}
         """By proposal: how the application numbered it."""
         self.change_answers: dict[int, ChangeStarted | ChangeRefused] = {}
@@ -260,7 +260,7 @@ class Member:
     def apply(self, call: ApplyCall) -> None:
         self.waiting.application_calls.append(call)
 
-    def term_lost(self, news: peer_protocol.TermLost) -> None:
+    def term_lost(self, news: application_messages.TermLost) -> None:
         self.waiting.application_calls.append(news)
 
     def application_work(self) -> Callable[[PeerEngine], None] | None:
@@ -312,26 +312,26 @@ class Member:
             self._numbers_of_application[self._proposal_count] = number
         return self._proposal_count
 
-    def proposal_ended(self, proposal_id: int, answer: peer_protocol.ProposeAnswer) -> None:
+    def proposal_ended(self, proposal_id: int, answer: application_messages.ProposeAnswer) -> None:
         assert proposal_id not in self._proposal_answers, f"proposal {proposal_id} was answered twice"
         self._proposal_answers[proposal_id] = answer
         number = self._numbers_of_application.get(proposal_id)
         if number is None or self.application is None:
             return
-        if isinstance(answer, peer_protocol.Started):
+        if isinstance(answer, application_messages.Started):
             self.running().feed.appended(answer.index, number)
         else:
             self.application.host.proposal_refused(number, answer)
 
-    def proposal_answer(self, proposal_id: int) -> peer_protocol.ProposeAnswer:
+    def proposal_answer(self, proposal_id: int) -> application_messages.ProposeAnswer:
         """It comes within `PeerEngine.propose`."""
         return self._proposal_answers[proposal_id]
 
-    def read_ended(self, read_id: int, answer: peer_protocol.ReadAnswer) -> None:
+    def read_ended(self, read_id: int, answer: application_messages.ReadAnswer) -> None:
         read = self.reads[read_id]
         assert read.answer is None, f"read {read_id} was answered twice"
         read.answer = answer
-        if isinstance(answer, peer_protocol.ReadAt):
+        if isinstance(answer, application_messages.ReadAt):
             assert answer.index >= read.must_see, f"stale read at {answer.index}: {read.must_see} was committed before"
 
     def answered(self, answer: Answer) -> None:

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from raft_actors.codec import CHUNK_BYTES_MAX
 from raft_actors.core.effects import Append, Record, Reset, Truncate
 from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, Incarnation, LogIndex, MemberId
 from raft_actors.errors import DirectoryLocked, ForeignDirectory, SnapshotFailed, SnapshotGone, StorageFailed
+from raft_actors.protocol.entries import CHUNK_BYTES_MAX
 from raft_actors.storage.interface import Recovered
 from raft_actors.storage.log_state import ImpossibleRecord, LogRecord, LogState
 

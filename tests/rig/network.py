@@ -12,8 +12,6 @@ from enum import Enum
 from itertools import groupby
 from typing import Final
 
-from raft_actors.application.peer_protocol import decode_slice
-from raft_actors.application.slices import SLICE_REQUEST
 from raft_actors.core.entries import Entry
 from raft_actors.core.messages import (
     AppendEntries,
@@ -29,7 +27,9 @@ from raft_actors.core.messages import (
     TimeoutNowReply,
 )
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, MemberId, RpcId
-from raft_actors.envelopes import decode_envelope, decode_join
+from raft_actors.protocol.application_messages import decode_slice
+from raft_actors.protocol.peer_messages import decode_envelope, decode_join
+from raft_actors.protocol.slices import SLICE_REQUEST
 
 RUN_SHOWN_MAX: Final = 8
 """Entries of one term that a line names one by one."""

@@ -14,15 +14,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import product
 
-from raft_actors.application.batches import join_batches, raw_batch
-from raft_actors.application.client_protocol import Answer, Attempt
-from raft_actors.application.peer_protocol import ProposeAnswer
 from raft_actors.core.effects import Append, ChangeRefused, ChangeStarted, HardState, Record
 from raft_actors.core.entries import Entry
 from raft_actors.core.events import Change, ChangeRequested, TransferRequested
 from raft_actors.core.types import LogIndex, MemberId, Role, Term
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.snapshots import SaveAnswer
+from raft_actors.protocol.application_messages import ProposeAnswer
+from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.protocol.client_messages import Answer, Attempt
 from tests.rig.member import Member
 from tests.rig.network import place
 from tests.rig.waiting import Read

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raft_actors.application.peer_protocol import Restore, decode_slice, encode_slice
-from raft_actors.application.slices import SLICE_REQUEST, SliceRequest, checked
 from raft_actors.clock import Clock
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId
@@ -23,6 +21,8 @@ from raft_actors.peer.snapshot_files import (
     SnapshotSliceReader,
     StoreSlice,
 )
+from raft_actors.protocol.application_messages import Restore, decode_slice, encode_slice
+from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest, checked
 from raft_actors.storage.interface import Storage
 from tests.rig.application import Application
 from tests.sim.checks import Checks

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.application.peer_protocol import NotLeader, ReadAt, Started
 from raft_actors.core.types import Role
+from raft_actors.protocol.application_messages import NotLeader, ReadAt, Started
 from tests.application.builders import attempt, done
 from tests.rig.disks import Disks, FaultyDisks, MemoryDisks, RealDisks
 from tests.rig.rig import Group

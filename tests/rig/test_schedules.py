@@ -10,15 +10,15 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.application.peer_protocol import NotLeader, ReadAt
 from raft_actors.application.proposals import TERM_LOST
 from raft_actors.application.settings import SessionLimits
-from raft_actors.codec import cluster_id_of
 from raft_actors.core.entries import Configuration, Entry, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Role, Term
-from raft_actors.envelopes import decode_envelope, encode_envelope
 from raft_actors.peer.feed import PROBE_INTERVAL_MS
 from raft_actors.peer.leadership import FIRST_TURN_MS, NEXT_TURN_MS
+from raft_actors.protocol.application_messages import NotLeader, ReadAt
+from raft_actors.protocol.entries import cluster_id_of
+from raft_actors.protocol.peer_messages import decode_envelope, encode_envelope
 from tests.application.builders import attempt, done
 from tests.rig.disks import FaultyDisks, directory_id
 from tests.rig.rig import Group

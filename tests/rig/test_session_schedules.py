@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raft_actors.application.batches import Fenced, SessionExpired
-from raft_actors.application.client_protocol import Attempt
 from raft_actors.application.settings import SessionLimits
+from raft_actors.protocol.batches import Fenced, SessionExpired
+from raft_actors.protocol.client_messages import Attempt
 from tests.application.builders import attempt_at, batch, done
 from tests.rig.rig import Group
 

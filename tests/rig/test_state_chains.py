@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raft_actors.application import host
-from raft_actors.application.peer_protocol import Overloaded, Started
 from raft_actors.core.types import MemberId
+from raft_actors.protocol.application_messages import Overloaded, Started
 from tests.application.builders import Journal, go_on_with
 from tests.rig.rig import Group
 

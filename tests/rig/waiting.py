@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.peer_protocol import AskSlice
 from raft_actors.core.effects import Compact, Persist
 from raft_actors.core.types import RequestId
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.snapshot_files import FileOrder
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import AskSlice
 from tests.rig.network import Flight
 
 
@@ -33,7 +33,7 @@ class Read:
 
     must_see: int
     """Committed, and perhaps acknowledged, when the read arrived."""
-    answer: peer_protocol.ReadAnswer | None = None
+    answer: application_messages.ReadAnswer | None = None
 
 
 @dataclass(slots=True)
@@ -42,6 +42,6 @@ class Waiting:
 
     writes: list[Persist | Compact] = field(default_factory=list)
     files: list[FileOrder] = field(default_factory=list)
-    application_calls: list[ApplyCall | peer_protocol.TermLost | AskSlice] = field(default_factory=list)
+    application_calls: list[ApplyCall | application_messages.TermLost | AskSlice] = field(default_factory=list)
     requests: dict[RequestId, Flight] = field(default_factory=dict)
     """Received and not answered."""

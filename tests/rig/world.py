@@ -9,16 +9,19 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable
 
-from raft_actors.application.peer_protocol import Epoch
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
-from raft_actors.codec import cluster_id_of
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Configuration, Genesis
 from raft_actors.core.entries import Member as Line
 from raft_actors.core.events import HelloReceived, IncarnationEnded, RequestReceived
 from raft_actors.core.state import State
 from raft_actors.core.types import MemberId, Role
-from raft_actors.envelopes import (
+from raft_actors.errors import StorageFailed
+from raft_actors.peer.engine import PeerEngine
+from raft_actors.peer.state_hash import CHAIN_REPORT
+from raft_actors.protocol.application_messages import Epoch
+from raft_actors.protocol.entries import cluster_id_of
+from raft_actors.protocol.peer_messages import (
     Hello,
     PeerEnded,
     decode_ended,
@@ -28,9 +31,6 @@ from raft_actors.envelopes import (
     encode_ended,
     encode_hello,
 )
-from raft_actors.errors import StorageFailed
-from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.state_hash import CHAIN_REPORT
 from raft_actors.storage.interface import Storage
 from tests.rig.disks import GROUP, Disks, MemoryDisks
 from tests.rig.member import Member, reply_to

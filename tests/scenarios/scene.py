@@ -14,12 +14,12 @@ from typing import TypeAlias
 import pytest
 
 from raft_actors.application import host
-from raft_actors.application.client_protocol import Attempt, Done, QueryDone
-from raft_actors.application.packing import split_pieces
-from raft_actors.application.peer_protocol import ReadAt
 from raft_actors.application.settings import SessionLimits, Ticket
 from raft_actors.config import RaftConfig
 from raft_actors.core.types import MemberId
+from raft_actors.protocol.application_messages import ReadAt
+from raft_actors.protocol.client_messages import Attempt, Done, QueryDone
+from raft_actors.protocol.codec import split_pieces
 from raft_actors.storage.log_state import LogState
 from tests.rig.application import Application
 from tests.rig.disks import Disks, FaultyDisks, MemoryDisks

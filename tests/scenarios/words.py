@@ -16,9 +16,9 @@ from itertools import groupby
 from typing import Final, TypedDict
 
 from raft_actors.core.types import MemberId
-from raft_actors.envelopes import Hello, decode_envelope, decode_hello, encode_envelope, encode_hello
 from raft_actors.errors import StorageError
 from raft_actors.peer.engine import PeerEngine
+from raft_actors.protocol.peer_messages import Hello, decode_envelope, decode_hello, encode_envelope, encode_hello
 from tests.application.builders import Journal, attempt_at, batch, go_on_with
 from tests.rig.member import LATE_MS
 from tests.rig.network import RUN_SHOWN_MAX, Flight

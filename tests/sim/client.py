@@ -10,15 +10,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from raft_actors.analysis.history import UNSEEN, Deleted, Found, Mismatch, Outcome, Result, Written
-from raft_actors.application.batches import ClientId
+from raft_actors.analysis.checker.history import UNSEEN, Deleted, Found, Mismatch, Outcome, Result, Written
 from raft_actors.client.engine import ClientEngine
 from raft_actors.client.operation import Operation, OperationKind, ServerCall
 from raft_actors.client.operation import Result as Answer
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
-from raft_actors.faults.rules import Message, Part
-from raft_actors.kv.commands import (
+from raft_actors.kv.config import Limits
+from raft_actors.kv.protocol.commands import (
     ConditionKind,
     encode_append,
     encode_commit,
@@ -27,9 +26,10 @@ from raft_actors.kv.commands import (
     encode_put,
     encode_scan,
 )
-from raft_actors.kv.config import Limits
-from raft_actors.kv.encoded import Encoded, ValueKind
-from raft_actors.kv.results import Page, decode_found, decode_number, decode_page, range_of
+from raft_actors.kv.protocol.encoded import Encoded, ValueKind
+from raft_actors.kv.protocol.results import Page, decode_found, decode_number, decode_page, range_of
+from raft_actors.network.fault_rules import Message, Part
+from raft_actors.protocol.batches import ClientId
 from tests.sim.batches import Copies
 from tests.sim.checks.clients import written
 from tests.sim.consumer import Consumer

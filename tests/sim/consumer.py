@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from raft_actors.client.operation import Operation, OperationKind, Result
 from raft_actors.errors import OperationError
-from raft_actors.kv.commands import Opcode
-from raft_actors.kv.encoded import Encoded
 from raft_actors.kv.errors import ClaimLost
-from raft_actors.kv.lease_commands import encode_for_lease
-from raft_actors.kv.queue_commands import TRIES_MAX, decode_claimed, encode_claim, encode_enqueue
-from raft_actors.kv.results import decode_number, decode_version
+from raft_actors.kv.protocol.commands import Opcode
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.leases import encode_for_lease
+from raft_actors.kv.protocol.queues import TRIES_MAX, decode_claimed, encode_claim, encode_enqueue
+from raft_actors.kv.protocol.results import decode_number, decode_version
 from tests.sim.lease_holder import LIMITS, TTL_MS
 
 if TYPE_CHECKING:

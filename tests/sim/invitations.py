@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raft_actors.core.types import DirectoryId, MemberId, RpcId
-from raft_actors.envelopes import Join, encode_join
-from raft_actors.faults.rules import Message, Part
+from raft_actors.network.fault_rules import Message, Part
+from raft_actors.protocol.peer_messages import Join, encode_join
 from tests.sim.transfers import Fetch
 
 if TYPE_CHECKING:

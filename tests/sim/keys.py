@@ -1,7 +1,7 @@
 """The keys that the clients of a world use.
 
 Here:   `Keys`: some at a time; one is given up for a fresh one before its history is too hard to judge.
-Never:  what is asked of a key (client.py), judging (analysis/linearizability.py).
+Never:  what is asked of a key (client.py), judging (analysis/checker/search.py).
 
 Two deletes of one key are the same bytes, so the machines cannot tell which of those of unknown outcome they ran: each
 doubles what the judge has to try. And a search over thousands of calls goes far before it finds that it went wrong.

@@ -1,4 +1,4 @@
-"""A client's lease: taken, renewed and written with, as the product's holders do it (kv/leases.py).
+"""A client's lease: taken, renewed and written with, as the product's holders do it (kv/recipes/lease.py).
 
 Here:   `LeaseHolder`, of one client process.
 Never:  what must be true of leases (checks/leases.py).
@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Final
 
 from raft_actors.client.operation import Operation, OperationKind, Result
 from raft_actors.errors import OperationError
-from raft_actors.kv.commands import Opcode, encode_put
 from raft_actors.kv.config import Limits
-from raft_actors.kv.encoded import Encoded
 from raft_actors.kv.errors import LeaseEnded, NotHeld
-from raft_actors.kv.lease_commands import encode_enter, encode_fenced, encode_for_lease, encode_grant, encode_renew
-from raft_actors.kv.requests import RENEWED_PER_TTL
-from raft_actors.kv.results import decode_ended, decode_standing, decode_version
+from raft_actors.kv.protocol.commands import Opcode, encode_put
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.leases import encode_enter, encode_fenced, encode_for_lease, encode_grant, encode_renew
+from raft_actors.kv.protocol.requests import RENEWED_PER_TTL
+from raft_actors.kv.protocol.results import decode_ended, decode_standing, decode_version
 from tests.sim.checks import Violation
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 """The state machine of a simulated application, and the world hears of each command.
 
 Here:   `WatchedMachine`, around whichever machine the world has.
-Never:  the machines (kv/machine.py, tests/catalogue/ledger.py), the host around it (server.py).
+Never:  the machines (kv/server/machine.py, tests/catalogue/ledger.py), the host around it (server.py).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from raft_actors.application.machine import BatchMachine, create_machine
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.server.machine import KVMachine
 
 if TYPE_CHECKING:
     from tests.sim.member import Member

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raft_actors.application.host import ApplicationHost
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.envelopes import decode_join
 from raft_actors.errors import DirectoryLocked, LogDamaged, StorageFailed
 from raft_actors.peer.engine import PeerEngine
+from raft_actors.protocol.peer_messages import decode_join
 from raft_actors.storage.interface import Storage
 from tests.rig.disks import GROUP
 from tests.sim.batches import Copies, Reply

@@ -1,8 +1,8 @@
 """Who makes trouble: faults at random times, each of which ends by itself after a while.
 
 Here:   `Nemesis`, one method for each kind that options.py names.
-Never:  at which moment something happens (moments.py), what a fault does to a message (raft_actors/faults/plan.py), to
-        a process (member.py) or to a disk (disks.py).
+Never:  at which moment something happens (moments.py), what a fault does to a message
+        (raft_actors/network/fault_plan.py), to a process (member.py) or to a disk (disks.py).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from raft_actors.faults.rules import Node, Rule
+from raft_actors.network.fault_rules import Node, Rule
 from tests.sim.ambushes import Ambushes
 from tests.sim.client import ClientProcess
 from tests.sim.ending import Ending

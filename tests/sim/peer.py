@@ -13,9 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from raft_actors.application import peer_protocol
 from raft_actors.application.proposals import Proposal
-from raft_actors.application.slices import SliceRequest
 from raft_actors.core.effects import Persist, Record
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.events import (
@@ -30,8 +28,7 @@ from raft_actors.core.events import (
 from raft_actors.core.messages import Envelope
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, RequestId, RpcId
-from raft_actors.envelopes import decode_envelope, encode_envelope
-from raft_actors.faults.rules import Message, Part
+from raft_actors.network.fault_rules import Message, Part
 from raft_actors.peer.effect_runner import METHODS
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.feed import ApplyCall
@@ -39,6 +36,9 @@ from raft_actors.peer.peer import ASK_TIMEOUT_MS
 from raft_actors.peer.snapshot_files import FileOrder
 from raft_actors.peer.snapshots import SaveAnswer, Saved
 from raft_actors.peer.state_hash import ChainReport
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.peer_messages import decode_envelope, encode_envelope
+from raft_actors.protocol.slices import SliceRequest
 from raft_actors.storage.interface import Storage
 from tests.sim.administration import Administration
 from tests.sim.checks import Violation
@@ -110,7 +110,7 @@ class PeerProcess(Administration, Process):
         """Calls to other peers that have not ended: to whom, and when they were made."""
         self.asked: dict[RequestId, Asked] = {}
         self.reads: dict[int, tuple[Link, int]] = {}
-        self.proposals: dict[int, Callable[[peer_protocol.ProposeAnswer], object]] = {}
+        self.proposals: dict[int, Callable[[application_messages.ProposeAnswer], object]] = {}
         """Who waits for what comes of each."""
         self.saves: set[int] = set()
         """Snapshots that were asked for by hand."""
@@ -325,16 +325,16 @@ class PeerProcess(Administration, Process):
 
     # -- application --------------------------------------------------------------------------------------------------
 
-    def application_attaches(self, link: Link, request: peer_protocol.Attach) -> None:
+    def application_attaches(self, link: Link, request: application_messages.Attach) -> None:
         """Whoever was attached is cut off."""
         before = self.link
         if before is not None and before is not link:
             before.close()
         answer = self.engine.attach(request)
-        self.link = link if isinstance(answer, peer_protocol.Attached) else None
+        self.link = link if isinstance(answer, application_messages.Attached) else None
         link.to_server(link.server.peer_attached, link, answer)
 
-    def application_applied(self, link: Link, call_id: int, answer: peer_protocol.ApplyAnswer) -> None:
+    def application_applied(self, link: Link, call_id: int, answer: application_messages.ApplyAnswer) -> None:
         """An apply call was answered."""
         if call_id in link.applies:
             link.applies.discard(call_id)
@@ -346,15 +346,15 @@ class PeerProcess(Administration, Process):
             proposal.data, lambda answer: self._proposal_ended(link, proposal.number, answer), proposal.is_urgent
         )
 
-    def _proposal_ended(self, link: Link, number: int, answer: peer_protocol.ProposeAnswer) -> None:
+    def _proposal_ended(self, link: Link, number: int, answer: application_messages.ProposeAnswer) -> None:
         """As `Runtime._proposal_ended`."""
-        if not isinstance(answer, peer_protocol.Started):
+        if not isinstance(answer, application_messages.Started):
             link.to_server(link.server.peer_refuses, link, number, answer)
         elif self.link is link:
             self.engine.feed.appended(answer.index, number)
 
     def propose(
-        self, data: bytes, known: Callable[[peer_protocol.ProposeAnswer], object], is_urgent: bool = False
+        self, data: bytes, known: Callable[[application_messages.ProposeAnswer], object], is_urgent: bool = False
     ) -> None:
         """Somebody wants one entry in the log, and is told what came of it, in this call."""
         self._numbers = proposal_id = self._numbers + 1
@@ -402,7 +402,7 @@ class PeerProcess(Administration, Process):
         if link is not None:
             link.close()
 
-    def ask_application(self, asked: peer_protocol.AskSlice) -> None:
+    def ask_application(self, asked: application_messages.AskSlice) -> None:
         self.transfers.ask_application(asked)
 
     def ask_peer(self, to: MemberId, job: int, request: SliceRequest) -> None:
@@ -420,15 +420,15 @@ class PeerProcess(Administration, Process):
         self.saves.add(self._numbers)
         self.engine.save_snapshot(self._numbers)
 
-    def term_lost(self, news: peer_protocol.TermLost) -> None:
+    def term_lost(self, news: application_messages.TermLost) -> None:
         link = self.link
         if link is not None:
             link.to_server(link.server.peer_lost_term, news)
 
-    def proposal_ended(self, proposal_id: int, answer: peer_protocol.ProposeAnswer) -> None:
+    def proposal_ended(self, proposal_id: int, answer: application_messages.ProposeAnswer) -> None:
         self.proposals.pop(proposal_id)(answer)  # a second answer is a KeyError
 
-    def read_ended(self, read_id: int, answer: peer_protocol.ReadAnswer) -> None:
+    def read_ended(self, read_id: int, answer: application_messages.ReadAnswer) -> None:
         self.member.world.watch.read_ended(answer)
         waiting = self.reads.pop(read_id, None)
         if waiting is not None:  # else given up

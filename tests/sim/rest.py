@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from raft_actors.analysis.history import Outcome
+from raft_actors.analysis.checker.history import Outcome
 from raft_actors.core.entries import Configuration
 from raft_actors.core.types import Role
-from raft_actors.kv.queue_commands import decode_queue, encode_queue_query
+from raft_actors.kv.protocol.queues import decode_queue, encode_queue_query
 from tests.sim.checks import Violation
 from tests.sim.consumer import NAME
 from tests.sim.member import Member

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raft_actors.application.peer_protocol import Restore
-from raft_actors.application.slices import Slice, SliceRequest, checked
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId
+from raft_actors.protocol.application_messages import Restore
+from raft_actors.protocol.slices import Slice, SliceRequest, checked
 from tests.sim.link import Link
 from tests.sim.steps import Step
 

@@ -13,9 +13,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from raft_actors.application import peer_protocol
-from raft_actors.application.batches import decode_batch
-from raft_actors.application.client_protocol import (
+from raft_actors.application.host import ApplicationHost, ApplicationStopped
+from raft_actors.application.settings import Ticket, decode_settings
+from raft_actors.core.state import State
+from raft_actors.core.types import LogIndex
+from raft_actors.kv.protocol.commands import encode_skip
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.network.fault_rules import Message, Part
+from raft_actors.peer.feed import ApplyCall
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Attached, ClusterId, Epoch, Restore
+from raft_actors.protocol.batches import decode_batch
+from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
     Answer,
@@ -25,15 +34,6 @@ from raft_actors.application.client_protocol import (
     decode_query,
     decode_submit,
 )
-from raft_actors.application.host import ApplicationHost, ApplicationStopped
-from raft_actors.application.peer_protocol import Attached, ClusterId, Epoch, Restore
-from raft_actors.application.settings import Ticket, decode_settings
-from raft_actors.core.state import State
-from raft_actors.core.types import LogIndex
-from raft_actors.faults.rules import Message, Part
-from raft_actors.kv.commands import encode_skip
-from raft_actors.kv.machine import KVMachine
-from raft_actors.peer.feed import ApplyCall
 from tests.rig.application import SliceGiver
 from tests.sim.batches import Call, Reply
 from tests.sim.link import Link
@@ -78,9 +78,9 @@ class ServerProcess(Process):
         self._tickets = 0
         self._waiting: dict[Ticket, Call] = {}
         self._numbers = 0
-        self._reads_under_way: list[Callable[[peer_protocol.ReadAnswer | None], object]] | None = None
+        self._reads_under_way: list[Callable[[application_messages.ReadAnswer | None], object]] | None = None
         self._read_number = 0
-        self._reads_next: list[Callable[[peer_protocol.ReadAnswer | None], object]] = []
+        self._reads_next: list[Callable[[application_messages.ReadAnswer | None], object]] = []
         self._expiring = False
         self._connect()
 
@@ -100,7 +100,7 @@ class ServerProcess(Process):
         self._answered = False
         self.slices = SliceGiver()  # jobs are numbered anew by each process of the peer
         host = self.host
-        request = peer_protocol.Attach(
+        request = application_messages.Attach(
             epoch=self._epoch,
             cluster_id=self._cluster_id,
             applied_index=host.applied_index if host is not None else LogIndex(0),
@@ -198,7 +198,7 @@ class ServerProcess(Process):
         self._world.restored(self.member)
         self._attach(link)
 
-    def peer_asks_slice(self, link: Link, asked: peer_protocol.AskSlice) -> None:
+    def peer_asks_slice(self, link: Link, asked: application_messages.AskSlice) -> None:
         """The peer takes a snapshot of our state."""
         if link is not self._link or self.host is None:
             return
@@ -210,10 +210,10 @@ class ServerProcess(Process):
         if link is not self._link:
             return
         codec, host = self._world.options.codec, self.host
-        request = peer_protocol.decode_apply(
-            b"".join(peer_protocol.encode_apply(call.epoch, call.first_index, call.entries, call.proposals))
+        request = application_messages.decode_apply(
+            b"".join(application_messages.encode_apply(call.epoch, call.first_index, call.entries, call.proposals))
         )
-        answer: peer_protocol.ApplyAnswer = peer_protocol.WrongEpoch()
+        answer: application_messages.ApplyAnswer = application_messages.WrongEpoch()
         if host is not None:
             try:
                 answer = host.apply(request)
@@ -224,19 +224,19 @@ class ServerProcess(Process):
             self._deliver()
             self._world.after_apply(self.member)
         if codec:
-            answer = peer_protocol.APPLY_ANSWER.decode(peer_protocol.APPLY_ANSWER.encode(answer))
+            answer = application_messages.APPLY_ANSWER.decode(application_messages.APPLY_ANSWER.encode(answer))
         link.to_peer(link.peer.application_applied, link, call.call_id, answer)
-        if isinstance(answer, peer_protocol.WrongEpoch):
+        if isinstance(answer, application_messages.WrongEpoch):
             link.close()
 
-    def peer_lost_term(self, news: peer_protocol.TermLost) -> None:
+    def peer_lost_term(self, news: application_messages.TermLost) -> None:
         """The peer beside us no longer leads."""
         if self.host is not None:
             self.host.term_lost(news)
             self._pump_proposals()
             self._deliver()
 
-    def peer_refuses(self, link: Link, number: int, refusal: peer_protocol.ProposeRefusal) -> None:
+    def peer_refuses(self, link: Link, number: int, refusal: application_messages.ProposeRefusal) -> None:
         """The peer did not append a proposal."""
         if link is self._link and self.host is not None:
             self.host.proposal_refused(number, refusal)
@@ -249,7 +249,7 @@ class ServerProcess(Process):
             link.to_peer(link.peer.application_proposes, link, proposal)
 
     def _preface(self) -> bytes | None:
-        """As of the store's server (kv/actor.py), where the world has a store."""
+        """As of the store's server (kv/server/actor.py), where the world has a store."""
         machine = self.machine and self.machine.machine
         if not isinstance(machine, KVMachine) or machine.write_count:
             return None
@@ -266,11 +266,11 @@ class ServerProcess(Process):
         ticket = self._ticket(call)
         try:
             if self.host is None:
-                self._end(ticket, peer_protocol.NotLeader(leader=None))
+                self._end(ticket, application_messages.NotLeader(leader=None))
             else:
                 self.host.submit(ticket, attempt, deadline_ms)
         except ApplicationStopped:
-            self._end(ticket, peer_protocol.NotLeader(leader=None))
+            self._end(ticket, application_messages.NotLeader(leader=None))
         self._pump_proposals()
         self._deliver()
         self._expire_later(deadline_ms)
@@ -285,10 +285,10 @@ class ServerProcess(Process):
             self._query(call, request.requests, LogIndex(0))
             return
 
-        def known(verdict: peer_protocol.ReadAnswer | None) -> None:
+        def known(verdict: application_messages.ReadAnswer | None) -> None:
             if call not in self.calls:
                 return  # given up
-            if isinstance(verdict, peer_protocol.ReadAt):
+            if isinstance(verdict, application_messages.ReadAt):
                 self._query(call, request.requests, verdict.index)
             else:
                 self._answer(call, verdict or Unknown(why="the peer did not answer"))
@@ -313,7 +313,7 @@ class ServerProcess(Process):
         self._deliver()
         self._expire_later(call.deadline_ms)
 
-    def _read_index(self, known: Callable[[peer_protocol.ReadAnswer | None], object]) -> None:
+    def _read_index(self, known: Callable[[application_messages.ReadAnswer | None], object]) -> None:
         """Ask the peer, once for all who wait. Who arrives while a question is under way shares the next one."""
         if self._reads_under_way is not None:
             self._reads_next.append(known)
@@ -324,25 +324,25 @@ class ServerProcess(Process):
     def _ask_read_index(self) -> None:
         link = self._link
         if link is None or self.host is None or self.host.epoch is None:
-            self._read_index_known(peer_protocol.NotLeader(leader=None))
+            self._read_index_known(application_messages.NotLeader(leader=None))
         else:
             self._numbers += 1
             self._read_number = self._numbers
             link.to_peer(link.peer.application_reads, link, self._numbers)
 
-    def read_answered(self, link: Link, number: int, answer: peer_protocol.ReadAnswer | None) -> None:
+    def read_answered(self, link: Link, number: int, answer: application_messages.ReadAnswer | None) -> None:
         """The peer's answer to the question under way."""
         if link is self._link and number == self._read_number:
             self._read_index_known(answer)
 
-    def _read_index_known(self, answer: peer_protocol.ReadAnswer | None) -> None:
+    def _read_index_known(self, answer: application_messages.ReadAnswer | None) -> None:
         """One question is answered: ask the next, if anybody came meanwhile."""
         waiting = self._reads_under_way
         if waiting is None:
             return
         self._reads_under_way = None
         following, self._reads_next = self._reads_next, []
-        if len(waiting) > 1 and isinstance(answer, peer_protocol.ReadAt):
+        if len(waiting) > 1 and isinstance(answer, application_messages.ReadAt):
             self._world.watch.read_round_shared()
         for known in waiting:
             known(answer)

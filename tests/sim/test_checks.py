@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.analysis.history import Op, Outcome
+from raft_actors.analysis.checker.history import Op, Outcome
 from raft_actors.core.effects import Append, HardState, Record, Truncate
 from raft_actors.core.entries import Command, Entry
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Role, Term

@@ -26,9 +26,9 @@ from raft_actors.core.messages import (
 )
 from raft_actors.core.replication import URGENT_BYTES_MAX
 from raft_actors.core.types import EntryId, LogIndex, MemberId, RequestId, RpcId, Term, WriteSeq
-from raft_actors.envelopes import decode_envelope
 from raft_actors.peer.engine import PENDING_CALLS_MAX, PeerEngine
 from raft_actors.peer.window import CallKind, _OpenCall
+from raft_actors.protocol.peer_messages import decode_envelope
 from tests.core.builders import append, append_reply
 from tests.rig.network import Flight
 from tests.rig.rig import Group

@@ -13,13 +13,13 @@ from typing import Any, Final
 
 import pytest
 
-from raft_actors.analysis.history import Found, Op, Outcome, Result, Written
+from raft_actors.analysis.checker.history import Found, Op, Outcome, Result, Written
 from raft_actors.application.host import ApplicationHost
 from raft_actors.application.sessions import AppliedBatch
 from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.kv.errors import VersionMismatch
-from raft_actors.kv.results import encode_number, encode_refusal
+from raft_actors.kv.protocol.results import encode_number, encode_refusal
 from tests.application.builders import apply, attached_host, attempt, batch, entry, submit
 from tests.rig.rig import Group
 from tests.sim.checks import Checks, bounds, clients, machines

@@ -2,7 +2,7 @@
 
 Here:   `Transfers`: questions to its application and to other peers, and what is read here by them; references that
         are lost.
-Never:  what is asked next (raft_actors/peer/snapshots.py), what a slice is (raft_actors/application/slices.py).
+Never:  what is asked next (raft_actors/peer/snapshots.py), what a slice is (raft_actors/protocol/slices.py).
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from raft_actors.application.peer_protocol import ASK_SLICE, AskSlice, SliceRefused, decode_slice, encode_slice
-from raft_actors.application.slices import SLICE_REQUEST, Slice, SliceRequest
 from raft_actors.core.types import MemberId
 from raft_actors.errors import SnapshotDamaged
-from raft_actors.faults.rules import Message, Part
+from raft_actors.network.fault_rules import Message, Part
 from raft_actors.peer.snapshot_files import SnapshotSliceReader
+from raft_actors.protocol.application_messages import ASK_SLICE, AskSlice, SliceRefused, decode_slice, encode_slice
+from raft_actors.protocol.slices import SLICE_REQUEST, Slice, SliceRequest
 from tests.sim.link import Link
 from tests.sim.steps import Step
 

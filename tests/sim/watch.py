@@ -10,9 +10,6 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from raft_actors.application.batches import SessionExpired, WindowExceeded
-from raft_actors.application.client_protocol import Answer, Done, QueryAnswer
-from raft_actors.application.peer_protocol import ReadAnswer, ReadAt
 from raft_actors.client.operation import PendingBatch
 from raft_actors.core.effects import ChangeRefusal, Record, TransferEnd, Truncate
 from raft_actors.core.entries import SnapshotMeta
@@ -27,6 +24,9 @@ from raft_actors.core.messages import (
 )
 from raft_actors.core.state import State
 from raft_actors.core.types import EntryId, LogIndex, Role, Term
+from raft_actors.protocol.application_messages import ReadAnswer, ReadAt
+from raft_actors.protocol.batches import SessionExpired, WindowExceeded
+from raft_actors.protocol.client_messages import Answer, Done, QueryAnswer
 
 if TYPE_CHECKING:
     from tests.sim.member import Member

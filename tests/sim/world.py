@@ -15,21 +15,21 @@ from dataclasses import replace
 from hashlib import blake2b
 from typing import Final
 
-from raft_actors.analysis.history import UNSEEN, Mismatch, Op, Outcome
+from raft_actors.analysis.checker.history import UNSEEN, Mismatch, Op, Outcome
 from raft_actors.application import host
 from raft_actors.application.machine import MachineSource
 from raft_actors.cluster import plan
-from raft_actors.codec import cluster_id_of
 from raft_actors.config import RaftConfig
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Genesis
 from raft_actors.core.entries import Member as Line
 from raft_actors.core.events import Event
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.faults.plan import Plan
-from raft_actors.kv.commands import ConditionKind
 from raft_actors.kv.config import Config
-from raft_actors.kv.machine import KVMachine
+from raft_actors.kv.protocol.commands import ConditionKind
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.network.fault_plan import Plan
+from raft_actors.protocol.entries import cluster_id_of
 from tests.rig.disks import GROUP, Disks, FaultyDisks, MemoryDisks
 from tests.sim.administrator import Administrator
 from tests.sim.checks import Checks, Violation

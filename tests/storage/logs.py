@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raft_actors.codec import cluster_id_of
 from raft_actors.core.effects import Append, HardState, Reset, Truncate
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Noop, Payload, SnapshotMeta
 from raft_actors.core.types import GENESIS_ID, DirectoryId, EntryId, LogIndex, MemberId, Term
+from raft_actors.protocol.entries import cluster_id_of
 from raft_actors.storage.interface import Storage
 
 GROUP = "test"

@@ -8,17 +8,17 @@ from typing import Any
 import msgpack
 import pytest
 
-from raft_actors.application.packing import Malformed, split_pieces
-from raft_actors.application.peer_protocol import ATTACH, EXCHANGE_VERSION
-from raft_actors.codec import encode_genesis
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.errors import ConfigError, LogDamaged
 from raft_actors.kv.config import Limits
 from raft_actors.kv.config import decode_settings as decode_limits
 from raft_actors.kv.config import encode_settings as encode_limits
-from raft_actors.kv.encoded import Encoded
 from raft_actors.kv.errors import ValueUnreadable
-from raft_actors.kv.values import decode as decode_value
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.values import decode as decode_value
+from raft_actors.protocol.application_messages import ATTACH, EXCHANGE_VERSION
+from raft_actors.protocol.codec import Malformed, split_pieces
+from raft_actors.protocol.entries import encode_genesis
 from raft_actors.storage import records
 from raft_actors.storage.directory import SEGMENT_SUFFIX
 from raft_actors.storage.log_state import ImpossibleRecord

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from raft_actors.codec import successor_cluster_id, supersedes
 from raft_actors.core.entries import Command, Configuration, Entry, Member, Noop, SnapshotMeta
 from raft_actors.core.state import State
 from raft_actors.core.types import GENESIS_ID, VACANT, CoreSettings, DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import CannotRecover, StorageError
+from raft_actors.protocol.entries import successor_cluster_id, supersedes
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import ASIDE_SUFFIX, FOUNDING_SUFFIX, is_between_two, look_into, peek_identity
 from raft_actors.storage.interface import Recovered

@@ -22,9 +22,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from raft_actors.codec import decode_entry, decode_genesis
 from raft_actors.core.entries import Entry, Genesis
 from raft_actors.errors import LogDamaged
+from raft_actors.protocol.entries import decode_entry, decode_genesis
 from tests.storage.campaigns.oracle import Model
 from tests.storage.campaigns.workload import Player, draw, open_storage
 from tests.storage.faulty_files import FaultyFiles, everything, only_sizes, some

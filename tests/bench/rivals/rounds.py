@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import psutil
 
-from raft_actors.kv.app.demo_setup import fresh_directory
+from raft_actors.kv.cli.demo_setup import fresh_directory
 from tests.bench.rivals.interface import Rival
 from tests.bench.rivals.registry import RIVALS
 from tests.bench.rivals.results import Row, append_rows, read_rows

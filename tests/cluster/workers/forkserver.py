@@ -28,7 +28,7 @@ LOADED = (
     "raft_actors.faults.injector",
     "raft_actors.cluster.keeper",
     "raft_actors.peer.actor",
-    "raft_actors.kv.actor",
+    "raft_actors.kv.server.actor",
 )
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from raft_actors.analysis.linearizability import Verdict
+from raft_actors.analysis.checker.search import Verdict
 from raft_actors.core.effects import Record
 from raft_actors.core.entries import Configuration, SnapshotMeta
 from raft_actors.core.messages import Envelope

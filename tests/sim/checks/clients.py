@@ -2,7 +2,7 @@
 
 Here:   `Clients`: the history of each key; the verdict on it; writes that were acknowledged, and those that were not
         done, held against what the machines ran.
-Never:  how linearizability is decided (analysis/linearizability.py).
+Never:  how linearizability is decided (analysis/checker/search.py).
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Final
 
-from raft_actors.analysis.history import UNSEEN, Call, Found, Mismatch, Op, Outcome, Result, Written
-from raft_actors.analysis.linearizability import Judgement, Verdict, judge
-from raft_actors.analysis.write_order import judge_by_version
-from raft_actors.kv.commands import Opcode
+from raft_actors.analysis.checker.by_version import judge_by_version
+from raft_actors.analysis.checker.history import UNSEEN, Call, Found, Mismatch, Op, Outcome, Result, Written
+from raft_actors.analysis.checker.search import Judgement, Verdict, judge
 from raft_actors.kv.errors import VersionMismatch
-from raft_actors.kv.results import decode_committed, decode_version
+from raft_actors.kv.protocol.commands import Opcode
+from raft_actors.kv.protocol.results import decode_committed, decode_version
 from tests.sim.checks.commits import Commits
 from tests.sim.checks.machines import Machines
 from tests.sim.checks.violation import Violation

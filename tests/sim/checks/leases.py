@@ -1,7 +1,7 @@
 """Leases: a holder knows that its lease is over before the store acts on it (schedules 23 to 27).
 
 Here:   `Leases`: who holds which; what a machine ends by time.
-Never:  how long a lease lasts (kv/lease_table.py), what holders do (tests/sim/lease_holder.py).
+Never:  how long a lease lasts (kv/server/leases.py), what holders do (tests/sim/lease_holder.py).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Here:   `Machines`: applied never falls and never passes what is committed; one hash chain per applied index; each
         command of the log ran at one place with one result, in every machine; a unique command ran at most once.
-Never:  what clients were told (clients.py), whether a result is right (analysis/linearizability.py).
+Never:  what clients were told (clients.py), whether a result is right (analysis/checker/search.py).
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raft_actors.application.host import ApplicationHost
-from raft_actors.application.peer_protocol import Provenance
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, MemberId
+from raft_actors.protocol.application_messages import Provenance
 from tests.sim.checks import bounds
 from tests.sim.checks.commits import Commits
 from tests.sim.checks.violation import SimMember, Violation

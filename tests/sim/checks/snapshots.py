@@ -13,9 +13,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from hashlib import blake2b
 
-from raft_actors.application.packing import FieldReader
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.protocol.codec import FieldReader
 from tests.sim.checks.commits import Commits
 from tests.sim.checks.machines import Machines
 from tests.sim.checks.tree import Node, Tree

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from raft_actors import codec, envelopes
 from raft_actors.core.entries import Genesis
 from raft_actors.core.messages import (
     AppendEntries,
@@ -29,9 +28,7 @@ from raft_actors.core.messages import (
 )
 from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Term
 from raft_actors.errors import ConfigError, VersionDiffers
-from raft_actors.kv import change_log, commands, config, lease_commands, queue_commands, results, watch_messages
-from raft_actors.kv.commands import ConditionKind, Scanned
-from raft_actors.kv.encoded import Encoded, Rope, pack, pack_many, unpack, unpack_many
+from raft_actors.kv import config
 from raft_actors.kv.errors import (
     AnswerMalformed,
     CommandMalformed,
@@ -43,9 +40,18 @@ from raft_actors.kv.errors import (
     ValueTooLarge,
     ValueUnreadable,
 )
-from raft_actors.kv.machine import KVMachine
-from raft_actors.kv.values import decode as decode_value
-from raft_actors.kv.values import encode as encode_value
+from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.protocol import leases as lease_commands
+from raft_actors.kv.protocol import queues as queue_commands
+from raft_actors.kv.protocol import watch as watch_messages
+from raft_actors.kv.protocol.commands import ConditionKind, Scanned
+from raft_actors.kv.protocol.encoded import Encoded, Rope, pack, pack_many, unpack, unpack_many
+from raft_actors.kv.protocol.values import decode as decode_value
+from raft_actors.kv.protocol.values import encode as encode_value
+from raft_actors.kv.server import change_log
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.protocol import entries as codec
+from raft_actors.protocol import peer_messages
 from tests.core.builders import without_heads
 from tests.storage.campaigns.decoders_of_messages import APPLICATION
 from tests.storage.campaigns.on_disk import ON_DISK
@@ -60,7 +66,7 @@ _SPEAKER: Final = Incarnation(directory_id=DirectoryId(bytes(range(16))), start_
 
 
 def _envelope(message: Message) -> bytes:
-    return envelopes.encode_envelope(
+    return peer_messages.encode_envelope(
         Envelope(cluster_id=b"C" * 16, sender=MemberId(1), incarnation=_SPEAKER, to=MemberId(2), message=message)
     )
 
@@ -118,24 +124,26 @@ def _read_entry(data: bytes) -> tuple[Any, bytes]:
 
 
 _PEERS: Final = (
-    _peer_decoder("envelope", envelopes.decode_envelope, envelopes.encode_envelope, *map(_envelope, _MESSAGES)),
+    _peer_decoder("envelope", peer_messages.decode_envelope, peer_messages.encode_envelope, *map(_envelope, _MESSAGES)),
     _peer_decoder(
         "hello",
-        envelopes.decode_hello,
-        envelopes.encode_hello,
-        envelopes.encode_hello(envelopes.Hello(cluster_id=b"C" * 16, sender=MemberId(1), incarnation=_SPEAKER)),
+        peer_messages.decode_hello,
+        peer_messages.encode_hello,
+        peer_messages.encode_hello(peer_messages.Hello(cluster_id=b"C" * 16, sender=MemberId(1), incarnation=_SPEAKER)),
     ),
     _peer_decoder(
         "ended",
-        envelopes.decode_ended,
-        envelopes.encode_ended,
-        envelopes.encode_ended(envelopes.PeerEnded(cluster_id=b"C" * 16, member_id=MemberId(1), incarnation=_SPEAKER)),
+        peer_messages.decode_ended,
+        peer_messages.encode_ended,
+        peer_messages.encode_ended(
+            peer_messages.PeerEnded(cluster_id=b"C" * 16, member_id=MemberId(1), incarnation=_SPEAKER)
+        ),
     ),
     _peer_decoder(
         "join",
-        envelopes.decode_join,
-        envelopes.encode_join,
-        envelopes.encode_join(envelopes.Join(directory_id=_SPEAKER.directory_id, genesis=GENESIS)),
+        peer_messages.decode_join,
+        peer_messages.encode_join,
+        peer_messages.encode_join(peer_messages.Join(directory_id=_SPEAKER.directory_id, genesis=GENESIS)),
     ),
     _peer_decoder(
         "genesis",

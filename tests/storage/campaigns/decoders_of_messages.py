@@ -9,16 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from raft_actors.application import batches, client_protocol, packing, settings
+from raft_actors.application import settings
 from raft_actors.application.host import ApplicationHost
-from raft_actors.application.ipc_frames import FrameReader, IpcFrame, IpcKind, encode_frame
-from raft_actors.application.packing import Codec, Malformed
-from raft_actors.application.peer_protocol import Provenance, decode_apply, decode_slice, encode_apply, encode_slice
-from raft_actors.application.slices import Slice, checked, describe
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.errors import ConfigError
 from raft_actors.kv import config
 from raft_actors.peer.state_hash import CHAIN_REPORT, ChainReport
+from raft_actors.protocol import batches, client_messages, codec
+from raft_actors.protocol.application_messages import Provenance, decode_apply, decode_slice, encode_apply, encode_slice
+from raft_actors.protocol.codec import Codec, Malformed
+from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
+from raft_actors.protocol.slices import Slice, checked, describe
 from tests.application.builders import EPOCH, Journal, apply, batch, entry
 from tests.application.test_formats import CHECKPOINT, CLUSTER, DIRECTORY, MESSAGES
 from tests.storage.campaigns.target import Decoder
@@ -108,31 +109,31 @@ APPLICATION: Final = (
     Decoder(name="batches of an entry", decode=batches.split_batches, samples=(batches.join_batches(_BATCHES),)),
     Decoder(
         name="a client's batch",
-        decode=client_protocol.decode_submit,
+        decode=client_messages.decode_submit,
         errors=(Malformed,),
-        encode=lambda read: client_protocol.encode_submit(
+        encode=lambda read: client_messages.encode_submit(
             read[0].batch, timeout_ms=read[1], attempt=read[0].key[2], is_urgent=read[0].is_urgent
         ),
         exact=True,
-        samples=tuple(client_protocol.encode_submit(each, timeout_ms=400, attempt=2) for each in _BATCHES),
+        samples=tuple(client_messages.encode_submit(each, timeout_ms=400, attempt=2) for each in _BATCHES),
     ),
     Decoder(
         name="a client's queries",
-        decode=client_protocol.decode_query,
+        decode=client_messages.decode_query,
         errors=(Malformed,),
-        encode=client_protocol.encode_query,
+        encode=client_messages.encode_query,
         samples=(
-            client_protocol.encode_query(
-                client_protocol.Query(timeout_ms=400, linearizable=True, requests=[b"a", b"", b"b"])
+            client_messages.encode_query(
+                client_messages.Query(timeout_ms=400, linearizable=True, requests=[b"a", b"", b"b"])
             ),
         ),
     ),
     Decoder(
         name="pieces",
-        decode=packing.split_pieces,
+        decode=codec.split_pieces,
         errors=(Malformed,),
-        encode=packing.join_pieces,
-        samples=(packing.join_pieces([b"a", b"", bytes(300)]),),
+        encode=codec.join_pieces,
+        samples=(codec.join_pieces([b"a", b"", bytes(300)]),),
     ),
     Decoder(
         name="settings of an application",

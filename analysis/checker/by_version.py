@@ -1,0 +1,309 @@
+"""A second checker, for millions of calls: do the write numbers in a run's answers form one order?
+
+Never:  a search (search.py), what a call does to a key in full (model.py), files, pandas.
+
+The store numbers its writes with one counter over all keys, and a version is that number. So the order of the writes is
+known without a search; it remains to check that reads, values and the clock agree with it. Numbers may be missing: they
+belong to writes that are not in the history.
+
+Positions. A call at position p takes effect after the write numbered p and before the next write; the write numbered v
+is at v itself. A call that saw version v of a key has a position in [v, next known number of this key). A call that
+found the key missing is below the key's first number, or where a removal explains it (index.py). The parts of
+an operation (calls with one `op_id`) take effect atomically: a read's interval is the intersection of its parts'
+intervals. A put_many or a commit takes consecutive numbers, and no other call takes effect between them. A commit's
+conditions must hold right before its first number. The judge knows the numbers of acknowledged writes, and those that a
+call saw or named in a condition that held.
+
+The clock. One sweep over invocations. A call's floor is the largest position of the calls that returned before it
+began. A write needs a number above its floor; a read takes the smallest position in its interval that is not below its
+floor. This greedy choice is exact: a call's upper bound is fixed, its lower bound depends only on calls that returned
+earlier, and smaller positions constrain later calls less. If every call has a position, sorting by position (the write
+first, then its reads by invocation) gives an order; otherwise no order exists.
+
+Unknown outcomes. A put of unknown outcome that no read saw is left out: it need not have happened, and no answer needs
+it. A number that was seen but never acknowledged belongs to such a put, with the value seen and a floor below the
+number. The judge sorts the puts that wrote the same value by their floors, and hands out the numbers in that order. If
+this matching fails, all do, because no matching changes a floor. A conditional put fits only one number, and takes it
+first. Unknown appends and deletes are left out too: an order without them is a valid order.
+
+Undecided keys. A key is undecided if something left out or not recorded could explain a call that otherwise fits no
+order: a removal with an unknown number, a type refusal, an unrecorded value that matters, or a put_many of unknown
+outcome that several numbers could belong to. The key's numbers and the calls that saw them still constrain all other
+keys, because they hold in any order. So ILLEGAL always means that no order exists, and OK always means that an order
+exists.
+
+A scan is checked for omitted keys if there is a call for each key that it might have found (history.py).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass
+from operator import itemgetter
+from typing import Final
+
+from raft_actors.analysis.checker.history import UNSEEN, Call, Op, Written, appends_as, fits, joined, version_seen
+from raft_actors.analysis.checker.index import (
+    NEVER,
+    AnswersIndex,
+    KeyAnswers,
+    NoOrder,
+    OperationAnswers,
+    Span,
+    find_missing_intervals,
+    find_unacknowledged,
+    match_puts,
+    place_groups,
+)
+from raft_actors.analysis.checker.search import Judgement
+
+_MISSING: Final = object()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OrderVerdict:
+    """The verdict on a whole history."""
+
+    judgement: Judgement
+    """UNKNOWN means that this checker found no violation, but could not decide `undecided_keys`."""
+    fault: str
+    """The sentence that says why a history is illegal; else empty."""
+    calls: tuple[Call, ...]
+    """The few calls that show the violation."""
+    call_count: int
+    undecided_keys: tuple[str, ...]
+    """The undecided keys, sorted. For an illegal history, only those found before the violation."""
+
+    def __str__(self) -> str:
+        lines = [f"{self.judgement.value}, {self.call_count} calls, {len(self.undecided_keys)} keys undecided"]
+        return "\n".join([*lines, *([self.fault] if self.fault else []), *map(str, self.calls)])
+
+
+def judge_by_version(calls: Iterable[Call], *, begins_empty: bool = True) -> OrderVerdict:
+    """The verdict on all calls of a run. `begins_empty=False`: keys may hold something from before it."""
+    index = AnswersIndex(begins_empty)
+    fault, count = "", 0
+    shown: tuple[Call, ...] = ()
+    try:
+        for call in calls:
+            count += 1
+            index.take(call)
+        find_unacknowledged(index)
+        place_groups(index)
+        find_missing_intervals(index)
+        _Order(index).check()
+        for key in index.keys.values():
+            match_puts(index, key)
+    except NoOrder as no_order:
+        fault, shown = no_order.fault, no_order.calls
+    undecided = tuple(sorted(index.undecided))
+    judgement = Judgement.ILLEGAL if fault else Judgement.UNKNOWN if undecided else Judgement.OK
+    return OrderVerdict(judgement=judgement, fault=fault, calls=shown, call_count=count, undecided_keys=undecided)
+
+
+class _Order:
+    """Positions of all operations, once it is known which numbers there are."""
+
+    def __init__(self, index: AnswersIndex) -> None:
+        self._index = index
+        self._ranges: list[tuple[int, int]] = []
+        """Lowest and highest number of each put_many, sorted; they do not overlap."""
+
+    def check(self) -> None:
+        self._check_ranges()
+        for key in self._index.keys.values():
+            self._check_values(key)
+        self._check_conditions()
+        self._sweep()
+
+    def _check_ranges(self) -> None:
+        """No other write has a number between those of a put_many."""
+        numbers = sorted(self._index.named)
+        for operation in self._index.operations.values():
+            if len(operation.numbers) < 2:
+                continue
+            own = sorted(operation.numbers)
+            place = bisect_left(numbers, own[0])
+            for number, found in zip(own, numbers[place : place + len(own)], strict=True):
+                if number != found:
+                    shown = self._index.call_of(own[0]), self._index.call_of(found), self._index.call_of(number)
+                    raise NoOrder(f"number {found} stands between {own[0]} and {number} of one put_many", *shown)
+            self._ranges.append((own[0], own[-1]))
+        self._ranges.sort()
+
+    # -- values and conditions ----------------------------------------------------------------------------------------
+
+    def _check_values(self, key: KeyAnswers) -> None:
+        """Replays the key's writes, and compares each value with the value that reads returned."""
+        value: Hashable = _MISSING
+        for number in key.numbers:
+            writer, read = self._index.writers.get(number), key.value_told(number)
+            if writer is not None and number in key.removed_at:
+                self._check_removal(key, number, writer, is_there=value is not _MISSING)
+                value = _MISSING
+                continue
+            is_append = writer is not None and writer.op is Op.APPEND
+            if writer is None:
+                own = self._index.claimed[number].value if number in self._index.claimed else UNSEEN
+            else:
+                own = self._joined(key, value, writer) if is_append else writer.value
+            if not fits(own, read):
+                fault = f"{key.name}: version {number} was {own!r:.80} and was read as {read!r:.80}"
+                self._unless_hidden(
+                    is_append, key, fault, self._index.call_of(key.previous[number]), writer, key.told[number]
+                )
+            elif is_append and own is UNSEEN and read is not UNSEEN:
+                self._index.undecided.add(key.name)
+            value = own if read is UNSEEN else read
+
+    def _check_removal(self, key: KeyAnswers, number: int, delete: Call, *, is_there: bool) -> None:
+        if number in key.seen:
+            raise NoOrder(
+                f"{key.name}: number {number} removed it, and was seen as its version", delete, key.seen[number]
+            )
+        if not is_there:
+            fault = f"{key.name}: number {number} removed what was not there"
+            self._unless_hidden(True, key, fault, self._index.call_of(_number_before(key, number)), delete)
+
+    def _joined(self, key: KeyAnswers, before: Hashable, append: Call) -> Hashable:
+        """Returns the value after an append; UNSEEN if it is unknown."""
+        given = append.value
+        if given is not UNSEEN and appends_as(given) is None:
+            raise NoOrder(f"{key.name}: {given!r:.80} cannot be appended", append)
+        if before is _MISSING:
+            return given
+        if before is UNSEEN and given is UNSEEN:
+            if any(key.value_put(operation) is not UNSEEN for operation in key.open_puts):
+                self._index.undecided.add(key.name)
+        elif before is UNSEEN or given is UNSEEN:
+            self._index.undecided.add(key.name)
+        elif (whole := joined(before, given)) is not None:
+            return whole
+        else:
+            self._unless_hidden(True, key, f"{key.name}: {given!r:.80} cannot be appended to {before!r:.80}", append)
+        return UNSEEN
+
+    def _unless_hidden(self, needs_value: bool, key: KeyAnswers, fault: str, *shown: Call | None) -> None:
+        """Raises `NoOrder`, unless a write that no answer names may have made what was appended to or removed: then the
+        key is undecided."""
+        first = self._index.writers.get(key.numbers[0])
+        was_there = (
+            not self._index.begins_empty
+            and (key.missing is None or key.removed_at)
+            and first is not None
+            and first.op in (Op.APPEND, Op.DELETE)
+        )
+        is_hidden = key.removals or key.open_appends or len(key.open_puts) > len(key.unacknowledged) or was_there
+        if not (needs_value and is_hidden):
+            raise NoOrder(fault, *shown)
+        self._index.undecided.add(key.name)
+
+    def _check_conditions(self) -> None:
+        for number, call in self._index.writers.items():
+            if call.if_version is None:
+                continue
+            key = self._index.keys[call.key]
+            before = key.previous[number]
+            if before == call.if_version:
+                continue
+            if call.if_version or not key.removals:
+                fault = f"{key.name}: number {number} was written on version {call.if_version} and follows {before}"
+                raise NoOrder(fault, self._index.call_of(before), call)
+            self._index.undecided.add(key.name)
+
+    # -- the clock ----------------------------------------------------------------------------------------------------
+
+    def _sweep(self) -> None:
+        """Give each operation the smallest position it can have."""
+        by_invocation = sorted(self._index.operations.values(), key=lambda operation: operation.invoked)
+        by_return = sorted(by_invocation, key=lambda operation: operation.returned)
+        ended, floor = 0, 0
+        holder: OperationAnswers | None = None
+        for operation in by_invocation:
+            while by_return[ended].returned < operation.invoked:
+                if by_return[ended].position > floor:
+                    holder = by_return[ended]
+                    floor = holder.position
+                ended += 1
+            operation.floor = floor
+            if operation.numbers:
+                operation.position = max(operation.numbers)
+                if (lowest := min(operation.numbers)) <= floor:
+                    raise NoOrder(
+                        f"number {lowest} was given to a write that began when {floor} had been reached",
+                        *self._shown(holder, floor),
+                        self._index.call_of(lowest),
+                    )
+                self._check_reads(operation, lowest)
+            elif not operation.is_open:
+                self._place(operation, floor, holder)
+
+    def _check_reads(self, operation: OperationAnswers, lowest: int) -> None:
+        """Checks that a commit's conditions held right before its first number."""
+        for call in operation.calls:
+            start, end = self._span(call, lowest - 1)
+            if not start <= lowest - 1 < end:
+                fault = f"{call.key}: what number {lowest} depended on was not so then"
+                raise NoOrder(
+                    fault, call, self._index.call_of(lowest), self._index.call_of(start), self._index.call_of(end)
+                )
+        self._doubt_missing(operation, lowest - 1)
+
+    def _place(self, operation: OperationAnswers, floor: int, holder: OperationAnswers | None) -> None:
+        position, is_open = floor, True
+        while is_open:
+            spans = [self._span(call, position) for call in operation.calls]
+            start, end = max(start for start, _ in spans), min(end for _, end in spans)
+            before, position = position, self._outside(max(start, position))
+            is_open = before < position and position >= end  # a key that was missing may be missing once more, later
+        operation.position = position
+        if position >= end:
+            late = next(call for call, span in zip(operation.calls, spans, strict=True) if span[1] == end)
+            early = next(call for call, span in zip(operation.calls, spans, strict=True) if span[0] == start)
+            raise NoOrder(
+                f"what was seen ended with write {end}, and this cannot have happened before {position}",
+                *self._shown(holder, floor),
+                *(self._index.call_of(number) for number in (start, position, end)),
+                early,
+                late,
+            )
+        self._doubt_missing(operation, position)
+
+    def _doubt_missing(self, operation: OperationAnswers, position: int) -> None:
+        """Leaves a key to the other judge if the operation found it missing where no known removal says so."""
+        for call in operation.calls:
+            key = self._index.keys[call.key]
+            newest = _number_before(key, position + 1)
+            if version_seen(call.result) == 0 and newest and newest not in key.removed_at:
+                self._index.undecided.add(key.name)  # a removal of unknown number explains it
+
+    def _outside(self, position: int) -> int:
+        """The position, or the end of the put_many that it is inside of."""
+        place = bisect_right(self._ranges, (position, NEVER)) - 1
+        return max(position, self._ranges[place][1]) if place >= 0 else position
+
+    def _span(self, call: Call, position: int) -> Span:
+        """Returns a span in which the key had the version seen: the first that ends above `position`, else the last."""
+        seen, key = version_seen(call.result), self._index.keys[call.key]
+        if seen is None:
+            return 0, NEVER
+        if seen:
+            return seen, key.next[seen]
+        place = bisect_right(key.missing_intervals, position, key=itemgetter(1))
+        return key.missing_intervals[min(place, len(key.missing_intervals) - 1)]
+
+    def _shown(self, holder: OperationAnswers | None, floor: int) -> list[Call | None]:
+        """The calls that explain a floor: one that returned with this position, and the one that wrote its number."""
+        if holder is None:
+            return []
+        seen = max(
+            holder.calls, key=lambda call: (version_seen(call.result) or 0, call.result == Written(version=floor))
+        )
+        return [self._index.call_of(floor), seen]
+
+
+def _number_before(key: KeyAnswers, number: int) -> int:
+    """Returns the key's highest write number below `number`; 0 if there is none."""
+    place = bisect_left(key.numbers, number)
+    return key.numbers[place - 1] if place else 0

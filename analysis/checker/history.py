@@ -1,0 +1,433 @@
+"""What clients asked for and what they were told: the calls of a history, one key each.
+
+Never:  whether a history makes sense (search.py), what an operation does (model.py).
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum
+from functools import partial
+from itertools import takewhile
+from math import inf
+from typing import Any, Final, TypeAlias
+
+from raft_actors.recording.schema import Fingerprint
+
+ValueClass: TypeAlias = tuple[type, Hashable]
+_APPENDABLE: Final = (str, bytes, tuple)
+_APPENDABLE_KINDS: Final = ("str", "bytes", "list")
+"""Kinds of fingerprints, as the store names them."""
+_PUT_MANY: Final = "put_many"
+_COMMIT: Final = "commit"
+_COMPARE: Final = "compare"
+_ADD: Final = "add"
+_SEVERAL_READ: Final = ("get_many", "scan")
+COMPUTED: Final = ("VersionMismatch", "TypeMismatch")
+"""Refusals that the store computed from what a key holds."""
+
+
+class Op(Enum):
+    """The operations on one key."""
+
+    GET = "get"
+    PUT = "put"
+    APPEND = "append"
+    DELETE = "delete"
+
+
+class Outcome(Enum):
+    """How a call ended."""
+
+    OK = "ok"
+    """The store computed it; a refusal by its rules (`Refused`) is computed too."""
+    NOT_DONE = "not_done"
+    """It did not happen and never will."""
+    UNKNOWN = "unknown"
+    """It takes effect once, at any time after its invocation, or never."""
+
+
+class _Unseen:
+    """A value that was not recorded."""
+
+    def __repr__(self) -> str:
+        return "?"
+
+
+UNSEEN: Final = _Unseen()
+
+
+def class_of(value: Hashable) -> ValueClass:
+    """Returns the key by which values are compared: 1, 1.0 and True all differ."""
+    return type(value), value
+
+
+def fits(one: Hashable, other: Hashable) -> bool:
+    """Whether the two values can be equal. `UNSEEN` matches any value."""
+    return one is UNSEEN or other is UNSEEN or class_of(one) == class_of(other)
+
+
+def appends_as(value: Hashable) -> Hashable:
+    """Returns the value's kind: only values of the same kind can be appended to each other. None: not appendable."""
+    if isinstance(value, Fingerprint):
+        return value.kind if value.kind in _APPENDABLE_KINDS else None
+    return type(value) if isinstance(value, _APPENDABLE) else None
+
+
+def joined(value: Hashable, appended: Hashable) -> Hashable | None:
+    """Returns the result of appending one known value to another; None if their kinds do not allow it."""
+    kind = appends_as(appended)
+    if kind is None or appends_as(value) != kind:
+        return None
+    whole: Hashable = value + appended  # type: ignore[operator]
+    return whole
+
+
+def may_end_in(value: Hashable, appended: Hashable) -> bool:
+    """Whether an append can have made the value, whatever was there before."""
+    if isinstance(value, Fingerprint) and isinstance(appended, Fingerprint):
+        return value.may_end_in(appended)
+    size = size_of(appended)
+    return appends_as(value) == appends_as(appended) and value[len(value) - size :] == appended  # type: ignore[index,arg-type]
+
+
+def size_of(value: Hashable) -> int:
+    """Size of a value that can be appended to: an append adds the sizes."""
+    assert isinstance(value, Fingerprint | str | bytes | tuple), f"nothing can be appended to {value!r:.80}"
+    return value.size_bytes if isinstance(value, Fingerprint) else len(value)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Found:
+    """The result of a get."""
+
+    value: Hashable
+    """`UNSEEN` if the value was not recorded; meaningless for a missing key."""
+    version: int
+    """0: the key is missing."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Written:
+    """A put or append happened."""
+
+    version: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Deleted:
+    """A delete happened."""
+
+    found: bool | None
+    """Whether there was something to remove; None if not recorded."""
+    version: int | None = None
+    """The delete's write number; None if it removed nothing or the number was not recorded."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Mismatch:
+    """Refused: the key had another version than `if_version`."""
+
+    current: int | None
+    """The key's actual version; 0 if the key is missing, None if not recorded."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WrongType:
+    """Refused: the stored value and the appended value have incompatible types."""
+
+
+Result: TypeAlias = Found | Written | Deleted | Mismatch | WrongType
+
+
+def version_seen(result: Result | None) -> int | None:
+    """The key's version before the call changed it; 0: it was missing; None: nothing is known of it."""
+    match result:
+        case Found(version=version) | Mismatch(current=version):
+            return version
+        case Deleted(found=False):
+            return 0
+        case _:
+            return None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Call:
+    """One operation on one key. All times come from one clock, in any unit."""
+
+    op_id: str
+    client: str
+    op: Op
+    key: str
+    invoked: int
+    returned: int | None
+    """None: it had not ended when the history did."""
+    outcome: Outcome
+    value: Hashable = UNSEEN
+    """Written by a put or append; str, bytes or a tuple for what can be appended to."""
+    if_version: int | None = None
+    result: Result | None = None
+    """Result of a call whose outcome is OK."""
+
+    def row(self) -> dict[str, Any]:
+        return {
+            "op_id": self.op_id,
+            "client": self.client,
+            "op": self.op.value,
+            "key": self.key,
+            "value": None if self.value is UNSEEN else self.value,
+            "if_version": self.if_version,
+            "t_invoke": self.invoked,
+            "t_return": self.returned,
+            "status": self.outcome.value,
+            "result": None if self.result is None else str(self.result),
+        }
+
+    def __str__(self) -> str:
+        end = "..." if self.returned is None else str(self.returned)
+        what = "" if self.value is UNSEEN else f" {self.value!r:.80}"
+        condition = "" if self.if_version is None else f" if_version={self.if_version}"
+        result = self.outcome.value if self.result is None else f"{self.result!r:.160}"
+        return f"[{self.invoked}, {end}] {self.client} {self.op.value} {self.key}{what}{condition} -> {result}"
+
+
+def by_key(calls: Iterable[Call]) -> dict[str, list[Call]]:
+    histories: dict[str, list[Call]] = {}
+    for call in calls:
+        histories.setdefault(call.key, []).append(call)
+    return histories
+
+
+def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
+    """The calls of a run's `ops`, in the rows' order; an operation on several keys is one call for each of them, all
+    with its op_id and its times.
+
+    A row holds fingerprints of values, enough to compare two values and to compute an append. Runs of format 1 have
+    none: their versions, unique in a store, show which write a get saw, but not whether the value was right. A scan
+    also counts as finding the history's other keys in its range missing, except keys already gone for good; otherwise a
+    queue's calls would be quadratic in its jobs. Stale reads are omitted, because they promise nothing that a history
+    could break, and so are operations whose row names no keys: see `unnamed_writes`, `unnamed_reads`. The end of a
+    lease has no row; a call of unknown outcome represents it.
+    """
+    promised = [row for row in rows if row.get("consistency") != "stale"]
+    names = {row["key"] for row in promised if row.get("key") is not None}
+    several = (row[column] for row in promised for column in ("parts", "conditions") if row.get(column))
+    keys = sorted(names.union(*several))
+    gone = _gone(promised)
+    return [
+        call
+        for row in promised
+        for written in _calls(row, keys, gone)
+        for call in (written, *(_ends_of_lease(written) if row.get("leased") else ()))
+    ]
+
+
+def _ends_of_lease(call: Call) -> Iterator[Call]:
+    """Models the expiry of a leased write: a delete of that version, which happens at any time or never."""
+    if (
+        call.op in (Op.PUT, Op.APPEND)
+        and call.outcome is not Outcome.NOT_DONE
+        and isinstance(call.result, Written | None)
+    ):
+        version = None if call.result is None else call.result.version
+        yield replace(
+            call,
+            op_id=f"{call.op_id} end of lease",
+            op=Op.DELETE,
+            returned=None,
+            outcome=Outcome.UNKNOWN,
+            value=UNSEEN,
+            if_version=version,
+            result=None,
+        )
+
+
+def unnamed_writes(rows: Iterable[Mapping[str, Any]]) -> int:
+    """Counts the writes that may have happened but whose row names no keys. With even one, a read of any key may see an
+    unrecorded value."""
+    return sum(
+        row["op"] in (_PUT_MANY, _COMMIT) and row.get("parts") is None and row["status"] != _NOT_DONE for row in rows
+    )
+
+
+def unnamed_reads(rows: Iterable[Mapping[str, Any]]) -> int:
+    """Counts the answered reads whose row does not record what they saw, so that they cannot be checked."""
+    return sum(
+        row["op"] in _SEVERAL_READ
+        and row.get("parts") is None
+        and row["status"] == Outcome.OK.value
+        and row.get("consistency") != "stale"
+        for row in rows
+    )
+
+
+_OPS: Final = frozenset({_ADD, *(op.value for op in Op)})
+_WRITES: Final = (Op.PUT.value, Op.APPEND.value, _ADD, _PUT_MANY, _COMMIT)
+_SEVERAL: Final = {_PUT_MANY: Op.PUT, **dict.fromkeys(_SEVERAL_READ, Op.GET)}
+KEYED: Final = frozenset({*_OPS, *_SEVERAL, _COMMIT, _COMPARE})
+"""Operations that read or write keys."""
+_NOT_DONE: Final = Outcome.NOT_DONE.value
+
+
+def _gone(rows: Iterable[Mapping[str, Any]]) -> dict[str, int]:
+    """Maps keys to the time after which they are missing for good: the earliest return of a delete that began after all
+    of the key's writes had returned."""
+    written: defaultdict[str, float] = defaultdict(lambda: -inf)
+    deletes = []
+    for row in rows:
+        if row["op"] == Op.DELETE.value and row["status"] == Outcome.OK.value:
+            deletes.append(row)
+        elif row["op"] in _WRITES and row["status"] != _NOT_DONE:
+            returned = row["t_return"] if row["status"] == Outcome.OK.value else inf
+            for key in row.get("parts") or (row["key"],):
+                written[key] = max(returned, written[key])
+    gone: dict[str, int] = {}
+    for row in deletes:
+        key, returned = row["key"], row["t_return"]
+        if row["t_invoke"] > written[key]:
+            gone[key] = min(returned, gone.get(key, returned))
+    return gone
+
+
+def _calls(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int]) -> Iterator[Call]:
+    """Yields the calls of one row, which may be none. `keys`: all keys of the history, sorted; `gone`: as `_gone`
+    gives them."""
+    outcome = Outcome(row["status"])
+    returned = row.get("t_return")
+    call = partial(
+        Call,
+        op_id=str(row["op_id"]),
+        client=str(row["client"]),
+        invoked=int(row["t_invoke"]),
+        returned=None if returned is None else int(returned),
+    )
+    if row.get("key") is not None and row["op"] in _OPS:
+        op = Op.PUT if row["op"] == _ADD else Op(row["op"])  # an add is a conditional put of the sum
+        result = _result(op, outcome, row)
+        yield call(
+            op=op,
+            key=str(row["key"]),
+            outcome=outcome if result is None else Outcome.OK,
+            value=UNSEEN if op is Op.GET else _value(row.get("value")),
+            if_version=_number(row.get("if_version")),
+            result=result,
+        )
+    elif row["op"] in (_COMMIT, _COMPARE):
+        if outcome is not Outcome.NOT_DONE:
+            yield from _committed(row, partial(call, outcome=outcome))
+    elif row["op"] in _SEVERAL:
+        op = _SEVERAL[row["op"]]
+        for key, (version, fingerprint) in (_left_out(row, keys, gone) | (row.get("parts") or {})).items():
+            value = _value(fingerprint)
+            is_read = op is Op.GET
+            found: Result = Found(value=value, version=version) if is_read else Written(version=version)
+            yield call(
+                op=op,
+                key=key,
+                outcome=outcome,
+                value=UNSEEN if is_read else value,
+                result=found if outcome is Outcome.OK else None,
+            )
+
+
+def _committed(row: Mapping[str, Any], call: Callable[..., Call]) -> Iterator[Call]:
+    """The calls of a commit: what it changed, each key under its own condition, and what it depended on besides."""
+    parts, conditions = row.get("parts") or {}, row.get("conditions") or {}
+    is_done = row["status"] == Outcome.OK.value
+    for key, (version, fingerprint) in parts.items():
+        change = partial(call, key=key, if_version=conditions.get(key))
+        if fingerprint is not None:
+            yield change(op=Op.PUT, value=_value(fingerprint), result=Written(version=version) if is_done else None)
+        else:
+            removed = Deleted(found=bool(version), version=version or None)
+            yield change(op=Op.DELETE, result=removed if is_done else None)
+    if is_done:
+        for key in conditions.keys() - parts.keys():
+            yield call(op=Op.GET, key=key, result=Found(value=UNSEEN, version=conditions[key]))
+
+
+def _left_out(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int]) -> dict[str, list[Any]]:
+    """The keys in the range of a scan, as parts of its row that say "missing"; without keys that were gone for good
+    when it began. The parts that the scan found take their places."""
+    scanned, found = row.get("scanned"), row.get("parts")
+    if scanned is None or found is None:
+        return {}
+    prefix, start_after = scanned["prefix"], scanned["start_after"]
+    begin = bisect_left(keys, prefix)
+    if start_after is not None:
+        begin = max(begin, bisect_right(keys, start_after))
+    looked = takewhile(lambda key: key.startswith(prefix), (keys[place] for place in range(begin, len(keys))))
+    if scanned["more"]:
+        last = max(found)  # ascending in UTF-8 is ascending as text
+        looked = takewhile(lambda key: key <= last, looked)
+    return {key: [0, None] for key in looked if gone.get(key, inf) >= row["t_invoke"]}
+
+
+def _result(op: Op, outcome: Outcome, row: Mapping[str, Any]) -> Result | None:
+    """Returns the result that the store computed; None if there is none or the client did not learn it."""
+    if outcome is Outcome.NOT_DONE and row.get("error") in COMPUTED:
+        return Mismatch(current=_number(row.get("version"))) if row["error"] == COMPUTED[0] else WrongType()
+    if outcome is not Outcome.OK:
+        return None
+    version = _number(row.get("version")) or 0
+    match op:
+        case Op.GET:
+            return Found(value=_value(row.get("value")), version=version)
+        case Op.DELETE:
+            found = row.get("found")
+            return Deleted(found=None if found is None else bool(found), version=_number(row.get("version")))
+        case _:
+            return Written(version=version)
+
+
+def _value(fingerprint: str | None) -> Hashable:
+    return UNSEEN if fingerprint is None else Fingerprint.parse(fingerprint)
+
+
+def _number(number: Any) -> int | None:
+    return None if number is None else int(number)
+
+
+def occupied_until(call: Call) -> int | None:
+    """Returns the call's return time, or None if its outcome is unknown: it may then take effect at any time."""
+    return None if call.outcome is Outcome.UNKNOWN else call.returned
+
+
+def lanes(calls: Sequence[Call]) -> list[int]:
+    """Assigns each call the lowest lane of its client, from 0, that is free when the call is invoked.
+
+    Calls that overlap never share a lane. An invocation at the moment of a return overlaps, as it does for the judge.
+    """
+    answer = [0] * len(calls)
+    clients: dict[str, _Lanes] = {}
+    for number in sorted(range(len(calls)), key=lambda number: calls[number].invoked):
+        call = calls[number]
+        answer[number] = clients.setdefault(call.client, _Lanes()).place(call.invoked, occupied_until(call))
+    return answer
+
+
+class _Lanes:
+    """Gives each call of one client a lane. A call without an end keeps its lane for good."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._free: list[int] = []
+        self._busy: list[tuple[int, int]] = []
+        """(until, lane)."""
+
+    def place(self, begin: int, end: int | None) -> int:
+        """Returns the lane of the next call. Call it in the order of `begin`."""
+        while self._busy and self._busy[0][0] < begin:
+            heapq.heappush(self._free, heapq.heappop(self._busy)[1])
+        if self._free:
+            lane = heapq.heappop(self._free)
+        else:
+            lane = self._count
+            self._count += 1
+        if end is not None:
+            heapq.heappush(self._busy, (end, lane))
+        return lane

@@ -1,0 +1,425 @@
+"""An index of all answers of a history: by key, by operation, by the number of the write.
+
+Never:  the clock and values; why matching versions to puts of unknown outcome is exact (by_version.py).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Hashable
+from itertools import accumulate, pairwise
+from typing import Final, TypeAlias
+
+from raft_actors.analysis.checker.history import (
+    UNSEEN,
+    Call,
+    Deleted,
+    Found,
+    Mismatch,
+    Op,
+    Outcome,
+    Written,
+    WrongType,
+    class_of,
+    fits,
+    version_seen,
+)
+
+NEVER: Final = 1 << 64
+"""Greater than every write number."""
+
+Span: TypeAlias = tuple[int, int]
+"""A half-open range of positions: [start, end)."""
+
+
+class NoOrder(Exception):
+    """These calls fit no order. `judge_by_version` turns this exception into a verdict."""
+
+    def __init__(self, fault: str, *calls: Call | None) -> None:
+        super().__init__(fault)
+        self.fault = fault
+        self.calls = tuple({id(call): call for call in calls if call is not None}.values())
+
+
+class OperationAnswers:
+    """The calls that share an `op_id`, and so take effect atomically."""
+
+    __slots__ = ("calls", "floor", "invoked", "is_open", "numbers", "position", "returned")
+
+    def __init__(self, call: Call) -> None:
+        self.calls = [call]
+        self.invoked = call.invoked
+        self.is_open = call.outcome is Outcome.UNKNOWN
+        assert self.is_open or call.returned is not None, f"a call with an outcome and without a return: {call}"
+        self.returned = NEVER if self.is_open or call.returned is None else call.returned
+        assert self.invoked <= self.returned, f"a call that returned before it began: {call}"
+        self.numbers: list[int] = []
+        """Numbers of its writes, as far as they are known."""
+        self.position = 0
+        self.floor = 0
+
+    def add(self, call: Call) -> None:
+        first = self.calls[0]
+        assert (call.invoked, call.outcome) == (first.invoked, first.outcome), f"parts that differ: {first}, {call}"
+        self.calls.append(call)
+
+
+class KeyAnswers:
+    """The answers about one key."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.named: dict[int, Call] = {}
+        """Maps each known write number to the call that revealed it."""
+        self.numbers: list[int] = []
+        """The known numbers, sorted."""
+        self.next: dict[int, int] = {}
+        """Maps each version to the position by which the next write or a removal had certainly ended it."""
+        self.previous: dict[int, int] = {}
+        """Maps each write number to the key's previous version; 0 if there was none."""
+        self.told: dict[int, Call] = {}
+        """Maps each version to a get that returned its value."""
+        self.missing: Call | None = None
+        """A call that found the key missing."""
+        self.before = 0
+        """The version from before the run; 0: none is known."""
+        self.seen: dict[int, Call] = {}
+        """Maps each version to a call that saw it."""
+        self.removed_at: set[int] = set()
+        """Numbers of deletes that removed something."""
+        self.removals: list[OperationAnswers] = []
+        """Deletes that may have removed something, but whose write number is unknown."""
+        self.missing_intervals: list[Span] = [(0, NEVER)]
+        """The spans in which the key may be missing, in ascending order."""
+        self.is_shared = False
+        """Whether a part of a put_many of unknown outcome may have been seen."""
+        self.open_puts: list[OperationAnswers] = []
+        self.open_appends = 0
+        self.unacknowledged: list[int] = []
+        """Numbers of this run's writes that were seen but never acknowledged, in ascending order."""
+
+    def sort(self) -> None:
+        self.numbers = sorted(self.named)
+        self.next = dict(pairwise([*self.numbers, NEVER]))
+        self.previous = {
+            number: 0 if before in self.removed_at else before for before, number in pairwise([0, *self.numbers])
+        }
+
+    def value_told(self, number: int) -> Hashable:
+        call = self.told.get(number)
+        return call.result.value if call is not None and isinstance(call.result, Found) else UNSEEN
+
+    def value_put(self, operation: OperationAnswers) -> Hashable:
+        return next(call.value for call in operation.calls if call.key == self.name)
+
+
+class AnswersIndex:
+    """All calls of a history. Raises `NoOrder` for answers that contradict each other directly."""
+
+    def __init__(self, begins_empty: bool) -> None:
+        self.begins_empty = begins_empty
+        self.keys: dict[str, KeyAnswers] = {}
+        self.operations: dict[str, OperationAnswers] = {}
+        self.writers: dict[int, Call] = {}
+        """Acknowledged writes by write number."""
+        self.named: dict[int, Call] = {}
+        """Maps each known write number to the first call that revealed it."""
+        self.claimed: dict[int, Call] = {}
+        """Parts of a put_many of unknown outcome that must have happened, by write number."""
+        self.undecided: set[str] = set()
+        """Keys that the write numbers alone cannot decide."""
+
+    def take(self, call: Call) -> None:
+        """Adds a call. Calls may be added in any order."""
+        if call.outcome is Outcome.NOT_DONE or (call.outcome is Outcome.UNKNOWN and call.op is Op.GET):
+            return
+        key = self.keys.get(call.key)
+        if key is None:
+            key = self.keys[call.key] = KeyAnswers(call.key)
+        if call.outcome is Outcome.UNKNOWN and call.op is not Op.PUT:
+            if call.op is Op.DELETE:
+                key.removals.append(OperationAnswers(call))
+            key.open_appends += call.op is Op.APPEND
+            return
+        operation = self.operations.get(call.op_id)
+        if operation is None:
+            operation = self.operations[call.op_id] = OperationAnswers(call)
+        else:
+            operation.add(call)
+        if operation.is_open:
+            key.open_puts.append(operation)
+        else:
+            self._take_answer(key, call, operation)
+
+    def _take_answer(self, key: KeyAnswers, call: Call, operation: OperationAnswers) -> None:
+        match call.op, call.result:
+            case (Op.DELETE, Deleted(found=bool(found))) if call.if_version is not None and found != bool(
+                call.if_version
+            ):
+                there = "something" if call.if_version else "nothing"
+                raise NoOrder(f"{key.name}: under its condition there is {there} to delete", call)
+            case ((Op.PUT | Op.APPEND), Written(version=number)) | (Op.DELETE, Deleted(version=int(number))):
+                if number in self.writers:
+                    raise NoOrder(f"two writes have the number {number}", self.writers[number], call)
+                self.writers[number] = call
+                operation.numbers.append(number)
+                self._name(key, number, call)
+                if call.op is Op.DELETE:
+                    key.removed_at.add(number)
+                if call.if_version is not None:
+                    self._see(key, call.if_version, call)
+            case Op.GET, Found(version=number, value=value):
+                self._see(key, number, call)
+                if number and value is not UNSEEN:
+                    other = key.told.setdefault(number, call)
+                    if not fits(value, key.value_told(number)):
+                        raise NoOrder(f"{key.name}: version {number} had two values", other, call)
+            case Op.DELETE, Deleted(found=False):
+                self._see(key, 0, call)
+            case Op.DELETE, Deleted():
+                key.removals.append(operation)
+                self.undecided.add(key.name)
+            case ((Op.PUT | Op.APPEND | Op.DELETE), Mismatch(current=None)):
+                if call.if_version is not None:  # without a condition, every version differs
+                    self.undecided.add(key.name)
+            case ((Op.PUT | Op.APPEND | Op.DELETE), Mismatch(current=int(number))):
+                if call.if_version in (None, number):
+                    raise NoOrder(f"{key.name}: refused though the condition held", call)
+                self._see(key, number, call)
+            case ((Op.PUT | Op.APPEND), WrongType()):
+                self.undecided.add(key.name)
+            case _:
+                raise NoOrder(f"{key.name}: an answer that belongs to another operation", call)
+
+    def _see(self, key: KeyAnswers, number: int, call: Call) -> None:
+        """Records that the call saw this version of the key; 0 means that the key was missing."""
+        if number:
+            self._name(key, number, call)
+            key.seen.setdefault(number, call)
+        elif key.missing is None:
+            key.missing = call
+
+    def _name(self, key: KeyAnswers, number: int, call: Call) -> None:
+        if number < 1:
+            raise NoOrder(f"{key.name}: the first write has number 1, and this is {number}", call)
+        key.named.setdefault(number, call)
+        other = self.named.setdefault(number, call)
+        if other.key != key.name:
+            raise NoOrder(f"number {number} is of a write of {key.name} and of one of {other.key}", other, call)
+
+    def call_of(self, number: int) -> Call | None:
+        """Returns the call that wrote this number, or else a call that saw it."""
+        return self.writers.get(number) or self.claimed.get(number) or self.named.get(number)
+
+
+def find_missing_intervals(index: AnswersIndex) -> None:
+    """Find the spans of positions in which each key may be missing, and end the versions that were removed.
+
+    A key may be missing before its first number, and from a removal to its next number. A delete is told its number,
+    unless its outcome is unknown or the run is older than format 4. The clock bounds the position of such a delete: at
+    or above all numbers that had been reached when it began, and below every number of a write that began after it had
+    returned. Call it when all numbers are in the index.
+    """
+    clock = _Clock(index)
+    for key in index.keys.values():
+        if key.numbers:
+            removed = [(number, key.next[number]) for number in key.removed_at]
+            key.missing_intervals = _joined(
+                [(0, key.numbers[0]), *removed, *(_span(key, removal, clock) for removal in key.removals)]
+            )
+
+
+def _span(key: KeyAnswers, removal: OperationAnswers, clock: _Clock) -> Span:
+    """The span in which this removal explains that the key is missing. Ends the version before it, if there was one."""
+    floor, ceiling = clock.floor(removal.invoked), clock.ceiling(removal.returned)
+    newest = bisect_right(key.numbers, floor) - 1
+    if newest >= 0 and removal.calls[0].result == Deleted(found=True):
+        key.next[key.numbers[newest]] = min(key.next[key.numbers[newest]], ceiling)
+    next_number = bisect_left(key.numbers, ceiling)
+    return floor, key.numbers[next_number] if next_number < len(key.numbers) else NEVER
+
+
+def _joined(spans: list[Span]) -> list[Span]:
+    """Merges spans that touch or overlap, and returns them in ascending order."""
+    joined: list[Span] = []
+    for start, end in sorted(spans):
+        if joined and start <= joined[-1][1]:
+            joined[-1] = joined[-1][0], max(end, joined[-1][1])
+        else:
+            joined.append((start, end))
+    return joined
+
+
+class _Clock:
+    """Bounds the numbers that had been reached at a moment."""
+
+    def __init__(self, index: AnswersIndex) -> None:
+        operations = index.operations.values()
+        self._ended = sorted((each.returned, _reached(each)) for each in operations if not each.is_open)
+        self._floors = list(accumulate((reached for _, reached in self._ended), max, initial=0))
+        self._begun = sorted(((each.invoked, min(each.numbers)) for each in operations if each.numbers), reverse=True)
+        self._ceilings = list(accumulate((lowest for _, lowest in self._begun), min, initial=NEVER))
+
+    def floor(self, moment: int) -> int:
+        """The largest number reached by calls that had returned."""
+        return self._floors[bisect_left(self._ended, (moment,))]
+
+    def ceiling(self, moment: int) -> int:
+        """The lowest number of a write that began later."""
+        return self._ceilings[bisect_left(self._begun, -moment, key=lambda begun: -begun[0])]
+
+
+def _reached(operation: OperationAnswers) -> int:
+    return max(operation.numbers or [version_seen(call.result) or 0 for call in operation.calls])
+
+
+_UNSEEN_CLASS: Final = class_of(UNSEEN)
+
+
+def find_unacknowledged(index: AnswersIndex) -> None:
+    """Finds the unacknowledged versions. Each belongs to a put of unknown outcome, or is from before the run.
+
+    A key has at most one version from before the run, its first, and every number of the run is above all of these.
+    Assigning as many versions as possible to the time before the run leaves the fewest for the puts to explain.
+    """
+    ceiling = min(index.writers, default=NEVER)
+    maybe_before: list[KeyAnswers] = []
+    for key in index.keys.values():
+        key.sort()
+        key.unacknowledged = [number for number in key.numbers if number not in index.writers]
+        if index.begins_empty or not key.unacknowledged:
+            continue
+        if key.unacknowledged[0] == key.numbers[0] and (key.missing is None or key.removals or key.removed_at):
+            maybe_before.append(key)
+            ceiling = min([ceiling, *key.unacknowledged[1:2]])
+        else:
+            ceiling = min(ceiling, key.unacknowledged[0])
+    for key in maybe_before:
+        if key.unacknowledged[0] < ceiling:
+            key.before = key.unacknowledged.pop(0)
+            if key.missing is not None:
+                index.undecided.add(key.name)
+
+
+def place_groups(index: AnswersIndex) -> None:
+    """Classifies each put_many of unknown outcome: no part was seen, all parts happened, or undecided.
+
+    It happened if no other write explains some unacknowledged version. Its unread parts then get adjacent versions.
+    """
+    views: dict[str, _UnacknowledgedView] = {}
+    happened: list[OperationAnswers] = []
+    for operation in index.operations.values():
+        if not operation.is_open or len(operation.calls) == 1:
+            continue
+        unacknowledged: list[list[int]] = []
+        is_sure = True
+        for call in operation.calls:
+            key = index.keys[call.key]
+            view = views.get(call.key) or views.setdefault(call.key, _UnacknowledgedView(key))
+            unacknowledged.append(numbers := view.numbers(call.value))
+            is_sure &= len(numbers) < 2 and all(not key.open_appends and view.puts(number) == 1 for number in numbers)
+            is_sure &= bool(numbers) or not (key.before and fits(call.value, key.value_told(key.before)))
+        if not any(unacknowledged):
+            continue
+        for call, numbers in zip(operation.calls, unacknowledged, strict=True):
+            if is_sure:
+                operation.numbers += numbers
+                index.claimed.update((number, call) for number in numbers)
+            else:
+                index.undecided.add(call.key)
+                index.keys[call.key].is_shared |= bool(numbers)
+        if is_sure:
+            happened.append(operation)
+    _number_unseen_parts(index, happened)
+    for name in views:
+        key = index.keys[name]
+        key.unacknowledged = [number for number in key.unacknowledged if number not in index.claimed]
+        key.open_puts = [operation for operation in key.open_puts if not operation.numbers]
+        key.sort()
+
+
+def _number_unseen_parts(index: AnswersIndex, happened: list[OperationAnswers]) -> None:
+    """Gives unread parts any free adjacent numbers, lower ones first, which leaves the most to the next put_many."""
+    known = sorted(index.named)
+    for operation in sorted(happened, key=lambda operation: min(operation.numbers)):
+        lowest, highest = min(operation.numbers), max(operation.numbers)
+        place, behind = bisect_left(known, lowest), bisect_right(known, highest)
+        around = (
+            range(lowest, highest),
+            range(known[place - 1] + 1 if place else 1, lowest),
+            range(highest + 1, known[behind] if behind < len(known) else NEVER),
+        )
+        free = (number for numbers in around for number in numbers if number not in index.named)
+        seen = {index.claimed[number].key for number in operation.numbers}
+        for call in operation.calls:
+            if call.key in seen:
+                continue
+            number = next(free, None)
+            if number is None:
+                fault = f"{call.key}: a put_many was seen as {lowest}, and beside it no number is left for this part"
+                raise NoOrder(fault, index.call_of(lowest), call)
+            operation.numbers.append(number)
+            index.claimed[number] = index.named[number] = index.keys[call.key].named[number] = call
+
+
+def match_puts(index: AnswersIndex, key: KeyAnswers) -> None:
+    """Matches each unacknowledged number to a distinct put; else raises `NoOrder` or marks the key undecided."""
+    puts = [operation for operation in key.open_puts if len(operation.calls) == 1]
+    values = [key.value_told(number) for number in key.unacknowledged]
+    any_told = any(value is not UNSEEN for value in values)
+    all_told = all(value is not UNSEEN for value in values)
+    any_put = any(put.calls[0].value is not UNSEEN for put in puts)
+    all_put = all(put.calls[0].value is not UNSEEN for put in puts)
+    by_value = any_told and any_put
+    is_exact = (all_told and all_put) or not by_value
+    free: dict[object, list[OperationAnswers]] = defaultdict(list)
+    conditional: dict[int, list[OperationAnswers]] = defaultdict(list)
+    for put in sorted(puts, key=lambda put: put.floor, reverse=True):
+        condition = put.calls[0].if_version
+        if condition is None:
+            free[class_of(put.calls[0].value) if by_value else None].append(put)
+        else:
+            conditional[condition].append(put)
+    could_be_other = (
+        not is_exact
+        or key.removals
+        or key.is_shared
+        or key.open_appends
+        or any(condition and condition not in key.named for condition in conditional)
+    )
+    for number, value in zip(key.unacknowledged, values, strict=True):
+        there = conditional.get(key.previous[number], ())
+        if any(put.floor < number and fits(put.calls[0].value, value) for put in there):
+            continue
+        rest = free.get(class_of(value) if by_value else None, [])
+        if rest and rest[-1].floor < number:
+            rest.pop()
+        elif could_be_other:
+            index.undecided.add(key.name)
+            return
+        else:
+            late = [put.calls[0] for put in rest[-1:]]
+            raise NoOrder(f"{key.name}: no call can have written version {number}", key.named[number], *late)
+
+
+class _UnacknowledgedView:
+    """Finds, for each number of a key that no client was told, a put of unknown outcome with the same value."""
+
+    def __init__(self, key: KeyAnswers) -> None:
+        self._key = key
+        self._numbers: dict[object, list[int]] = defaultdict(list)
+        for number in key.unacknowledged:
+            self._numbers[class_of(key.value_told(number))].append(number)
+        self._puts = Counter(class_of(key.value_put(operation)) for operation in key.open_puts)
+
+    def numbers(self, value: Hashable) -> list[int]:
+        """Returns numbers that a put of this value may have; only the first two matter."""
+        if value is UNSEEN:
+            return self._key.unacknowledged[:2]
+        return self._numbers.get(class_of(value), [])[:2] + self._numbers.get(_UNSEEN_CLASS, [])[:2]
+
+    def puts(self, number: int) -> int:
+        """Returns how many puts may have written this number."""
+        value = self._key.value_told(number)
+        return len(self._key.open_puts) if value is UNSEEN else self._puts[class_of(value)] + self._puts[_UNSEEN_CLASS]

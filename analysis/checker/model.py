@@ -1,0 +1,205 @@
+"""What the store does with one key, as a checker of histories sees it: versions are known from answers alone.
+
+Never:  orders of calls (search.py), the store's own code.
+
+A version is the store's write number: unique, rising with every write of any key. Other keys' writes are not seen
+here, so of a key's version only this is known: what an answer said, and that later writes have higher ones. A write
+of unknown outcome has an unknown version; the first get that sees the write tells it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+from raft_actors.analysis.checker.history import (
+    UNSEEN,
+    Call,
+    Deleted,
+    Found,
+    Mismatch,
+    Op,
+    Outcome,
+    Written,
+    WrongType,
+    appends_as,
+    class_of,
+    joined,
+    may_end_in,
+    size_of,
+)
+
+State: TypeAlias = tuple[int, int, int]
+"""(value's number, its version or `UNHEARD`, the lowest number that the newest write of this key can have had)."""
+
+MISSING: Final = 0
+"""The value number of a missing key, whose version is 0."""
+ANYTHING: Final = 1
+"""The value number of a key about which nothing is known yet; the key may also be missing."""
+UNHEARD: Final = -1
+BEGINNING: Final[State] = (MISSING, 0, 0)
+"""State of a key in a store that was made with the history."""
+RESUMED: Final[State] = (ANYTHING, UNHEARD, 0)
+"""State of a key in a store that was there before the history."""
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """A value of which only a suffix is known: the part appended to an unknown value."""
+
+    end: Hashable
+
+
+class KeyModel:
+    """One key. Values are numbered, so that states are small and a long value is joined once."""
+
+    def __init__(self) -> None:
+        self._numbers: dict[Hashable, int] = {}
+        self._values: list[Hashable] = [None, UNSEEN]
+        self._joined: dict[tuple[int, str], int] = {}
+
+    @property
+    def value_count(self) -> int:
+        """Number of values kept, including each value that an append may have produced."""
+        return len(self._values)
+
+    def step(self, state: State, call: Call) -> State | None:
+        """Returns the state after `call` takes effect; None if it cannot happen here or has no visible effect.
+
+        The latter is for calls whose outcome is unknown: they need not happen at all.
+        """
+        match call.op:
+            case Op.GET:
+                return self._get(state, call.result) if isinstance(call.result, Found) else None
+            case Op.DELETE:
+                return self._delete(state, call)
+            case _:
+                return self._write(state, call)
+
+    def size_of(self, state: State) -> int:
+        """Size of the value there, which can be appended to; 0 for a missing key."""
+        return 0 if state[0] == MISSING else size_of(self._values[state[0]])
+
+    # -- by operation -------------------------------------------------------------------------------------------------
+
+    def _get(self, state: State, found: Found) -> State | None:
+        number = state[0]
+        if number == MISSING or found.version == 0:
+            return self._told(state, 0) if found.version == 0 else None
+        if found.value is not UNSEEN:
+            stored, seen = self._values[number], self._number_of(found.value)
+            may_be = may_end_in(found.value, stored.end) if isinstance(stored, Ending) else stored is UNSEEN
+            if seen != number and not may_be:
+                return None
+            state = (seen, *state[1:])  # an unknown value is known from now on
+        return self._told(state, found.version)
+
+    def _write(self, state: State, call: Call) -> State | None:
+        result = call.result
+        if isinstance(result, Mismatch):
+            return self._mismatch(state, call, result)
+        if isinstance(result, WrongType):
+            return self._wrong_type(state, call)
+        if call.op is Op.APPEND:
+            number = self._append(state[0], call)
+        else:
+            told = self._condition(state, call.if_version)
+            if told is None:
+                return None
+            state = told
+            number = self._number_of(call.value)
+        lowest = state[2]
+        if number is None:
+            return None
+        if not isinstance(result, Written):
+            return number, UNHEARD, lowest + 1
+        return (number, result.version, result.version) if result.version > lowest else None
+
+    def _append(self, before: int, call: Call) -> int | None:
+        """Returns the value number after the append; None if the types are incompatible."""
+        if call.value is not UNSEEN and appends_as(call.value) is None:
+            return None
+        if before == MISSING:
+            return self._number_of(call.value)
+        number = self._joined.get((before, call.op_id))
+        if number is None:
+            value = _appended(self._values[before], call.value)
+            if value is None:
+                return None
+            number = self._joined[before, call.op_id] = self._number_of(value)
+        return number
+
+    def _delete(self, state: State, call: Call) -> State | None:
+        result = call.result
+        if isinstance(result, Mismatch):
+            return self._mismatch(state, call, result)
+        told = self._condition(state, call.if_version)
+        if told is None:
+            return None
+        found, version = (result.found, result.version) if isinstance(result, Deleted) else (None, None)
+        number, _, lowest = told
+        if number == MISSING:
+            return told if call.outcome is Outcome.OK and not found else None
+        if number == ANYTHING and not found:  # the key was missing, or the result is unknown
+            return (MISSING, 0, lowest) if found is None else self._told(told, 0)
+        if found is False:
+            return None
+        if number == ANYTHING:  # it was there, so it was written
+            lowest = max(lowest, 1)
+        if version is None:
+            return MISSING, 0, lowest + 1
+        return (MISSING, 0, version) if version > lowest else None
+
+    # -- versions and types -------------------------------------------------------------------------------------------
+
+    def _told(self, state: State, version: int) -> State | None:
+        """The state, if its version can be this one."""
+        number, known, lowest = state
+        if known == version:
+            return state
+        if version == 0:
+            return BEGINNING if number == ANYTHING and known == UNHEARD else None
+        return (number, version, version) if known == UNHEARD and version >= lowest else None
+
+    def _condition(self, state: State, if_version: int | None) -> State | None:
+        return state if if_version is None else self._told(state, if_version)
+
+    def _mismatch(self, state: State, call: Call, result: Mismatch) -> State | None:
+        """Applies a refusal. If it names no version (the store's refusals do), later reads are not held against it."""
+        if result.current is not None:
+            refuses = call.if_version not in (None, result.current)
+            return self._told(state, result.current) if refuses else None
+        differs = state[1] == UNHEARD or state[1] != call.if_version
+        return state if differs else None
+
+    def _wrong_type(self, state: State, call: Call) -> State | None:
+        stored = self._values[state[0]]
+        if call.value is UNSEEN or stored is UNSEEN:
+            return state
+        kind = appends_as(call.value)
+        kind_there = appends_as(stored.end if isinstance(stored, Ending) else stored)
+        return None if kind is not None and (state[0] == MISSING or kind_there == kind) else state
+
+    # -- values -------------------------------------------------------------------------------------------------------
+
+    def _number_of(self, value: Hashable) -> int:
+        """The value's number. A value that was not recorded is there all the same: its number is not `ANYTHING`."""
+        named = class_of(value)
+        number = self._numbers.get(named)
+        if number is None:
+            number = self._numbers[named] = len(self._values)
+            self._values.append(value)
+        return number
+
+
+def _appended(stored: Hashable, value: Hashable) -> Hashable | None:
+    """Returns the result of an append in which either value may be unknown; None if the types are incompatible."""
+    if value is UNSEEN:
+        return UNSEEN
+    if stored is UNSEEN:
+        return Ending(value)
+    if isinstance(stored, Ending):
+        end = joined(stored.end, value)
+        return None if end is None else Ending(end)
+    return joined(stored, value)

@@ -1,0 +1,406 @@
+"""Is there an order in which every call took effect at one moment between its invocation and its return?
+
+Never:  what a call does (model.py), files, pandas.
+
+The search: a call may go next if it was invoked before the first return among the calls that have not taken effect. Try
+such a call and continue; at a return that cannot be passed, backtrack. A pair (calls that took effect, state) is never
+visited twice. The search is iterative, because histories are longer than Python's stack is deep.
+
+- A call whose outcome is unknown stays open to the end: it may take effect at any time after its invocation, or never.
+  It is tried only when nothing else fits, since most such calls widen the search and decide nothing.
+- Writes with known versions are tried in version order: a key's versions rise, so a skipped write cannot be placed
+  later.
+- A key written only by appends only grows. So an append cannot go next while a remaining read saw less than the append
+  would leave. This prunes most orders of appends with unknown outcomes.
+- A call that fits, changes nothing and never would, given what it was told (a read, a refusal, a delete that found
+  nothing), is taken at once, and nothing else is tried in its place: in any order that works without it here, it can
+  be moved here.
+
+What is judged, and what is not. A history is linearizable exactly if its projection on each key is (Herlihy & Wing),
+as long as each call concerns one key. put_many, get_many and scan concern several: hand in one call per key with the
+times of the whole. Each key's projection is then judged; that the parts happened at *one* moment is not, nor is the
+order of versions between keys: by_version.py judges these.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum
+from functools import partial
+from typing import Any, Final
+
+from raft_actors.analysis.checker.history import (
+    UNSEEN,
+    Call,
+    Deleted,
+    Found,
+    Mismatch,
+    Op,
+    Outcome,
+    Written,
+    WrongType,
+    appends_as,
+    by_key,
+    size_of,
+)
+from raft_actors.analysis.checker.model import BEGINNING, RESUMED, KeyModel, State
+
+ROWS_SHOWN: Final = 20
+"""Calls of a failing prefix that a text shows."""
+CLOCK_EVERY: Final = 1024
+"""Search steps between two checks of the clock."""
+STATES_MAX: Final = 1_000_000
+"""Maximum visited pairs and values that one key's search may keep, beyond those of a single pass over its history. The
+operating system may kill a process that asks for too much before Python can raise MemoryError."""
+STATE_BYTES: Final = 400
+"""The search needs about this many bytes for each pair or value that it keeps."""
+MEMORY_BUDGET_MB: Final = STATES_MAX * STATE_BYTES // 1_000_000
+
+
+class Judgement(Enum):
+    """The answer of a search."""
+
+    OK = "ok"
+    ILLEGAL = "illegal"
+    UNKNOWN = "unknown"
+    """The budget was spent first; never to be taken for OK."""
+
+
+class Spent(Enum):
+    """The budget that ran out before a search had an answer."""
+
+    TIME = "time"
+    STEPS = "steps"
+    STATES = "states"
+    MEMORY = "memory"
+    """The memory of the machine, or the part that this process may take."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Verdict:
+    """The verdict on one key."""
+
+    key: str
+    judgement: Judgement
+    call_count: int
+    steps: int
+    """Effects that the search tried."""
+    failing: tuple[Call, ...] = ()
+    """The failing prefix of an illegal history: the calls up to the first return at which no order exists. Calls that
+    return later are open in the prefix, so their results play no part in the failure."""
+    is_smallest: bool = True
+    """False: the budget was spent before the smallest prefix was found; `failing` fails all the same."""
+    spent: Spent | None = None
+    """The budget that ran out, if the judgement is UNKNOWN."""
+
+    def rows(self) -> list[dict[str, Any]]:
+        return [call.row() for call in self.failing]
+
+    def __str__(self) -> str:
+        lines = [f"key {self.key}: {self.judgement.value}, {self.call_count} calls, {self.steps} steps"]
+        if self.failing:
+            lines.append(f"no order up to the last return here, last {ROWS_SHOWN} of {len(self.failing)} calls:")
+            lines += map(str, self.failing[-ROWS_SHOWN:])
+        return "\n".join(lines)
+
+
+def judge(
+    calls: Iterable[Call],
+    *,
+    begins_empty: bool = True,
+    time_budget_s: float | None = None,
+    steps_max: int | None = None,
+) -> list[Verdict]:
+    """Returns a verdict per key, sorted by key. The budgets are per key. Steps, unlike seconds, are the same on any
+    machine; the search for the smallest failing prefix gets another `steps_max` steps.
+
+    `begins_empty`: every key is missing at first; else nothing is known of what was there before.
+    """
+    judge_one = partial(judge_key, begins_empty=begins_empty, time_budget_s=time_budget_s, steps_max=steps_max)
+    return [judge_one(history) for _, history in sorted(by_key(calls).items())]
+
+
+def judge_key(
+    calls: Sequence[Call],
+    *,
+    begins_empty: bool = True,
+    time_budget_s: float | None = None,
+    steps_max: int | None = None,
+    states_max: int = STATES_MAX,
+) -> Verdict:
+    """Checks calls that all concern one key. The search may keep `states_max` states of `STATE_BYTES` bytes each."""
+    assert calls, "a history of nothing: the caller should have skipped it"
+    assert len({call.key for call in calls}) == 1, "calls of several keys: use judge"
+    end_s = None if time_budget_s is None else time.monotonic() + time_budget_s
+    states_max += 2 * len(calls)  # a single pass needs one state and at most one value per call
+    budget = _Budget(end_s, steps_max, states_max)
+    relevant = _relevant(calls)
+    beginning = BEGINNING if begins_empty else RESUMED
+    answer = _answer(relevant, beginning, budget)
+    judgement = Judgement.UNKNOWN if answer is None else Judgement.OK if answer else Judgement.ILLEGAL
+    steps = budget.steps
+    failing: tuple[Call, ...] = ()
+    is_smallest = True
+    if judgement is Judgement.ILLEGAL:
+        failing, is_smallest = _smallest_failing(relevant, beginning, _Budget(end_s, steps_max, states_max))
+    return Verdict(
+        key=calls[0].key,
+        judgement=judgement,
+        call_count=len(calls),
+        steps=steps,
+        failing=failing,
+        is_smallest=is_smallest,
+        spent=budget.spent,
+    )
+
+
+# -- the history ------------------------------------------------------------------------------------------------------
+
+
+def _relevant(calls: Iterable[Call]) -> list[Call]:
+    """Returns the calls sorted by invocation, without calls that did not happen and reads without an answer."""
+    return sorted(
+        (
+            call
+            for call in calls
+            if call.outcome is Outcome.OK or (call.outcome is Outcome.UNKNOWN and call.op is not Op.GET)
+        ),
+        key=lambda call: call.invoked,
+    )
+
+
+def _is_open(call: Call) -> bool:
+    return call.outcome is Outcome.UNKNOWN
+
+
+def _smallest_failing(calls: Sequence[Call], beginning: State, budget: _Budget) -> tuple[tuple[Call, ...], bool]:
+    """Returns the smallest failing prefix found, and whether the budget sufficed. Bisects, since every prefix of a
+    linearizable history is linearizable."""
+    returns = sorted(_return_of(call) for call in calls if not _is_open(call))
+    low, high = 0, len(returns) - 1  # the prefix up to returns[high] fails
+    decided = True
+    while low < high:
+        middle = (low + high) // 2
+        answer = _answer(_relevant(_prefix(calls, returns[middle])), beginning, budget)
+        if answer is None:
+            decided = False
+            break
+        if answer:
+            low = middle + 1
+        else:
+            high = middle
+    return tuple(_relevant(_prefix(calls, returns[high]))), decided
+
+
+def _prefix(calls: Iterable[Call], end: int) -> list[Call]:
+    """Returns the history as known at `end`: calls that return later are open, calls invoked later are omitted."""
+    return [
+        call
+        if _is_open(call) or _return_of(call) <= end
+        else replace(call, outcome=Outcome.UNKNOWN, returned=None, result=None)
+        for call in calls
+        if call.invoked <= end
+    ]
+
+
+def _return_of(call: Call) -> int:
+    assert call.returned is not None, f"a call with an outcome and without a return: {call}"
+    return call.returned
+
+
+# -- the search -------------------------------------------------------------------------------------------------------
+
+
+class _Budget:
+    """How much may be searched, and what ran out."""
+
+    def __init__(self, end_s: float | None, steps_max: int | None, states_max: int) -> None:
+        """`end_s` is a deadline by `time.monotonic`."""
+        self.steps = 0
+        self.spent: Spent | None = None
+        self._steps_max = steps_max
+        self._states_max = states_max
+        self._end_s = end_s
+
+    def is_spent(self, state_count: int) -> bool:
+        """Whether a budget is spent. Call it once per step, with the number of states that the search keeps."""
+        self.steps += 1
+        if self._steps_max is not None and self.steps > self._steps_max:
+            self.spent = Spent.STEPS
+        elif state_count > self._states_max:
+            self.spent = Spent.STATES
+        elif self._end_s is not None and self.steps % CLOCK_EVERY == 0 and time.monotonic() > self._end_s:
+            self.spent = Spent.TIME
+        return self.spent is not None
+
+
+class _Events:
+    """Invocations and returns of the calls with an outcome, in the order of time, as a list from which a call can be
+    taken and put back in constant time. Position 0 stands before the first, and `end` behind the last."""
+
+    def __init__(self, calls: Sequence[Call], numbers: Sequence[int]) -> None:
+        moments = sorted(
+            [(calls[number].invoked, 0, number) for number in numbers]
+            + [(_return_of(calls[number]), 1, number) for number in numbers]
+        )  # an invocation at the moment of a return comes first: they overlap
+        self.end = len(moments) + 1
+        self.call = [-1] * (self.end + 1)
+        """The call invoked at each position; -1 for a return."""
+        self.time = [0] * (self.end + 1)
+        self.following = list(range(1, self.end + 2))
+        self._before = list(range(-1, self.end + 1))
+        self._invocation = [0] * len(calls)
+        self._return = [0] * len(calls)
+        for position, (moment, is_return, number) in enumerate(moments, start=1):
+            self.time[position] = moment
+            if is_return:
+                self._return[number] = position
+            else:
+                self.call[position] = number
+                self._invocation[number] = position
+
+    def take(self, number: int) -> None:
+        """Unlinks the events of a call that took effect."""
+        following, before = self.following, self._before
+        for position in (self._invocation[number], self._return[number]):
+            following[before[position]] = following[position]
+            before[following[position]] = before[position]
+
+    def put_back(self, number: int) -> int:
+        """Undoes the most recent `take`. Returns the position after the call's invocation."""
+        following, before = self.following, self._before
+        for position in (self._return[number], self._invocation[number]):
+            following[before[position]] = position
+            before[following[position]] = position
+        return following[self._invocation[number]]
+
+
+def _answer(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | None:
+    """Runs `_search`, treating MemoryError as a spent budget, so that violations found elsewhere still count."""
+    try:
+        return _search(calls, beginning, budget)
+    except MemoryError:
+        pass  # leave the handler first: the traceback keeps the search's memory alive
+    budget.spent = Spent.MEMORY
+    return None
+
+
+def _search(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | None:
+    """Whether the calls have an order from this state on; None: the budget was spent."""
+    model = KeyModel()
+    open_calls = [number for number, call in enumerate(calls) if _is_open(call)]
+    events = _Events(calls, [number for number, call in enumerate(calls) if not _is_open(call)])
+    harmless = [_is_harmless(call) for call in calls]
+    ranks = _ranks(calls)
+    ranked = 0
+    """Writes with a known version that took effect."""
+    seen = _sizes_seen(calls) if beginning == BEGINNING else {}
+    sizes = sorted(seen.values())
+    read = 0
+    """Reads among `seen` that took effect."""
+    reached: set[tuple[int, int, State]] = set()
+    state_count = 0
+    """Size of `reached`; a state that takes the room of several counts as several."""
+    taken: list[tuple[int, int, State, bool]] = []
+    """(call, next open call to try in its place or -1, state before, whether nothing else fits)."""
+    effects, state = 0, beginning
+    position, next_open = events.following[0], -1
+    while events.following[0] != events.end:
+        number = -1
+        if next_open < 0 and (candidate := events.call[position]) >= 0:
+            number, position = candidate, events.following[position]
+        else:  # at a return that cannot be passed: what is open may have happened before it
+            next_open = max(next_open, 0)
+            until = events.time[_first_return(events)]
+            while next_open < len(open_calls) and effects >> open_calls[next_open] & 1:
+                next_open += 1
+            if next_open < len(open_calls) and calls[open_calls[next_open]].invoked <= until:
+                number = open_calls[next_open]
+                next_open += 1
+        if number < 0:
+            while taken:
+                number, next_open, state, only = taken.pop()
+                effects ^= 1 << number
+                ranked -= ranks[number] >= 0
+                read -= number in seen
+                position = events.put_back(number) if next_open < 0 else events.following[0]
+                if not only:
+                    break
+            else:
+                return False
+            continue
+        if budget.is_spent(state_count + model.value_count):
+            return None
+        if ranks[number] not in (-1, ranked):
+            continue
+        after = model.step(state, calls[number])
+        if after is None or (read < len(sizes) and model.size_of(after) > sizes[read]):
+            continue
+        with_it = effects | 1 << number
+        only = harmless[number] and after == state
+        if not only:
+            done = (~with_it & (with_it + 1)).bit_length() - 1  # all calls before this one took effect
+            place = (done, with_it >> done, after)
+            if place in reached:
+                continue
+            reached.add(place)
+            state_count += 1 + place[1].bit_length() // (8 * STATE_BYTES)
+        taken.append((number, next_open, state, only))
+        ranked += ranks[number] >= 0
+        read += number in seen
+        if next_open < 0:
+            events.take(number)
+        effects, state = with_it, after
+        position, next_open = events.following[0], -1
+    return True
+
+
+def _is_harmless(call: Call) -> bool:
+    """Whether the call's result shows that it changed nothing. A delete with an unknown `found` does not qualify."""
+    return call.outcome is Outcome.OK and (
+        isinstance(call.result, Found | Mismatch | WrongType) or call.result == Deleted(found=False)
+    )
+
+
+def _ranks(calls: Sequence[Call]) -> list[int]:
+    """Returns each call's rank among the writes with a known version; -1 for other calls."""
+    versions = {
+        number: call.result.version
+        for number, call in enumerate(calls)
+        if call.outcome is Outcome.OK and isinstance(call.result, Written | Deleted) and call.result.version is not None
+    }
+    ranks = [-1] * len(calls)
+    for rank, number in enumerate(sorted(versions, key=lambda number: versions[number])):
+        ranks[number] = rank
+    return ranks
+
+
+def _sizes_seen(calls: Sequence[Call]) -> dict[int, int]:
+    """Maps each read to the size of the value that it saw, if the key only grows. Otherwise returns an empty dict."""
+    kinds: set[Hashable] = set()
+    seen: dict[int, Hashable] = {}
+    for number, call in enumerate(calls):
+        match call:
+            case Call(op=Op.APPEND, result=Written() | None):
+                kinds.add(appends_as(call.value))
+            case Call(op=Op.GET, result=Found(version=0)):
+                seen[number] = None
+            case Call(op=Op.GET, result=Found(value=value)) if value is not UNSEEN:
+                kinds.add(appends_as(value))
+                seen[number] = value
+            case Call(op=Op.GET):
+                pass
+            case _:
+                return {}
+    if len(kinds) != 1 or None in kinds:
+        return {}
+    return {number: 0 if value is None else size_of(value) for number, value in seen.items()}
+
+
+def _first_return(events: _Events) -> int:
+    position = events.following[0]
+    while events.call[position] >= 0:
+        position = events.following[position]
+    return position

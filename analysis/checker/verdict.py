@@ -1,0 +1,279 @@
+"""Checks whether a run is linearizable: could one store that does one thing at a time have given these answers?
+
+Never:  how histories are judged (search.py, by_version.py), files, figures.
+
+Two checkers complement each other. The search (search.py) uses only the calls, key by key, and may run out of
+time. The write numbers (by_version.py) decide a whole run at once, across keys, except for keys whose writes have no
+known number. A run is illegal if either checker says so, and a key is decided if either decides it.
+
+A verdict needs a complete run. If rows are missing (a driver was killed, a recorder fell behind, a batch named no
+keys), a read may have seen an unrecorded write, so the verdict is `UNKNOWN` whatever the checkers find. If clients on
+several machines stamped the rows, their measured clock skew limits what can be decided.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final
+
+import pandas as pd
+
+from raft_actors.analysis.arguments import frame_of, require_run
+from raft_actors.analysis.checker.by_version import OrderVerdict, judge_by_version
+from raft_actors.analysis.checker.by_version_fast import plain_calls
+from raft_actors.analysis.checker.history import Call, Outcome, Written, by_key, calls_of, unnamed_reads, unnamed_writes
+from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB, STATE_BYTES, Judgement, Spent, Verdict, judge_key
+from raft_actors.analysis.run import Run, gaps_of, void
+from raft_actors.recording.schema import OPS, ColumnType
+
+TIME_BUDGET_S: Final = 60.0
+"""Seconds of the search, for all keys together."""
+
+Progress = Callable[[int, int], None]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunVerdict:
+    """The verdict on one run."""
+
+    judgement: Judgement
+    reasons: tuple[str, ...]
+    """Why the judgement is not OK; empty if it is."""
+    keys: tuple[Verdict, ...]
+    """The search's verdict on each key."""
+    order: OrderVerdict
+    """The verdict of the write numbers, on all keys together."""
+    judged_alone: tuple[str, ...]
+    """Keys that multi-key operations touched but that were checked only one by one. The atomicity of those operations
+    is not verified for these keys."""
+    begins_empty: bool
+    """Whether the store was created with the run: the run's meta says so, or write number 1 was acknowledged."""
+
+    @property
+    def call_count(self) -> int:
+        """Number of calls checked. A multi-key operation counts once per key."""
+        return sum(verdict.call_count for verdict in self.keys)
+
+    @property
+    def illegal(self) -> tuple[Verdict, ...]:
+        """The keys whose calls have no order, each with its smallest failing prefix."""
+        return tuple(verdict for verdict in self.keys if verdict.judgement is Judgement.ILLEGAL)
+
+    def failing_rows(self) -> pd.DataFrame:
+        """Returns the calls that show a violation: each illegal key's failing prefix, and the calls whose write numbers
+        contradict real time. The frame is empty if there is no violation."""
+        rows = [row for verdict in self.illegal for row in verdict.rows()] + [call.row() for call in self.order.calls]
+        found = pd.DataFrame({(row["op_id"], row["key"]): row for row in rows}.values())
+        return found.astype({name: "Int64" for name in ("if_version", "t_return") if name in found})
+
+    def document(self) -> dict[str, Any]:
+        return {
+            "judgement": self.judgement.value,
+            "reasons": list(self.reasons),
+            "calls": self.call_count,
+            "keys": len(self.keys),
+            "begins_empty": self.begins_empty,
+            "keys_judged_alone": len(self.judged_alone),
+            "illegal_keys": [verdict.key for verdict in self.illegal],
+        }
+
+
+def check_run(
+    run: Run,
+    *,
+    time_budget_s: float = TIME_BUDGET_S,
+    memory_budget_mb: int = MEMORY_BUDGET_MB,
+    progress: Progress | None = None,
+) -> RunVerdict:
+    """Checks all operations of a run for linearizability. The budgets limit the search: seconds for all keys together,
+    megabytes per key. `progress` is called with the number of keys done and the total.
+
+    Raises TypeError for anything but a run, ValueError for one that was loaded without the columns of its history."""
+    frame_of(require_run(run), "ops", *_COLUMNS)
+    states_max = memory_budget_mb * 1_000_000 // STATE_BYTES
+    judge = partial(_judged, states_max=states_max, progress=progress)
+    bound_ns = run.meta.get("clock_bounds_ns", {}).get("ops", 0)
+    if not bound_ns:
+        return judge(run, time_budget_s=time_budget_s)
+    end_s = time.monotonic() + time_budget_s
+    # Clocks of several machines. The run is linearizable if it has an order with every call as short as the skew
+    # allows, and illegal if it has none with every call as long as the skew allows.
+    if (run.ops["t_return"] - run.ops["t_invoke"] >= 2 * bound_ns).all():
+        shortest = judge(replace(run, ops=_shortened(run.ops, bound_ns)), time_budget_s=time_budget_s / 2)
+        if shortest.judgement is Judgement.OK:
+            return shortest
+    left_s = max(0.0, end_s - time.monotonic())
+    longest = judge(replace(run, ops=_shortened(run.ops, -bound_ns)), time_budget_s=left_s)
+    if longest.judgement is Judgement.ILLEGAL:
+        return longest
+    doubt = (
+        f"clients ran on several machines, whose clocks agree to {bound_ns / 1e6:.2f} ms, and the verdict depends on "
+        "calls closer together than that: run all clients on one machine"
+    )
+    return replace(longest, judgement=Judgement.UNKNOWN, reasons=(*longest.reasons, doubt))
+
+
+def _shortened(ops: pd.DataFrame, by_ns: int) -> pd.DataFrame:
+    """Returns `ops` with each call starting `by_ns` later and ending `by_ns` earlier."""
+    return ops.assign(t_invoke=ops["t_invoke"] + by_ns, t_return=ops["t_return"] - by_ns)
+
+
+def _judged(run: Run, *, time_budget_s: float, states_max: int, progress: Progress | None) -> RunVerdict:
+    """`check_run` where all calls were stamped by one clock."""
+    gaps = list(_gaps(run))
+    if (counts := plain_calls(run.ops)) is not None:
+        if progress is not None:
+            progress(len(counts), len(counts))
+        return _in_order(run, counts, gaps)
+    rows = list(_rows(run.ops))
+    calls, blind_writes, blind_reads = calls_of(rows), unnamed_writes(rows), unnamed_reads(rows)
+    del rows  # they are as large as all that follows
+    begins_empty = run.meta.get("began") == "created" or any(call.result == Written(version=1) for call in calls)
+    order = judge_by_version(calls, begins_empty=begins_empty)
+    # The numbers alone have shown an order of all keys but those that they leave undecided.
+    sought = None if order.judgement is Judgement.ILLEGAL else frozenset(order.undecided_keys)
+    verdicts = _search(calls, sought, begins_empty, time_budget_s, states_max, progress)
+    if blind_writes:
+        gaps.append(f"{blind_writes} batches of writes name no keys: what they wrote is not known")
+    undecided = [
+        verdict
+        for verdict in verdicts
+        if verdict.judgement is Judgement.UNKNOWN
+        and (order.judgement is Judgement.ILLEGAL or verdict.key in order.undecided_keys)
+    ]
+    faults = [f"key {v.key!r:.80}: its calls have no order" for v in verdicts if v.judgement is Judgement.ILLEGAL]
+    if order.judgement is Judgement.ILLEGAL:
+        faults.append(order.fault)
+    if faults and (count := run.meta.get("clients_cut_off")):  # else nothing contradicts what they may have done
+        gaps.append(f"{count} client processes were killed, or still at work at the end: what they did last has no row")
+    if gaps and faults:
+        faults = [f"that may be why {len(faults)} things look wrong, the first of them: {faults[0]}"]
+    doubts = [f"key {v.key!r:.80}: no checker reached a verdict, {_advice(v, states_max)}" for v in undecided]
+    if blind_reads:
+        doubts.append(f"{blind_reads} reads name no keys: what they saw is not judged")
+    if not any(call.outcome is Outcome.OK for call in calls):
+        doubts.append(_NOTHING_TOLD)
+    if gaps:
+        judgement = Judgement.UNKNOWN
+    elif faults:
+        judgement = Judgement.ILLEGAL
+    else:
+        judgement = Judgement.UNKNOWN if doubts else Judgement.OK
+    return RunVerdict(
+        judgement=judgement,
+        reasons=(*gaps, *faults, *doubts),
+        keys=tuple(verdicts),
+        order=order,
+        judged_alone=_judged_alone(calls, order),
+        begins_empty=begins_empty,
+    )
+
+
+def _in_order(run: Run, counts: pd.Series[int], gaps: list[str]) -> RunVerdict:
+    """The verdict where the numbers alone have shown that there is an order."""
+    reasons = gaps if (run.ops["status"] == "ok").any() else [*gaps, _NOTHING_TOLD]
+    keys = [
+        Verdict(key=str(key), judgement=Judgement.OK, call_count=count, steps=0)
+        for key, count in counts[counts > 0].sort_index().items()
+    ]
+    order = OrderVerdict(judgement=Judgement.OK, fault="", calls=(), call_count=int(counts.sum()), undecided_keys=())
+    return RunVerdict(
+        judgement=Judgement.UNKNOWN if reasons else Judgement.OK,
+        reasons=tuple(reasons),
+        keys=tuple(keys),
+        order=order,
+        judged_alone=(),
+        begins_empty=run.meta.get("began") == "created"
+        or bool(((run.ops["op"] == "put") & (run.ops["version"] == 1)).any()),
+    )
+
+
+_NOTHING_TOLD: Final = "no operation has a result that can be checked: record a run in which operations are answered"
+
+
+def run_calls(run: Run | pd.DataFrame) -> list[Call]:
+    """The calls of a run's history, for judges and exports. Takes a run or its `ops`, else raises TypeError."""
+    return calls_of(_rows(frame_of(run, "ops", *_COLUMNS)))
+
+
+def _advice(undecided: Verdict, states_max: int) -> str:
+    match undecided.spent:
+        case Spent.STATES:
+            return f"its search kept {states_max * STATE_BYTES / 1e6:,.0f} MB: permit more, if there is memory"
+        case Spent.MEMORY:
+            return "the memory ran out: give it more"
+        case _:
+            return "give it more time"
+
+
+def _search(
+    calls: list[Call],
+    sought: frozenset[str] | None,
+    begins_empty: bool,
+    time_budget_s: float,
+    states_max: int,
+    progress: Progress | None,
+) -> list[Verdict]:
+    """Searches for an order of each key in `sought` (None: all). Small histories go first, so that a large one cannot
+    use up their time. Once the budget is spent, the remaining keys are undecided."""
+    histories = sorted(by_key(calls).values(), key=lambda history: (len(history), history[0].key))
+    end_s = time.monotonic() + time_budget_s
+    verdicts = []
+    for done, history in enumerate(histories, start=1):
+        key, left_s = history[0].key, end_s - time.monotonic()
+        if sought is not None and key not in sought:
+            verdict = Verdict(key=key, judgement=Judgement.OK, call_count=len(history), steps=0)
+        elif left_s <= 0:
+            spent = Spent.TIME
+            verdict = Verdict(key=key, judgement=Judgement.UNKNOWN, call_count=len(history), steps=0, spent=spent)
+        else:
+            verdict = judge_key(history, begins_empty=begins_empty, time_budget_s=left_s, states_max=states_max)
+        verdicts.append(verdict)
+        if progress is not None:
+            progress(done, len(histories))
+    return sorted(verdicts, key=lambda verdict: verdict.key)
+
+
+def _judged_alone(calls: list[Call], order: OrderVerdict) -> tuple[str, ...]:
+    """Returns the keys of multi-key operations that the write numbers left to the key-by-key search."""
+    parts = Counter(call.op_id for call in calls)
+    together = {call.key for call in calls if parts[call.op_id] > 1}
+    return tuple(key for key in order.undecided_keys if key in together)
+
+
+def _gaps(run: Run) -> Iterator[str]:
+    """Yields the reasons why this run's history is incomplete or proves nothing."""
+    yield from gaps_of(run, ["ops"])
+    if "ops" in run.meta.get("other_clocks", []):
+        yield "ops were stamped by the clocks of other machines: run all clients on the one that starts the store"
+    yield from void(run)
+    numbers: dict[str, set[int]] = defaultdict(set)  # each client numbers its calls; the last may be missing
+    for op_id in run.ops["op_id"]:
+        if named := _NUMBERED.fullmatch(op_id):
+            numbers[named[1]].add(int(named[2]))
+    if count := sum(max(seen) - len(seen) for seen in numbers.values()):
+        yield f"{count} operations have no row, of clients that recorded later ones"
+
+
+def _rows(ops: pd.DataFrame) -> Iterator[dict[str, Any]]:
+    """Rows of a frame as they were recorded: None for what is missing, a dict for details."""
+    told = ops[list(_COLUMNS)].astype(object)
+    told = told.where(told.notna(), None)
+    for row in told.itertuples(index=False, name=None):
+        named = dict(zip(_COLUMNS, row, strict=True))
+        yield named | {name: json.loads(named[name]) for name in _JSON_COLUMNS if named[name]}
+
+
+_NUMBERED: Final = re.compile(r"(.+)-([1-9][0-9]*)")
+"""Matches an `op_id` that ends in a sequence number."""
+_COLUMNS: Final = (
+    *("op_id", "client", "op", "key", "status", "t_invoke", "t_return", "version", "error"),
+    *("value", "found", "if_version", "consistency", "parts", "scanned", "conditions", "leased"),
+)
+_JSON_COLUMNS: Final = [each.name for each in OPS.columns if each.kind is ColumnType.DETAILS and each.name in _COLUMNS]

@@ -1,0 +1,382 @@
+"""Pictures of a run: operations, members and faults over time, on axes that are given or new.
+
+Never:  numbers (analysis/stats/summary.py, analysis/stats/series.py, analysis/stats/outages.py); the order of single
+        calls (violation.py).
+
+Each `plot_` function takes a run, else it raises TypeError; it draws one picture and returns its axes. Those over time
+shade and name the faults and mark each change of leader (time_axis.py). A value that holds for a window is drawn across
+that window, and no line crosses a time without samples.
+Colours are those of Okabe and Ito, which most people can tell apart, in print too.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from io import BytesIO
+from itertools import cycle
+from textwrap import fill
+from typing import Any, Final, cast
+
+import numpy as np
+import pandas as pd
+from matplotlib import rc_context
+from matplotlib.artist import Artist
+from matplotlib.axes import Axes
+from matplotlib.axis import Axis
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
+from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
+
+from raft_actors.analysis.arguments import columns_of, require_run
+from raft_actors.analysis.load import concat
+from raft_actors.analysis.plots.time_axis import end_ns, mark_leaders, name_faults, shade_faults
+from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.replication import TOGETHER_NS, replication_lag
+from raft_actors.analysis.stats.roles import ABSENT, SILENT_NS, spans_of
+from raft_actors.analysis.stats.series import QUANTILES, ecdf, edges_at_faults, percentiles_between, rate_between
+from raft_actors.analysis.stats.summary import end_of
+
+FAILURES: Final = {"not_done": "#F0E442", "unknown": "#D55E00"}
+ROLES: Final = {
+    "leader": "#009E73",
+    "follower": "#BFE1F6",
+    "pre_candidate": "#F0E442",
+    "candidate": "#E69F00",
+    "paused": "#B0B0B0",
+    "down": "#333333",
+}
+SERIES: Final = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#56B4E9", "#000000", "#D55E00")
+MARKERS: Final = "o^sDvP<>X*"
+GAUGES: Final = {
+    "cpu_percent": ("CPU of each member's peer", "% of one core", 1),
+    "rss_bytes": ("Memory of each member's peer", "resident MB", 1e-6),
+    "fsync_ms": ("Mean time of a write to the log with its fsync", "ms", 1),
+    "log_bytes": ("Size of the log", "MB", 1e-6),
+}
+"""The columns of `samples` that `resources` draws: title, unit, and the factor to that unit."""
+SINCE_LAST_SAMPLE: Final = ("cpu_percent", "fsyncs", "fsync_ms")
+"""Columns of `samples` that hold for the time since the sample before."""
+NEVER_EMPTY: Final = ("rss_bytes",)
+"""Columns of `samples` whose axis does not begin at 0, where their changes would vanish."""
+SIZED: Final = ("put", "get", "append")
+"""Operations on one value each."""
+POINTS_MAX: Final = 100_000
+"""Maximum operations in a picture. Beyond that a sample is drawn, and the title says so."""
+LAYERS: Final = 8
+"""The points of the operations are drawn in this many turns, so that the last operation does not cover the others."""
+LINE_CHARACTERS: Final = 160
+"""Characters in a line of a run's conditions: more are cut off at the picture's edge."""
+LAG_AXIS_MIN: Final = 20
+"""Entries that the axis of the lag spans at least: a busy store is always a few behind, which is no finding."""
+LEGEND_ROWS_MAX: Final = 12
+TERM_WIDTH: Final = 0.06
+"""Minimum width of a term that gets a label, as a fraction of the picture's width."""
+STYLE: Final[dict[Any, Any]] = {"font.size": 9, "axes.spines.top": False, "axes.spines.right": False}
+
+
+class Picture(Figure):
+    """A figure that a notebook shows, whether pyplot was loaded or not."""
+
+    def _repr_png_(self) -> bytes:
+        with BytesIO() as file:
+            self.savefig(file, format="png")
+            return file.getvalue()
+
+
+def overview(run: Run) -> Figure:
+    """Returns a figure of three stacked plots: operations per second, latencies, and the members' roles."""
+    lanes = max(3, require_run(run).events["member"].nunique())
+    return _stacked(run, [plot_rate, plot_latency, plot_members], [2.2, 3.6, 0.4 * lanes])
+
+
+def resources(run: Run) -> Figure:
+    """Returns a figure of four stacked plots, with a line for each member: CPU, memory, fsync time and log size."""
+    return _stacked(require_run(run), [partial(plot_samples, column=column) for column in GAUGES], [1.7] * len(GAUGES))
+
+
+def _stacked(run: Run, plots: Sequence[Callable[..., Axes]], inches: Sequence[float]) -> Figure:
+    figure = _picture(run, height=sum(inches) + 1.2)
+    with rc_context(STYLE):
+        panels = figure.subplots(len(plots), 1, sharex=True, height_ratios=inches)
+    for plot, axes in zip(plots, panels, strict=True):
+        plot(run, ax=axes)
+    for axes in panels[:-1]:
+        axes.set_xlabel("")
+    figure.align_ylabels([axes for axes in panels if axes.get_ylabel()])
+    return figure
+
+
+def conditions(run: Run, *, named: bool = True) -> str:
+    """Describes the run's setup in one line, which starts with the run's name if `named`."""
+    meta = run.meta
+    machines = len(meta.get("nodes") or ())
+    facts = [
+        str(meta.get("name", run.path.name)) if named else "",
+        _counted(meta.get("cluster_size"), "member") + (f" on {_counted(machines, 'machine')}" if machines else ""),
+        _counted(run.ops["client"].nunique(), "client"),
+        _load(run.ops),
+        _counted(meta.get("cpu_count"), "core"),
+        meta.get("fsync"),
+        f"raft-actors {meta.get('versions', {}).get('raft_actors', '')}".removesuffix("raft-actors "),
+    ]
+    return ", ".join(filter(None, facts))
+
+
+def _counted(count: int | None, what: str) -> str:
+    return f"{count} {what}{'' if count == 1 else 's'}" if count else ""
+
+
+def _load(ops: pd.DataFrame) -> str:
+    """Describes the load. A closed loop asks less of a slow store, so its latencies mean less."""
+    if ops.empty:
+        return ""
+    is_open = ops["t_intended"].notna()
+    load = "open loop" if is_open.all() else "open and closed loops" if is_open.any() else "closed loop"
+    if "value_size" not in ops:  # it need not have been loaded
+        return load
+    sizes = ops.loc[ops["op"].isin(SIZED), "value_size"].dropna()
+    return f"{load}, values of {sizes.median():.0f} B" if len(sizes) else load
+
+
+# -- over time ---------------------------------------------------------------------------------------------------------
+
+
+def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
+    """Operations per second: those acknowledged, by operation, and those that failed. A window begins at each fault."""
+    axes, ops = _axes(ax, run), run.ops
+    edges, is_ok = edges_at_faults(run, window), ops["status"] == "ok"
+    names = ops["op"].astype("string").where(is_ok, ops["status"].astype("string"))
+    rates, styles = rate_between(edges, end_of(ops).to_numpy(), names), _op_styles(run)
+    if len(rates):
+        acknowledged = rates.drop(columns=list(FAILURES), errors="ignore").sum(axis="columns")
+        axes.stairs(acknowledged, edges / 1e9, fill=True, color="#000000", alpha=0.13, linewidth=0, label="all ok")
+    for name in (name for name in styles if name in rates):
+        _stairs(axes, edges, _while_present(rates[name]), **styles[name], label=name)
+    for name in (name for name in FAILURES if name in rates):
+        axes.stairs(rates[name], edges / 1e9, fill=True, color=FAILURES[name], alpha=0.8, zorder=3, label=name)
+    axes.set_ylim(bottom=0)
+    axes.set_ylabel("operations / s")
+    return _over_time(axes, run, f"Throughput, in windows of about {window}")
+
+
+def _while_present(rates: pd.Series[float]) -> pd.Series[float]:
+    """NaN before the first and after the last window with such an operation: lines at 0 would hide each other."""
+    return rates.where((rates.cumsum() > 0) & (rates[::-1].cumsum()[::-1] > 0))
+
+
+def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
+    """One point for each operation: when it was invoked, and how long it took. Shape and colour name the operation; one
+    that failed is larger, and has the colour of its outcome."""
+    axes, ops = _axes(ax, run), run.ops[run.ops["latency_ms"].notna()]
+    title = "Latency of each operation, at its invocation"
+    if len(ops) > POINTS_MAX:
+        title = f"Latency of {POINTS_MAX:,} of {len(ops):,} operations, the slowest and those that failed among them"
+        failed = ops[ops["status"] != "ok"].nlargest(POINTS_MAX // 2, "latency_ms")
+        slowest = ops.nlargest(POINTS_MAX // 100, "latency_ms")  # few: more would look like a crowd
+        kept = failed.index.union(slowest.index)
+        others = ops.drop(kept).sample(POINTS_MAX - len(kept), random_state=0)
+        ops = pd.concat([ops.loc[kept], others])
+    points = ops[["op", "status"]].assign(x=ops["t_invoke"] / 1e9, y=ops["latency_ms"].clip(lower=0.001))
+    ok, styles = points[points["status"] == "ok"], _op_styles(run)
+    markers = dict(zip(styles, cycle(MARKERS), strict=False))
+    # The slowest are few and matter most, so they are large; the crowd's points shrink as it grows.
+    ok = ok.assign(size=np.where(ok["y"] >= ok["y"].quantile(0.998), 22, np.clip(60_000 / (len(ok) + 1), 3, 14)))
+    for (_, name), those in ok.groupby([np.arange(len(ok)) % LAYERS, "op"], observed=True):
+        style = {"color": styles[name]["color"], "marker": markers[name], "alpha": 0.7, "linewidths": 0}
+        axes.scatter(those["x"], those["y"], s=those["size"], rasterized=True, zorder=2, **style)
+    for (status, name), those in points[points["status"] != "ok"].groupby(["status", "op"], observed=True):
+        style = {"color": FAILURES[str(status)], "marker": markers[name], "edgecolors": "#000000", "linewidths": 0.5}
+        axes.scatter(those["x"], those["y"], s=30, rasterized=True, zorder=3, **style)
+    entry = partial(Line2D, [], [], linestyle="", markersize=6)
+    named = [entry(color=styles[name]["color"], marker=markers[name], label=name) for name in styles]
+    for status in (status for status in FAILURES if (points["status"] == status).any()):
+        named.append(entry(color=FAILURES[status], marker="o", markeredgecolor="#000000", label=status))
+    _latency_axis(axes)
+    return _over_time(axes, run, title, named=named)
+
+
+def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
+    """Latency quantiles of the operations acknowledged in each window, if it has enough. One begins at each fault."""
+    axes, edges = _axes(ax, run), edges_at_faults(run, window)
+    found = percentiles_between(edges, end_of(run.ops).to_numpy(), run.ops, (*QUANTILES, 1))
+    styles = dict(zip(found, _styles(), strict=False)) | {"max_ms": {"color": "#777777", "linewidth": 0.9}}
+    for name in found.dropna(axis="columns", how="all").columns[::-1]:  # the legend has the order of the lines
+        _stairs(axes, edges, found[name], **styles[name], label=name.removesuffix("_ms"))
+    _latency_axis(axes)
+    return _over_time(axes, run, f"Latency by quantile, of the operations acknowledged in windows of about {window}")
+
+
+def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
+    """A lane for each member: its role, the terms in which it led, and when it was down or paused."""
+    axes, end = _axes(ax, run), end_ns(run)
+    members, shown = sorted(run.events["member"].dropna().unique()), set()
+    for lane, member in enumerate(members):
+        for begin, until, state, term in spans_of(run, member, end):
+            left, width = max(0, begin) / 1e9, (until - max(0, begin)) / 1e9  # events begin before the run
+            if width <= 0:
+                continue
+            axes.broken_barh([(left, width)], (lane - 0.4, 0.8), color=ROLES.get(state, "#FFFFFF"), linewidth=0)
+            if state == "leader" and width > TERM_WIDTH * end / 1e9:
+                axes.text(left + width / 2, lane, f"term {term}", ha="center", va="center", color="white", fontsize=8)
+            shown.add(state)
+    axes.set_yticks(range(len(members)), [f"member {member}" for member in members])
+    axes.set_ylim(len(members) - 0.4, -0.6)
+    roles = [Patch(color=colour, label=role.replace("_", "-")) for role, colour in ROLES.items() if role in shown]
+    return _over_time(axes, run, "Who led", leaders=False, named=roles)
+
+
+def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
+    """How many committed entries each member did not know yet. A member that is down or paused has no line."""
+    axes = _axes(ax, run)
+    named = _member_lines(axes, run, replication_lag(run), "behind_entries")
+    low, high = axes.get_ylim()
+    axes.set_ylim(low * max(1, LAG_AXIS_MIN / high), max(high, LAG_AXIS_MIN))
+    axes.yaxis.set_major_locator(MaxNLocator(integer=True, nbins=6))
+    axes.set_ylabel("entries behind")
+    return _over_time(axes, run, "How far members were behind", named=named)
+
+
+def plot_samples(run: Run, column: str = "cpu_percent", *, ax: Axes | None = None) -> Axes:
+    """A column of `run.samples`, with a line for each member. Raises ValueError for a column that it does not have."""
+    axes = _axes(ax, run)
+    columns_of(run.samples, column, "samples")
+    title, unit, factor = GAUGES.get(column, (column, column, 1))
+    named = _member_lines(axes, run, run.samples.assign(**{column: run.samples[column] * factor}), column)
+    axes.set_ylabel(unit)
+    return _over_time(axes, run, title, named=named)
+
+
+def _member_lines(axes: Axes, run: Run, samples: pd.DataFrame, column: str) -> list[Artist]:
+    """Draws a line for each member, broken where it missed a round of samples or was down or paused; a bar along the
+    bottom marks the latter. Returns the legend's entry for the bars."""
+    rounds = (samples["t_sample"].diff() > TOGETHER_NS).cumsum()
+    has_bars, along_bottom = False, axes.get_xaxis_transform()
+    for style, (member, rows) in zip(_styles(), samples.groupby("member", observed=True), strict=False):
+        times, values = rows["t_sample"].to_numpy(), rows[column].to_numpy(dtype="float64", na_value=np.nan, copy=True)
+        is_broken = (np.diff(times) > SILENT_NS) | (np.diff(rounds[rows.index]) > 1)
+        for span in (span for span in spans_of(run, cast(int, member), end_ns(run)) if span.state in ABSENT):
+            is_broken |= (times[:-1] < span.end) & (times[1:] > span.begin)
+            values[(times > span.begin) & (times < span.end)] = np.nan  # asked then, answered later
+            if span.end > 0:
+                bar, has_bars = (span.begin / 1e9, (span.end - span.begin) / 1e9), True
+                axes.broken_barh([bar], (0.015, 0.05), color=style["color"], linewidth=0, transform=along_bottom)
+        breaks = np.flatnonzero(is_broken) + 1
+        x, y = np.insert(times / 1e9, breaks, np.nan), np.insert(values, breaks, np.nan)
+        shape = {"drawstyle": "steps-pre"} if column in SINCE_LAST_SAMPLE else {"marker": ".", "markersize": 3}
+        axes.plot(x, y, **style, **shape, label=f"member {member}")
+    known = samples[column].dropna()
+    low, high = (known.min() if column in NEVER_EMPTY else 0, known.max()) if len(known) else (0, 0)
+    height = high - low or 1
+    axes.set_ylim(low - (0.12 if has_bars else 0.03) * height, low + 1.07 * height)
+    return [Patch(color="#999999", label="down or paused")] if has_bars else []
+
+
+# -- over all of it ----------------------------------------------------------------------------------------------------
+
+
+def plot_tail(run: Run, by: str = "op", *, ax: Axes | None = None) -> Axes:
+    """Plots, for each latency, the fraction of acknowledged operations that took longer, on log-log axes."""
+    return _tail(_axes(ax, run), ecdf(run, by), by, _op_styles(run) if by == "op" else {})
+
+
+def plot_tails(runs: Mapping[str, Run], *, ax: Axes | None = None) -> Axes:
+    """Like `plot_tail`, for several runs by name: a line for each, of all their acknowledged operations."""
+    found = ecdf(concat(runs), "run")
+    return _tail(_axes(ax, *runs.values()), found, "run", {})
+
+
+def _tail(axes: Axes, found: pd.DataFrame, by: str, styles: Mapping[Any, dict[str, Any]]) -> Axes:
+    for style, (name, group) in zip(_styles(), found.groupby(by, observed=True), strict=False):
+        longer = 1 - group["share"].shift(fill_value=0)  # up to each latency: its own operation took longer, too
+        axes.step(group["latency_ms"], longer.where(longer > 0), **styles.get(name, style), label=str(name))
+    axes.set_xscale("log")
+    axes.set_yscale("log")
+    _plain_numbers(axes.xaxis)
+    axes.yaxis.set_major_formatter(lambda share, _: f"{100 * share:g} %")
+    axes.yaxis.set_minor_formatter(NullFormatter())
+    axes.grid(color="#000000", alpha=0.08)
+    axes.set_xlabel("latency in ms")
+    axes.set_ylabel("share that took longer")
+    axes.set_title("Tail of the latency", loc="left", fontsize=10)
+    if len(found):
+        axes.legend(loc="upper right", frameon=False, fontsize=9)  # few latencies are long: that corner is free
+    return axes
+
+
+# -- what they share ---------------------------------------------------------------------------------------------------
+
+
+def _styles() -> Iterator[dict[str, Any]]:
+    """Returns an endless cycle of colours and line styles, one for each plotted line."""
+    dashes = ("-", "--", ":", "-.")
+    return cycle({"color": colour, "linestyle": dash, "linewidth": 1.3} for dash in dashes for colour in SERIES)
+
+
+def _op_styles(run: Run) -> dict[Any, dict[str, Any]]:
+    """Returns each operation's style, the same in all pictures of a run."""
+    return dict(zip(sorted(run.ops["op"].unique()), _styles(), strict=False))
+
+
+def _stairs(axes: Axes, edges: Any, values: pd.Series[float], **style: Any) -> None:
+    """Draws each value across its window; nothing for NaN."""
+    axes.plot(np.repeat(edges / 1e9, 2)[1:-1], np.repeat(values.to_numpy(), 2), **style)
+
+
+def _picture(*runs: Run, height: float) -> Figure:
+    """Returns an empty figure that names the runs' conditions."""
+    figure = Picture(figsize=(10, height), layout="constrained")
+    facts = "\n".join(fill(conditions(run), LINE_CHARACTERS) for run in runs)
+    figure.supxlabel(facts, x=0.005, ha="left", fontsize=7.5, color="#666666")
+    return figure
+
+
+def _axes(ax: Axes | None, *runs: Run) -> Axes:
+    for run in runs:
+        require_run(run)
+    if ax is not None:
+        return ax
+    with rc_context(STYLE):
+        return _picture(*runs, height=3.8).subplots()
+
+
+def _latency_axis(axes: Axes) -> None:
+    axes.set_yscale("log")
+    _plain_numbers(axes.yaxis)
+    axes.set_ylabel("latency in ms")
+
+
+def _plain_numbers(axis: Axis) -> None:
+    """Labels a logarithmic axis with plain numbers, including the minor ticks if its range is small."""
+
+    def between(value: float, _: float) -> str:
+        low, high = axis.get_view_interval()
+        return f"{value:g}" if high < 1000 * low else ""
+
+    axis.set_major_formatter(lambda value, _: f"{value:g}")
+    axis.set_minor_locator(LogLocator(subs=(2, 5)))
+    axis.set_minor_formatter(between)
+
+
+def _over_time(axes: Axes, run: Run, title: str, *, leaders: bool = True, named: Sequence[Artist] = ()) -> Axes:
+    """Marks the faults and the changes of leader, and adds the title and a legend that includes `named`.
+
+    Plots that share their time axis name the faults and the changes once, in the first of them."""
+    is_first = axes is min(axes.get_shared_x_axes().get_siblings(axes), key=axes.figure.axes.index)
+    handles = [*axes.get_legend_handles_labels()[0], *named]
+    changes, kinds = mark_leaders(axes, run) if leaders else [], shade_faults(axes, run)
+    labels_pt = name_faults(axes, run) if is_first else 0
+    if is_first:
+        handles += changes if labels_pt else changes + kinds
+    axes.set_xlim(0, end_ns(run) / 1e9)
+    axes.set_xlabel("seconds since the run began")
+    if leaders:
+        axes.grid(axis="y", color="#000000", alpha=0.08)
+    axes.set_title(title, loc="left", fontsize=10, pad=labels_pt + 5)
+    if handles:
+        columns = math.ceil(len(handles) / LEGEND_ROWS_MAX)
+        style = {"frameon": False, "fontsize": 8, "labelspacing": 0.35, "borderaxespad": 0}
+        axes.legend(handles=handles, loc="upper left", bbox_to_anchor=(1.01, 1), ncols=columns, **style)
+    return axes

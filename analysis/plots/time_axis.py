@@ -1,0 +1,103 @@
+"""The time axis of a picture: each fault shaded and named, and a line for each new leader.
+
+Never:  what is drawn over that axis (figures.py), what a fault cost (analysis/stats/outages.py).
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from itertools import cycle
+from textwrap import shorten
+from typing import Final
+
+from matplotlib.artist import Artist
+from matplotlib.axes import Axes
+from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
+
+from raft_actors.analysis.load import detail
+from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.outages import unavailability
+from raft_actors.analysis.stats.summary import run_end
+from raft_actors.analysis.wording import fault_name, number
+
+FAULTS: Final = ("#B2182B", "#8C6D1F", "#6A3D9A", "#1B7837", "#4D4D4D", "#01665E", "#C51B7D", "#2166AC")
+"""A colour for each kind of fault, dark enough for text."""
+SHADE: Final = 0.11
+"""Opacity of a fault's shading."""
+CROWD: Final = 20
+"""The lines of more faults than this are pale, or they would cover the picture."""
+LABEL_PT: Final = 8
+LABEL_CHARACTERS: Final = 32
+ROW_PT: Final = 23
+"""Height of a row of labels, each of two lines."""
+ROWS_MAX: Final = 3
+"""Rows of labels. Faults that need more are named by their colours, in the legend."""
+NEARBY_NS: Final = 1_000_000_000
+"""A label names a gap that began during the fault, or this soon after its start."""
+AXES_SHARE: Final = 0.85
+"""The share of its width that the axes keep beside their legend: labels are placed before the layout is known."""
+
+
+def end_ns(run: Run) -> int:
+    """Returns where the axis ends: with the run, or with its last row if it was cut off."""
+    others = [*run.samples["t_sample"].nlargest(1), *run.faults["t_start"].nlargest(1)]
+    return int(max(run_end(run.ops, run.events, run.meta.get("t_end")), *others, 1))
+
+
+def mark_leaders(axes: Axes, run: Run) -> list[Artist]:
+    """Draws a dotted line for each new leader. Returns the legend's entries."""
+    changes = run.events[run.events["kind"] == "leader"].assign(term=lambda found: detail(found, "term"))
+    moments = changes.drop_duplicates("term")["t_event"]
+    for at_ns in moments[moments > 0]:  # a leader from before the run is no change
+        axes.axvline(at_ns / 1e9, color="#000000", linewidth=0.8, linestyle=":", zorder=1)
+    entry = Line2D([], [], color="#000000", linewidth=0.8, linestyle=":", label="new leader")
+    return [entry] if (moments > 0).any() else []
+
+
+def shade_faults(axes: Axes, run: Run) -> list[Artist]:
+    """Draws a line where each fault began, and shades the time that it lasted. Returns a legend's entry per kind."""
+    colours, starts = _colours(run), run.faults["t_start"]
+    opacity = 1.0 if len(starts) <= CROWD else 0.35
+    for kind, start, end in zip(run.faults["kind"], starts, run.faults["t_end"].fillna(starts), strict=True):
+        axes.axvline(start / 1e9, color=colours[kind], linewidth=0.9, alpha=opacity, zorder=1)
+        axes.axvspan(start / 1e9, end / 1e9, color=colours[kind], alpha=SHADE, linewidth=0, zorder=0)
+    return [Patch(facecolor=(colour, SHADE), edgecolor=colour, label=kind) for kind, colour in colours.items()]
+
+
+def name_faults(axes: Axes, run: Run) -> int:
+    """Writes each fault's name and gap above its start. Returns the height taken in points, 0 if they do not fit."""
+    faults, end = run.faults, end_ns(run)
+    names = [
+        shorten(fault_name(*row), LABEL_CHARACTERS, placeholder=" ...")
+        for row in zip(faults["kind"], faults["target"], faults["params"], strict=True)
+    ]
+    character_ns = end * 0.6 * LABEL_PT / (AXES_SHARE * axes.bbox.width * 72 / axes.figure.dpi)
+    free_from, rows = [-math.inf] * ROWS_MAX, []
+    # From right to left, so that a label in a higher row passes above the later ones, and its line crosses none.
+    for start, name in reversed(list(zip(faults["t_start"], names, strict=True))):
+        reach = start + character_ns * (max(len(name), len("gap 1,000 ms")) + 1)
+        row = max((row + 1 for row, taken in enumerate(free_from) if -math.inf < taken < reach), default=0)
+        if row == ROWS_MAX:
+            return 0
+        free_from[row] = start
+        rows.append(row)
+    if not rows:
+        return 0
+    colours, costs = _colours(run), unavailability(run)
+    ends = faults["t_end"].fillna(faults["t_start"])
+    for name, row, over, cost in zip(names, reversed(rows), ends, costs.to_dict("records"), strict=True):
+        # A gap that began after the fault does not stand where the label does.
+        is_here = cost["gap_ms"] > 0 and (cost["last_ok_before"] or 0) <= max(over, cost["t_start"] + NEARBY_NS)
+        text = f"{name}\ngap {number(cost['gap_ms'])} ms" if is_here else f"{name}\n"
+        colour, top = colours[cost["kind"]], (cost["t_start"] / 1e9, 1)
+        annotate = partial(axes.annotate, xy=top, xycoords=("data", "axes fraction"), textcoords="offset points")
+        annotate(text, xytext=(3, row * ROW_PT + 2), color=colour, fontsize=LABEL_PT, va="bottom", parse_math=False)
+        line = {"arrowstyle": "-", "color": colour, "linewidth": 0.9, "shrinkA": 0, "shrinkB": 0}
+        annotate("", xytext=(0, (row + 1) * ROW_PT - 2), arrowprops=line)
+    return ROW_PT * (max(rows) + 1)
+
+
+def _colours(run: Run) -> dict[str, str]:
+    return dict(zip(run.faults["kind"].unique(), cycle(FAULTS), strict=False))

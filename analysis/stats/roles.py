@@ -1,0 +1,67 @@
+"""What each member was over time: its roles, and when it was down or paused.
+
+Never:  pictures (analysis/plots/figures.py).
+
+A member that is killed or paused records no event. These states come from the faults, and for a death that was not
+injected from the end of the member's samples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from raft_actors.analysis.load import detail
+from raft_actors.analysis.run import Run
+
+ABSENT: Final = ("down", "paused")
+KILLS: Final = ("kill", "remove_actor", "wipe", "damage", "kill_node")
+"""The kinds of faults that end a member's peer."""
+SILENT_NS: Final = 3_000_000_000
+"""Each member is sampled twice a second, less often while another one does not answer. A longer silence is absence."""
+
+
+class Span(NamedTuple):
+    """A time in one state; ns since the run's start."""
+
+    begin: int
+    end: int
+    state: str
+    """A role, or one of `ABSENT`."""
+    term: int | None = None
+
+
+def spans_of(run: Run, member: int, t_end: int) -> list[Span]:
+    """Returns the member's states in order, from its first event until `t_end`."""
+    faults = run.faults[(run.faults["target"] == member) & (detail(run.faults, "only") != "server")]
+    faults = faults[detail(faults, "refused").isna() & ~faults["fault_id"].isin(run.ineffective)]
+    kills = faults.loc[faults["kind"].isin(KILLS), "t_start"].tolist()
+    changes = [*_changes(run, member, kills), (t_end, "", None)]
+    spans = [Span(begin, end, state, term) for (begin, state, term), (end, _, _) in pairwise(changes)]
+    pauses = faults[faults["kind"] == "pause"]
+    for begin, end in zip(pauses["t_start"], pauses["t_end"].fillna(t_end), strict=True):
+        before = [span._replace(end=min(span.end, begin)) for span in spans]
+        after = [span._replace(begin=max(span.begin, end)) for span in spans]
+        spans = [span for span in (*before, Span(begin, end, "paused"), *after) if span.begin < span.end]
+    return [span for span in spans if span.begin < span.end]
+
+
+def _changes(run: Run, member: int, kills: list[int]) -> Iterator[tuple[int, str, int | None]]:
+    """Yields (time, state, term) for each change of the member's state, in order."""
+    events = run.events[(run.events["member"] == member) & run.events["kind"].isin(["role", "state"])]
+    sampled = run.samples.loc[run.samples["member"] == member, "t_sample"]
+    rows = zip(events["t_event"], *(detail(events, name) for name in ("state", "role", "term")), strict=True)
+    is_up, is_killed, last_ns = False, False, 0
+    for at_ns, state, role, term in sorted([*rows, *((at, "killed", None, None) for at in kills)], key=lambda r: r[0]):
+        if state == "running" and is_up:  # a new process: the one before died after its last sign of life
+            yield max([last_ns, *sampled[sampled < at_ns].tail(1)]), "down", None
+        if state is not None:
+            is_up, is_killed = state == "running", state == "killed"
+            yield at_ns, "follower" if is_up else "down", None
+        elif not is_killed:  # a kill is stamped before its signal is sent, and the process lives on until then
+            is_up = True
+            yield at_ns, str(role), term
+        last_ns = at_ns
+    if is_up and len(sampled) and run.samples["t_sample"].max() - max(last_ns, sampled.max()) > SILENT_NS:
+        yield max(last_ns, sampled.max()), "down", None

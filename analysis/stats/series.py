@@ -1,0 +1,107 @@
+"""A run over time, and the distribution of its latencies: a run or its frame in, frames out.
+
+Never:  pictures (analysis/plots/figures.py), numbers of a whole run (summary.py).
+
+An operation counts in the window in which it ended, and a window is labelled with its end: no effect stands before its
+cause. A quantile needs enough operations: p99 a hundred, p99.9 a thousand; with fewer it is NaN. Do not average the
+quantiles of several windows: recompute them from the operations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any, Final
+
+import numpy as np
+import pandas as pd
+
+from raft_actors.analysis.arguments import frame_of
+from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.summary import end_of, grouped_ops, quantiles_by
+
+QUANTILES: Final = (0.5, 0.9, 0.99, 0.999)
+TIMES: Final = ("t_invoke", "t_return", "time")
+
+
+def rate(ops: Run | pd.DataFrame, window: str = "1s", *, by: str = "status") -> pd.DataFrame:
+    """Returns the operations that ended per second: a row per window, by its end (UTC), a column per value of `by`.
+
+    An operation that never returned counts at its invocation. Empty windows show 0. The first and the last window count
+    only their time between the first invocation and the last return. Raises TypeError for neither a run nor a frame,
+    ValueError for a column that `ops` does not have.
+    """
+    ops, _ = grouped_ops(ops, by, *TIMES)
+    ended, edges, index = _regular_windows(ops, window)
+    return rate_between(edges, ended, ops[by]).set_axis(index)
+
+
+def percentiles(ops: Run | pd.DataFrame, window: str = "1s", quantiles: Sequence[float] = QUANTILES) -> pd.DataFrame:
+    """Returns latency quantiles in ms of the operations that were acknowledged in each window: a row per window, by its
+    end (UTC), and a column per quantile, such as `p99_ms`. A quantile is NaN if its window has too few operations.
+
+    Raises TypeError for neither a run nor a frame, ValueError for another frame than `ops`."""
+    ops = frame_of(ops, "ops", *TIMES, "status", "latency_ms")
+    ended, edges, index = _regular_windows(ops, window)
+    return percentiles_between(edges, ended, ops, quantiles).set_axis(index)
+
+
+def _regular_windows(ops: pd.DataFrame, window: str) -> tuple[Any, Any, pd.DatetimeIndex]:
+    """Returns the operations' ends and the windows' edges in ns since 1970, and the windows' labels."""
+    step = pd.Timedelta(window)
+    begun = ops["time"].astype("int64").to_numpy()
+    ended = begun + (end_of(ops) - ops["t_invoke"]).to_numpy()
+    if ops.empty:
+        return ended, np.zeros(1, dtype="int64"), pd.DatetimeIndex(ops["time"])
+    first, last = (pd.Timestamp(at_ns, tz="UTC").ceil(step) for at_ns in (begun.min() + 1, ended.max()))
+    index = pd.date_range(first, max(first, last), freq=step, name="time", unit="ns")
+    return ended, np.array([begun.min(), *index[:-1].astype("int64"), ended.max()]), index
+
+
+def edges_at_faults(run: Run, window: str) -> Any:
+    """Returns the edges of windows of about this length, in ns since the run's start, from the first invocation to the
+    last return. A window begins with each fault, so that none mixes the time before a fault with the time after it;
+    only faults within half a window of another edge share one."""
+    if run.ops.empty:
+        return np.zeros(1, dtype="int64")
+    step_ns, last = pd.Timedelta(window).value, int(end_of(run.ops).max())
+    cuts = [int(run.ops["t_invoke"].min())]
+    for start in run.faults["t_start"]:
+        if cuts[-1] + step_ns // 2 <= start <= last - step_ns // 2:
+            cuts.append(start)
+    edges = cuts[:1]
+    for begin, end in pairwise([*cuts, last]):
+        count = max(1, round((end - begin) / step_ns))
+        edges += [begin + (end - begin) * (number + 1) // count for number in range(count)]
+    return np.array(edges)
+
+
+def rate_between(edges: Any, ended: Any, names: pd.Series[Any]) -> pd.DataFrame:
+    """Returns how many of each name ended per second: a row for each window between two edges."""
+    counts = names.groupby([_window_of(edges, ended), names], observed=True).size().unstack(fill_value=0)
+    counts.columns = pd.Index(counts.columns.tolist(), name=names.name)
+    seconds = pd.Series(np.diff(edges) / 1e9)
+    return counts.reindex(seconds.index, fill_value=0).div(seconds.where(seconds > 0), axis="index")
+
+
+def percentiles_between(edges: Any, ended: Any, ops: pd.DataFrame, quantiles: Sequence[float]) -> pd.DataFrame:
+    """Returns the latency quantiles of acknowledged operations: a row for each window between two edges."""
+    names = {"max_ms" if share == 1 else f"p{100 * share:g}_ms": share for share in quantiles}
+    windows = pd.Series(_window_of(edges, ended), index=ops.index)
+    return pd.DataFrame(quantiles_by(ops["latency_ms"].where(ops["status"] == "ok"), windows, len(edges) - 1, names))
+
+
+def _window_of(edges: Any, ended: Any) -> Any:
+    """Numbers the windows from 0. Each includes its end, and the first one its start too."""
+    return np.searchsorted(edges[1:], ended, side="left")
+
+
+def ecdf(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op") -> pd.DataFrame:
+    """The share of acknowledged operations that took no longer, for each latency: columns `by`, latency_ms, share.
+
+    Raises TypeError for neither a run nor a frame, ValueError for a column that `ops` does not have."""
+    ops, by = grouped_ops(ops, by, "status", "latency_ms")
+    ok = ops.loc[(ops["status"] == "ok") & ops["latency_ms"].notna(), [*by, "latency_ms"]]
+    ordered = ok.sort_values([*by, "latency_ms"], ignore_index=True)
+    groups = ordered.groupby(by, observed=True, dropna=False)["latency_ms"]
+    return ordered.assign(share=groups.rank(method="max", pct=True))

@@ -1,0 +1,163 @@
+"""Numbers of a run for its users: how long operations took, how they ended, and how many there were in a second.
+
+Never:  files; outages (outages.py); whether a history is correct (analysis/checker/verdict.py).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import numpy as np
+import pandas as pd
+
+from raft_actors.analysis.arguments import clock_bound, columns_of, frame_of, refuse_several_runs
+from raft_actors.analysis.run import Run
+from raft_actors.recording.schema import INT64_MAX
+
+QUANTILES: Final = {"p50_ms": 0.5, "p90_ms": 0.9, "p95_ms": 0.95, "p99_ms": 0.99, "p99.9_ms": 0.999, "max_ms": 1.0}
+PHASES: Final = ("steady", "during", "after")
+PERIODS: Final = ("phase", "leader", "term")
+"""Columns whose values take turns in time; those of `op` or `client` occur side by side."""
+PAUSE_NS: Final = 1_000_000_000
+PAUSE_FACTOR: Final = 10
+"""A pause is longer than `PAUSE_NS`, and this many times longer than 9 of 10 intervals between a group's operations:
+a group that is merely rare has no pauses."""
+
+
+def summary(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, include_failed: bool = False) -> pd.DataFrame:
+    """One row per value of `by` (columns of `ops`; of a run "phase" too): how many operations, how they ended, how
+    often, how fast.
+
+    `count`, `ok`, `not_done`, `unknown`: operations. `rate`: ok per second of `active_s`; NaN if no time passed, or of
+    a single operation. `active_s`: the seconds of the group's stretches, each from its first invocation to its last
+    return. A stretch ends with its run, where the `phase`, `leader` or `term` in `by` changes, and where the group
+    pauses: for more than a second and ten times its usual interval, without being held up by an outage.
+
+    `mean_ms`, and the quantiles `p50_ms` ... `max_ms`: each quantile is an observed latency (nearest rank), or NaN with
+    too few operations: p99 needs a hundred. Latencies cover only ok operations, with the others counted beside them,
+    because a quantile that hides its timeouts means nothing. With `include_failed` they cover all operations that
+    ended, timeouts too.
+
+    Raises TypeError for neither a run nor a frame, ValueError for a column that `ops` does not have.
+    """
+    ops, by = grouped_ops(ops, by, "status", "t_invoke", "t_return", "latency_ms")
+    if not by:
+        raise ValueError("summary needs at least one column to group by")
+    latencies = ops["latency_ms"] if include_failed else ops["latency_ms"].where(ops["status"] == "ok")
+    outcomes = {status: ops["status"] == status for status in ("ok", "not_done", "unknown")}
+    groups = ops[by].assign(took_ms=latencies, **outcomes).groupby(by, observed=True, dropna=False, sort=True)
+    found = groups.agg(
+        count=("ok", "size"), **{status: (status, "sum") for status in outcomes}, mean_ms=("took_ms", "mean")
+    ).reset_index()
+    mean_ms, numbers = found.pop("mean_ms"), groups.ngroup()
+    found["active_s"] = _active_ns(ops, by, numbers.to_numpy(), len(found)) / 1e9
+    has_rate = (found["active_s"] > 0) & ((found["count"] > 1) | (found["ok"] == 0))
+    found["rate"] = (found["ok"] / found["active_s"]).where(has_rate)
+    quantiles = quantiles_by(latencies, numbers, len(found))
+    measures = dict.fromkeys(["active_s", "rate", "mean_ms", *QUANTILES], "float64")
+    counts = dict.fromkeys(("count", *outcomes), "int64")
+    return found.assign(mean_ms=mean_ms, **quantiles).astype(counts | measures)
+
+
+def grouped_ops(source: object, by: str | Sequence[str], *columns: str) -> tuple[pd.DataFrame, list[str]]:
+    """Returns the operations of a run or frame, and `by` as a list. Adds a run's phases if `by` names them."""
+    ops, by = frame_of(source, "ops", *columns), [by] if isinstance(by, str) else by
+    if isinstance(source, Run) and "phase" in by and "phase" not in ops:
+        ops = ops.assign(phase=phases(source))
+    return ops, columns_of(ops, by, "ops")
+
+
+def _active_ns(ops: pd.DataFrame, by: Sequence[str], groups: Any, group_count: int) -> Any:
+    """Returns the length of each group's stretches, as `summary` defines them. `groups` numbers each row's group."""
+    active, periods = np.zeros(group_count), [name for name in PERIODS if name in by]
+    rows = ops[periods].assign(group=groups, begin=ops["t_invoke"], end=end_of(ops))
+    runs = rows.groupby(pd.factorize(ops["run"])[0]) if "run" in ops else [(0, rows)]
+    for _, of_run in runs:
+        ordered = of_run.sort_values("begin", kind="stable", ignore_index=True)
+        group, begin, end = (ordered.pop(name).astype("int64") for name in ("group", "begin", "end"))
+        period = pd.Series(0, index=ordered.index)
+        for name in periods:  # a null is no other period: an operation that failed has no leader
+            period += np.cumsum(np.diff(pd.factorize(ordered[name].ffill().bfill())[0], prepend=0) != 0)
+        reach = end.groupby(group).cummax()
+        reach_before = reach.groupby(group).shift()
+        idle = (begin - reach_before).clip(lower=0)
+        usual = quantiles_by(begin.groupby(group).diff(), group, group_count, {"p90": 0.9})["p90"][group]
+        is_pause = (idle > PAUSE_NS) & (idle > PAUSE_FACTOR * usual)
+        # In an outage a closed loop waits in an operation of another group, which spans most of the idle time.
+        stuck = np.searchsorted(begin, (reach_before + idle / 4)[is_pause], side="right") - 1
+        is_pause[is_pause] = end.cummax().to_numpy()[stuck] < (begin - idle / 4)[is_pause].to_numpy()
+        begins_stretch = is_pause | (period.groupby(group).diff() > 0)
+        gained = reach - reach_before.fillna(begin) - idle.where(begins_stretch, 0)
+        active += np.bincount(group, weights=gained, minlength=group_count)
+    return active
+
+
+def end_of(ops: pd.DataFrame) -> pd.Series[int]:
+    """Returns when each operation ended. An operation that never returned (its client died) ends at its invocation."""
+    return ops["t_return"].fillna(ops["t_invoke"]).astype("int64")
+
+
+def quantiles_by(
+    values: pd.Series[Any], groups: pd.Series[int], group_count: int, quantiles: Mapping[str, float] = QUANTILES
+) -> dict[str, Any]:
+    """Maps each quantile's name to the nearest rank of every group, NaN for a group with too few values. Sorts all
+    groups at once, because sorting 25,000 groups one by one takes minutes."""
+    is_there = values.notna()
+    of_group, known = groups[is_there].to_numpy(), values[is_there].to_numpy(dtype="float64")
+    ordered = known[np.lexsort((known, of_group))]
+    sizes = np.bincount(of_group, minlength=group_count)
+    begins = np.cumsum(sizes) - sizes
+    found = {}
+    for name, share in quantiles.items():
+        ranks = np.maximum(np.ceil(np.round(share * sizes, 6)).astype("int64") - 1, 0)
+        found[name] = np.full(group_count, math.nan)
+        is_known = is_enough(sizes, share)
+        found[name][is_known] = ordered[(begins + ranks)[is_known]]
+    return found
+
+
+def is_enough(count: Any, share: float) -> Any:
+    """Whether `count` values (a number or an array) are enough for this quantile: p99 needs a hundred, p99.9 a
+    thousand, the maximum only one."""
+    return (count > 0) & ((share == 1) | (count * (1 - share) >= 1 - 1e-9))
+
+
+def run_end(ops: pd.DataFrame, events: pd.DataFrame, t_end: int | None) -> int:
+    """Returns the run's end in ns since its start: `t_end`, or the last time in ops and events if that is later."""
+    known = [int(times.max()) for times in (end_of(ops), events["t_event"]) if len(times)]
+    return max(known if t_end is None else [*known, t_end], default=0)
+
+
+def phases(
+    ops: Run | pd.DataFrame, faults: pd.DataFrame | None = None, *, after: str = "10s", clock_bound_ns: int = 0
+) -> pd.Series[Any]:
+    """Labels each operation "during" if it was in flight during a fault, "after" if it was invoked within `after` of a
+    fault's end, else "steady". Takes a run, or its `ops` and `faults`. `summary(run, "phase")` compares the phases.
+
+    A fault without an end, such as a kill, lasts an instant. `clock_bound_ns`: the possible skew between the clocks of
+    clients and of faults, which a run knows itself; an operation that close to a boundary has no phase (null). Raises
+    TypeError for neither a run nor two frames, ValueError for other frames or those of several runs (`concat`).
+    """
+    clock_bound_ns = clock_bound_ns or clock_bound(ops, "ops", "faults")
+    faults = frame_of(ops if faults is None and isinstance(ops, Run) else faults, "faults", "t_start", "t_end")
+    ops = frame_of(ops, "ops", "t_invoke", "t_return")
+    refuse_several_runs(ops, faults)
+    begun, ended = ops["t_invoke"].to_numpy(), ops["t_return"].fillna(INT64_MAX).to_numpy()
+    spans = list(zip(faults["t_start"], faults["t_end"].fillna(faults["t_start"]), strict=True))
+    after_ns = pd.Timedelta(after).value
+
+    def found(margin_ns: int) -> tuple[Any, Any]:
+        """Returns which operations are "during" and "after" by this margin. A negative margin admits near misses."""
+        is_after, is_during = np.zeros(len(ops), dtype=bool), np.zeros(len(ops), dtype=bool)
+        for start, end in spans:
+            is_after |= (begun >= end + margin_ns) & (begun <= end + after_ns - margin_ns)
+            is_during |= (begun <= end - margin_ns) & (ended >= start + margin_ns)
+        return is_during, is_after
+
+    (surely_during, surely_after), (maybe_during, maybe_after) = found(clock_bound_ns), found(-clock_bound_ns)
+    cases = [surely_during, maybe_during, surely_after, maybe_after]
+    codes = np.select(cases, [1, -1, 2, -1], 0)
+    kinds = pd.CategoricalDtype(pd.Index(PHASES), ordered=True)
+    return pd.Series(pd.Categorical.from_codes(codes, dtype=kinds), index=ops.index, name="phase")

@@ -1,0 +1,357 @@
+"""Waiting in a thread or on an event loop, so that each call is written once for both.
+
+See also: what is waited for (client.py, kv/recipes/lock.py, kv/recipes/queue.py, kv/recipes/watch.py).
+
+A call of one request is a function that returns the request. A call with more to do is a coroutine function that waits
+only through a `Waiter`. A `LoopWaiter` awaits. A `ThreadWaiter` blocks and never suspends, so a thread runs the whole
+coroutine with one `send(None)`, and Ctrl-C is raised inside it like any other exception.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import math
+import queue
+import sys
+import time
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from concurrent.futures import Future
+from functools import update_wrapper
+from traceback import walk_tb
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast
+
+from raft_actors.client.futures import TURN_BYTES_MAX, DecodedFuture
+from raft_actors.client.operation import Request
+from raft_actors.client.records import Records
+from raft_actors.client.sender import SENT, check_timeout
+from raft_actors.client.shared_client import Requester, SharedClient
+from raft_actors.kv.errors import UseAio
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.requests import Requests, StoreRequest
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+POLL_S: Final = 1.0
+"""Seconds between two checks of whether a wait should go on."""
+WAIT_GRACE_S: Final = 5.0
+"""Seconds that a blocking call waits beyond its operation's timeout. Only a bug in this library lets them run out."""
+
+GIVEN_BACK: Final = (
+    "the call was cancelled but may go on in the store: a place or an item that it gets there is given back, or is "
+    "free again once its ttl_s is over"
+)
+
+# -- one function, several methods ------------------------------------------------------------------------------------
+
+
+Asked: TypeAlias = tuple[StoreRequest[T], float | None]
+"""What a call asks of the store, and how many seconds that may take."""
+
+
+def blocking(
+    call: Callable[Concatenate[Any, P], Asked[T] | Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Any, P], T]:
+    """Turns a function that returns a request, or a coroutine function, into a method that blocks for the result."""
+
+    def request(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
+        result: T = self._calls.wait(*call(self, *args, **options))  # type: ignore[misc]  # not a coroutine here
+        return result
+
+    def logic(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
+        result: T = self._calls.run(call(self, *args, **options))
+        return result
+
+    if inspect.iscoroutinefunction(call):
+        return update_wrapper(logic, call)
+    _describe(request, call, "{}")
+    return request
+
+
+def awaited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
+    """Makes the coroutine twin of a `blocking` method."""
+    call = inspect.unwrap(method)
+    if inspect.iscoroutinefunction(call):
+        return cast("Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]", call)
+
+    async def twin(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
+        asked = call(self, *args, **options)
+        waiting = self._calls.perform(*asked) if asked[0].found is None else self._calls.perform_many(*asked)
+        del asked, args, options  # only the command's bytes have to wait for the answer
+        result: T = await waiting
+        return result
+
+    _describe(twin, call, "{}")
+    return twin
+
+
+def submitted(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Future[T]]:
+    """Makes the twin of a `blocking` method that returns a future instead of waiting."""
+    call = inspect.unwrap(method)
+
+    def twin(self: Any, /, *args: P.args, **options: P.kwargs) -> Future[T]:
+        future: Future[T] = self._calls.submit(*call(self, *args, **options))
+        return future
+
+    _describe(twin, call, "Future[{}]")
+    return twin
+
+
+def _describe(method: Any, call: Callable[..., Any], returned: str) -> None:
+    """Gives `method` the docstring and signature of `call`, for `help`, with `Asked[T]` unwrapped."""
+    signature = inspect.signature(call)
+    result = str(signature.return_annotation).partition("[")[2].removesuffix("]")
+    update_wrapper(method, call)
+    method.__signature__ = signature.replace(return_annotation=returned.format(result))
+
+
+class Calls(Requester):
+    """Runs all calls of one client. Thread-safe."""
+
+    def __init__(self, requests: Requests, shared: SharedClient, records: Records, timeout_s: float) -> None:
+        super().__init__(shared, records, timeout_s)
+        self.requests: Final = requests
+
+    def seconds(self, timeout_s: float | None) -> float:
+        """Returns the seconds to wait. None: the client's default; infinite: no limit. Raises `ConfigError`."""
+        if timeout_s is None:
+            return self.timeout_s
+        if timeout_s != math.inf:
+            check_timeout(timeout_s)
+        return timeout_s
+
+    def until_s(self, timeout_s: float | None) -> float:
+        """Returns the deadline of a call that starts now; see `seconds`."""
+        return time.monotonic() + self.seconds(timeout_s)
+
+    def require_thread(self) -> None:
+        """Raises `UseAio` if the current thread must not block."""
+        if _in_event_loop() or self.shared.get().is_own_thread:
+            raise UseAio(
+                "a blocking call here would hold up the event loop or the client's own thread, nothing was sent: in a "
+                "coroutine await the same call of store.aio, as in `await store.aio.get(...)`; elsewhere use submit_*"
+            )
+
+    def wait(self, request: Request[T], timeout_s: float | None) -> T:
+        self.require_thread()
+        # No variable holds the future: it would form a cycle with the traceback of its error.
+        return self.submit(request, timeout_s).result(WAIT_GRACE_S + (timeout_s or self.timeout_s))
+
+    def run(self, logic: Coroutine[Any, Any, T]) -> T:
+        """Runs logic that waits through a `ThreadWaiter`. Raises `UseAio` before it starts if this thread must not
+        block."""
+        try:
+            self.require_thread()
+            return run(logic)
+        finally:
+            logic.close()  # if it has not started, Python would warn that it was never awaited
+
+    async def perform_many(self, request: StoreRequest[Any], timeout_s: float | None) -> Any:
+        """Like `perform`, for a read of many keys: other coroutines run while its values are decoded."""
+        found = await self.perform(request, timeout_s, request.found)
+        return {key: value async for key, value in self.decoded(found)}
+
+    async def decoded(self, found: Mapping[str, Encoded]) -> AsyncIterator[tuple[str, Any]]:
+        """Decodes the values, and yields to the event loop after about every `TURN_BYTES_MAX` bytes."""
+        size_bytes = 0
+        for key, value in found.items():
+            if size_bytes > TURN_BYTES_MAX:
+                size_bytes = 0
+                try:
+                    await asyncio.sleep(0)
+                except asyncio.CancelledError as cancelled:
+                    cancelled.add_note(SENT)
+                    raise
+            size_bytes += value.size_bytes
+            yield key, self.requests.decode_one_of(key, value)
+
+
+def _in_event_loop() -> bool:
+    """Whether blocking here would stall an event loop. Notebook cells also run in a loop, but may block."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    notebook = sys.modules.get("IPython")
+    return notebook is None or notebook.get_ipython() is None
+
+
+def run(logic: Coroutine[Any, Any, T]) -> T:
+    """Runs logic that waits through a `ThreadWaiter` to its end, in this thread."""
+    try:
+        logic.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    logic.close()
+    raise AssertionError("the logic of a blocking call awaited something other than its waiter")
+
+
+def left_s(until_s: float) -> float:
+    """Returns the seconds until the deadline, but at least a millisecond: a timeout must be positive."""
+    return max(0.001, until_s - time.monotonic())
+
+
+def note_release(failure: BaseException) -> None:
+    """Notes on a cancellation that what the call acquired is released, in place of the note about its request."""
+    if isinstance(failure, asyncio.CancelledError):
+        failure.__notes__ = [GIVEN_BACK]
+
+
+# -- waiters ----------------------------------------------------------------------------------------------------------
+
+
+class Late(TimeoutError):
+    """An answer did not arrive in time. A separate class, because a signal handler may also raise `TimeoutError`."""
+
+
+class Mailbox(Protocol[T]):
+    """Carries items from any thread to one reader."""
+
+    def put(self, item: T) -> None:
+        """Raises `RuntimeError` if the reader's event loop is closed."""
+
+    def is_empty(self) -> bool: ...
+
+    async def get(self, timeout_s: float) -> T:
+        """Returns the oldest item. Raises `Late`."""
+
+
+class Waiter(ABC):
+    """The ways in which the logic of a call may wait."""
+
+    def __init__(self, calls: Calls) -> None:
+        self.calls: Final = calls
+
+    @abstractmethod
+    def require_may_wait(self) -> None:
+        """Raises `UseAio` if a wait would block a thread that must not block."""
+
+    @abstractmethod
+    async def call(self, request: Request[T], timeout_s: float | None = None) -> T:
+        """Sends the request and returns its result. A request that is cancelled before it is sent is withdrawn."""
+
+    @abstractmethod
+    async def result(
+        self, future: Future[T], until_s: float = math.inf, check: Callable[[], object] | None = None
+    ) -> T:
+        """Returns the result of an operation in flight, or raises `Late` at the deadline. Calls `check` every `POLL_S`;
+        an exception from it ends the wait. However the wait ends, the operation continues."""
+
+    @abstractmethod
+    async def sleep(self, seconds: float) -> None: ...
+
+    @abstractmethod
+    def mailbox(self) -> Mailbox[Any]:
+        """Returns a new mailbox for the current thread or event loop."""
+
+
+class ThreadWaiter(Waiter):
+    """Blocks the thread. None of its coroutines ever suspends."""
+
+    def require_may_wait(self) -> None:
+        self.calls.require_thread()
+
+    async def call(self, request: Request[T], timeout_s: float | None = None) -> T:
+        return self.calls.wait(request, timeout_s)
+
+    async def result(
+        self, future: Future[T], until_s: float = math.inf, check: Callable[[], object] | None = None
+    ) -> T:
+        while not future.done():
+            try:
+                return future.result(min(POLL_S, left_s(until_s)))
+            except TimeoutError as late:
+                if not future.done() and not _is_from_a_wait(late):  # a signal handler has raised it
+                    raise
+            _check_wait(future, until_s, check)
+        return future.result()
+
+    async def sleep(self, seconds: float) -> None:
+        with contextlib.suppress(Late):
+            await self.result(Future(), time.monotonic() + seconds)
+
+    def mailbox(self) -> Mailbox[Any]:
+        return _ThreadMailbox()
+
+
+class LoopWaiter(Waiter):
+    """Suspends the task."""
+
+    def require_may_wait(self) -> None:
+        """A task may always wait."""
+
+    async def call(self, request: Request[T], timeout_s: float | None = None) -> T:
+        return await self.calls.perform(request, timeout_s)
+
+    async def result(
+        self, future: Future[T], until_s: float = math.inf, check: Callable[[], object] | None = None
+    ) -> T:
+        wrapped = asyncio.wrap_future(future)  # wrap only once: each wrapper leaves a callback on the future
+        try:
+            while not wrapped.done():
+                await asyncio.wait((wrapped,), timeout=min(POLL_S, left_s(until_s)))
+                _check_wait(future, until_s, check)
+            return wrapped.result()
+        finally:
+            wrapped.cancel()  # does not cancel the operation
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def mailbox(self) -> Mailbox[Any]:
+        return _LoopMailbox()
+
+
+def _check_wait(future: Future[Any], until_s: float, check: Callable[[], object] | None) -> None:
+    """Calls `check`, and raises `Late` after the deadline, unless the result has arrived."""
+    if not future.done():
+        if check is not None:
+            check()
+        if time.monotonic() >= until_s:
+            raise Late
+
+
+def _is_from_a_wait(late: TimeoutError) -> bool:
+    """Whether a future's wait raised this. The time cannot tell: setting the wall clock forward may end a wait."""
+    *_, (frame, _) = walk_tb(late.__traceback__)
+    return frame.f_globals["__name__"] in (Future.__module__, DecodedFuture.__module__)
+
+
+class _ThreadMailbox:
+    def __init__(self) -> None:
+        self._items: queue.SimpleQueue[Any] = queue.SimpleQueue()
+
+    def put(self, item: Any) -> None:
+        self._items.put(item)
+
+    def is_empty(self) -> bool:
+        return self._items.empty()
+
+    async def get(self, timeout_s: float) -> Any:
+        try:
+            return self._items.get(timeout=timeout_s)
+        except queue.Empty:
+            raise Late from None
+
+
+class _LoopMailbox:
+    def __init__(self) -> None:
+        self._items: asyncio.Queue[Any] = asyncio.Queue()
+        self._loop = asyncio.get_running_loop()
+
+    def put(self, item: Any) -> None:
+        self._loop.call_soon_threadsafe(self._items.put_nowait, item)
+
+    def is_empty(self) -> bool:
+        return self._items.empty()
+
+    async def get(self, timeout_s: float) -> Any:
+        try:
+            async with asyncio.timeout(timeout_s):  # `asyncio.wait_for` of Python 3.11 may lose a cancellation
+                return await self._items.get()
+        except TimeoutError:
+            raise Late from None

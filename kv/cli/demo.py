@@ -1,0 +1,339 @@
+"""`raft-kv demo`: loads real data, kills the leader, restarts everything, and checks that nothing was lost.
+
+Never:  what clients do and what a fault is (demo_setup.py), how the run's numbers are made (analysis).
+
+Progress goes to stderr, measurements and findings to stdout. The exit code is 0 only if every acknowledged write was
+found exactly once, and every job was done.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import shutil
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import FIRST_EXCEPTION, Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+import click
+import ray
+from ray.exceptions import RayError
+
+from raft_actors import analysis, kv
+from raft_actors.analysis import wording
+from raft_actors.analysis.checker.history import Call, Op, Outcome
+from raft_actors.analysis.checker.search import Judgement
+from raft_actors.cluster.recorder import find_recorder
+from raft_actors.errors import RaftActorsError
+from raft_actors.exit_codes import Question
+from raft_actors.kv.cli.demo_jobs import run_jobs
+from raft_actors.kv.cli.demo_kills import own_kills_unreported
+from raft_actors.kv.cli.demo_setup import (
+    DemoClient,
+    Killed,
+    StatusPoller,
+    ended_afterwards,
+    faults_of,
+    fresh_directory,
+    fresh_name,
+    kill_leader,
+    library_words,
+    load,
+    ray_running,
+)
+from raft_actors.kv.cli.options import say
+from raft_actors.kv.cli.top import live_screen, screen
+from raft_actors.network.actors import find_actor
+from raft_actors.network.names import recorder_name
+from raft_actors.system import require_linux
+
+# -- the display while it lasts ---------------------------------------------------------------------------------------
+
+LINE_INTERVAL_S: Final = 5.0
+TABLE_INTERVAL_S: Final = 0.5
+
+
+class LiveView:
+    """Shows the members and the operations of a run, about as often as a reader can follow."""
+
+    def __init__(self, clients: Sequence[DemoClient], run_s: float = 0.0) -> None:
+        """`run_s`: the seconds since the run began. The view counts on from there, as the run's pictures do."""
+        self._clients = clients
+        self._shown_s = time.monotonic()
+        self._began_s = self._shown_s - run_s
+        self.live = live_screen(sys.stderr)
+
+    def show(self, status: kv.Status) -> None:
+        """Shows the status and the operations, unless the last update was only a moment ago."""
+        now_s, before_s = time.monotonic(), self._shown_s
+        if now_s - before_s < (LINE_INTERVAL_S if self.live is None else TABLE_INTERVAL_S):
+            return
+        self._shown_s = now_s
+        rows = operations([call for client in self._clients for call in client.calls], before_s, now_s)
+        title = f"{now_s - self._began_s:5.1f} s   {in_words(status)}"
+        if self.live is None:
+            click.echo("   ".join([title, *map(_in_a_line, rows)]), err=True)
+        else:
+            self.live.update(screen(title, rows), refresh=True)
+
+    def say(self, sentence: str) -> None:
+        text = f"{time.monotonic() - self._began_s:5.1f} s   {sentence}"
+        if self.live is None:
+            click.echo(text, err=True)
+        else:
+            self.live.console.print(text, highlight=False, markup=False)
+
+
+def in_words(status: kv.Status) -> str:
+    """The leader and the number of members that run, in words."""
+    running = sum(1 for member in status.members if member.state == "running")
+    leader = "no leader" if status.leader is None else f"member {status.leader} leads"
+    term = max((member.term for member in status.members), default=0)
+    return f"{leader}, term {term}, {running} of {len(status.members)} members run"
+
+
+def operations(calls: Sequence[Call], begin_s: float, end_s: float) -> list[dict[str, Any]]:
+    """Returns a row per operation: totals by outcome, and the acknowledged rate and median latency in this period."""
+    rows = []
+    for op in sorted({call.op.value for call in calls}):
+        outcomes = Counter(call.outcome.value for call in calls if call.op.value == op)
+        recent_ms = [
+            ((call.returned or 0) - call.invoked) / 1e6
+            for call in calls
+            if call.op.value == op and call.outcome is Outcome.OK and (call.returned or 0) > begin_s * 1e9
+        ]
+        row = {"operation": op, "ok": outcomes["ok"], "not done": outcomes["not_done"], "unknown": outcomes["unknown"]}
+        row["per second"] = round(len(recent_ms) / (end_s - begin_s))
+        rows.append(row | {"p50 ms": round(median(recent_ms), 1) if recent_ms else None})
+    return rows
+
+
+def _in_a_line(row: Mapping[str, Any]) -> str:
+    latency = "" if row["p50 ms"] is None else f", p50 {row['p50 ms']} ms"
+    trouble = "".join(f", {row[outcome]} {outcome}" for outcome in ("unknown", "not done") if row[outcome])
+    return f"{row['operation']} {row['ok']} ok ({row['per second']}/s{latency}{trouble})"
+
+
+# -- the job ----------------------------------------------------------------------------------------------------------
+
+LOOK_S: Final = 0.1
+FAULTS_SHOWN: Final = 20
+NEW_LEADER_S: Final = 30.0
+ASK_S: Final = 10.0
+CHECK_S: Final = 10.0
+"""Time budget of the linearizability search. The write numbers decide most runs without a search."""
+VERDICTS: Final = {
+    Judgement.OK: "linearizable: one order of the operations explains all results",
+    Judgement.ILLEGAL: "NOT LINEARIZABLE: no order of the operations explains all results",
+    Judgement.UNKNOWN: "not decided whether the history is linearizable; the page says why",
+}
+
+
+def run_demo(
+    address: str | None,
+    *,
+    members: int,
+    clients: int,
+    keys: int,
+    seconds: float,
+    data_dir: str | None,
+    record_dir: str,
+    seed: int,
+) -> int:
+    """Runs the demo with the command's options. Returns 0 if nothing was lost, else 1. Raises `RaftActorsError`s, and
+    `NoRay` for a wrong address."""
+    record_dir = str(Path(record_dir).expanduser().absolute())
+    words = library_words(keys)
+    say(f"{len(words):,} words of Python's standard library to be loaded")
+    temporary = fresh_directory("demo") if data_dir is None else None
+    data_dir = data_dir or str(temporary)
+    name = fresh_name("demo")
+    with ExitStack() as stack:
+        stack.enter_context(own_kills_unreported())
+        stack.enter_context(ray_running(address))
+        stack.enter_context(ended_afterwards(name))
+
+        def start(record_dir: str | None) -> kv.Client:
+            began_s = time.monotonic()
+            store = kv.start(name, members=members, data_dir=data_dir, record_dir=record_dir)
+            say(f"store {name!r}: {members} members run, data in {data_dir} ({_since(began_s)})")
+            return store
+
+        with start(record_dir) as store:
+            _load(store, words)
+            recorder = find_actor(recorder_name(name))
+            run_path: str = ray.get(recorder.directory.remote(), timeout=ASK_S)
+            workers = [
+                DemoClient(
+                    number=number,
+                    store=kv.connect(name, label=f"client-{number}"),
+                    words=words,
+                    rng=random.Random(seed * 1000 + number),
+                )
+                for number in range(clients)
+            ]
+            _work_through_a_kill(name, workers, seconds, ray.get(recorder.now_ns.remote(), timeout=ASK_S) / 1e9)
+        say("every member is shut down, and started again on the same data")
+        kv.shutdown(name)
+        with start(None) as store:
+            say("reading everything back")
+            faults = list(faults_of(store, words, workers))
+            jobs = run_jobs(store)
+            faults += jobs.faults()
+        kv.shutdown(name)
+    if temporary is not None and not faults:
+        shutil.rmtree(temporary)
+    is_in_order = show_run(run_path)
+    click.echo(jobs)
+    return max(show_verdict(words, workers, faults, data_dir), int(not is_in_order))
+
+
+def _load(store: kv.Client, words: Mapping[str, int]) -> None:
+    began_s = time.monotonic()
+    with click.progressbar(length=len(words), label="loading", file=sys.stderr) as bar:
+        for count in load(store, words):
+            bar.update(count)
+    seconds = time.monotonic() - began_s
+    say(f"loaded and acknowledged: {len(words):,} keys in {seconds:.1f} s, {len(words) / seconds:,.0f} a second")
+
+
+def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: float, run_s: float) -> None:
+    """Runs the clients for `seconds`, and kills the leader's process halfway through."""
+    view = LiveView(clients, run_s)
+    with (
+        StatusPoller(name) as watch,
+        view.live or nullcontext(),
+        ThreadPoolExecutor(len(clients), thread_name_prefix="demo") as threads,
+    ):
+        at_work = [threads.submit(client.run) for client in clients]
+
+        def go_on(until_s: float, done: Callable[[kv.Status], bool] = lambda _: False) -> None:
+            while time.monotonic() < until_s and not done(watch.latest):
+                view.show(watch.latest)
+                _raise_failure(at_work, LOOK_S)
+
+        try:
+            began_s = time.monotonic()
+            go_on(began_s + seconds / 2)
+            killed = _kill(name, watch)
+            peer = f"the peer of member {killed.member}, process {killed.pid}"
+            view.say(f"SIGKILL for the leader of term {killed.term}: {peer}")
+            go_on(time.monotonic() + NEW_LEADER_S, killed.is_replaced)
+            new = watch.wait_for(killed.is_replaced, "a new leader", timeout_s=0.0)
+            # No duration: a status waits for the dead member. The run has the times, and they are printed at the end.
+            view.say(f"member {new.leader} leads (this display is late: the exact times follow at the end)")
+            go_on(began_s + seconds)
+        finally:
+            for client in clients:
+                client.stop.set()
+        for work in at_work:
+            work.result()
+    for client in clients:
+        client.store.close()
+
+
+def _raise_failure(at_work: Sequence[Future[None]], within_s: float) -> None:
+    """Waits `within_s` seconds, but raises a client's exception as soon as one fails."""
+    for work in wait(at_work, within_s, FIRST_EXCEPTION).done:
+        work.result()
+
+
+def _kill(name: str, watch: StatusPoller) -> Killed:
+    """End the leader's process without warning, and note it in the run."""
+    status = watch.wait_for(lambda status: status.leader is not None, "a leader", NEW_LEADER_S)
+    recorder = find_recorder(name)
+    killed = kill_leader(status)
+    if recorder is not None:
+        row = {"fault_id": "kill-1", "kind": "kill", "target": str(killed.member), "t_start": recorder.now_ns()}
+        recorder.record("faults", row | {"params": {"only": "peer"}})
+        recorder.close()
+    return killed
+
+
+# -- what is said at the end ------------------------------------------------------------------------------------------
+
+
+def show_run(path: str) -> bool:
+    """Prints the run's numbers and writes its report; prints one sentence instead if the analysis is not installed.
+    Returns False if the history is not linearizable."""
+    try:
+        analysis.close_run(path)
+        run = analysis.load_run(path)
+        summary, gaps, faults = analysis.summary(run), analysis.leader_gaps(run), analysis.unavailability(run)
+    except ImportError as missing:
+        click.echo(f"{missing} Then: raft-analysis report {path}")
+        return True
+    click.echo(f"\noperations\n{wording.table(summary)}\n\nfaults and leader changes")
+    for fault, params in zip(faults.to_dict("records"), run.faults["params"], strict=True):
+        name = wording.fault_name(fault["kind"], fault["target"], params)
+        elected = "" if math.isnan(ms := fault["elect_ms"]) else f", a leader was elected {wording.number(ms)} ms later"
+        click.echo(f"{name} at {fault['t_start'] / 1e9:.1f} s{elected}")
+    for change in gaps[gaps["leader_before"].notna()].to_dict("records"):
+        gap = "not known" if math.isnan(ms := change["gap_ms"]) else f"{wording.number(ms)} ms"
+        click.echo(
+            f"term {change['term']}: from member {change['leader_before']} to member {change['leader_after']}; "
+            f"the gap, in which writes or reads had no answer, was {gap}"
+        )
+    say("checking whether the history is linearizable, and drawing the run")
+    verdict, page = analysis.check_run(run, time_budget_s=CHECK_S), Path(path) / "report.html"
+    analysis.write_report(run, verdict, page)
+    click.echo(f"\n{VERDICTS[verdict.judgement]}\nthe run as a page: {page}")
+    return verdict.judgement is not Judgement.ILLEGAL
+
+
+def show_verdict(
+    words: Mapping[str, int], clients: Sequence[DemoClient], faults: Sequence[str], data_dir: str | None
+) -> int:
+    """Prints what was lost, or that nothing was. Returns the exit code."""
+    for fault in faults[:FAULTS_SHOWN]:
+        click.echo(f"FAULT {fault}")
+    if faults:
+        click.echo(f"LOST: {len(faults):,} faults; the data is kept in {data_dir}")
+        return 1
+    outcomes = Counter(call.outcome.value for client in clients for call in client.calls if call.op is not Op.GET)
+    click.echo(
+        f"nothing lost: {len(words):,} loaded keys and {outcomes['ok']:,} acknowledged writes are there, exactly once "
+        f"({outcomes['unknown']:,} ended as unknown, {outcomes['not_done']:,} as not done)"
+    )
+    return 0
+
+
+def _since(began_s: float) -> str:
+    return f"{time.monotonic() - began_s:.1f} s"
+
+
+# -- the command ------------------------------------------------------------------------------------------------------
+
+
+@click.command("demo", cls=Question)
+@click.option("--address", help="A running Ray cluster; without it one is started meanwhile.")
+@click.option("--members", default=3, show_default=True, type=click.IntRange(1, 15), help="Number of members.")
+@click.option("--clients", default=8, show_default=True, type=click.IntRange(1, 64), help="Number of clients.")
+@click.option("--keys", default=100_000, show_default=True, type=click.IntRange(1), help="Words to load.")
+@click.option(
+    "--seconds",
+    default=20.0,
+    show_default=True,
+    type=click.FloatRange(2),
+    help="How long the clients work; the leader is killed half way.",
+)
+@click.option("--data-dir", help="Kept afterwards; without it a temporary directory is used.")
+@click.option("--record-dir", default="runs", show_default=True, help="Where the run is recorded.")
+@click.option("--seed", default=1, show_default=True, help="Seed of the clients' random operations.")
+@click.pass_context
+def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
+    """Load real data, kill the leader half way, restart everything, kill a queue's worker, and check that nothing
+    was lost."""
+    address = address or context.find_root().params.get("address")
+    try:
+        require_linux()  # before a Ray is started for nothing
+        code = run_demo(address, **sizes)
+    except (RaftActorsError, RayError) as error:
+        raise click.ClickException(str(error)) from error
+    context.exit(code)

@@ -1,0 +1,111 @@
+"""The demo's last step: Ray workers take jobs from a queue, one is killed while it holds a job, and no job is lost.
+
+Never:  a recorded store: a killed client takes the newest rows of its history with it, and the run could not be judged.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+import ray
+import ray.util
+
+from raft_actors import kv
+from raft_actors.kv.cli.demo_kills import kill_process
+from raft_actors.kv.cli.options import say
+from raft_actors.network.actors import IN_NO_GROUP, head_timeout
+from raft_actors.network.head import ask_head
+
+JOB_COUNT: Final = 100
+WORKER_COUNT: Final = 3
+QUEUE: Final = "demo/jobs"
+RESULTS: Final = "demo/result/"
+"""Prefix of the key that a job writes. The value is the number of the worker that did it."""
+TTL_S: Final = 5.0
+"""The shortest that a store permits by default. The killed worker's job waits this long."""
+POLL_S: Final = 0.25
+TIMEOUT_S: Final = 60.0
+"""For a worker's start, and again for all jobs: long, so that a busy machine loses no job."""
+
+
+class JobWorker:
+    """A Ray actor that takes jobs from the queue."""
+
+    def __init__(self, store: kv.Client, number: int) -> None:
+        self._store, self._number = store, number
+        self._jobs = store.queue(QUEUE)
+        self._held: kv.Claim | None = None
+        """Kept, because a claim that is garbage collected is released."""
+
+    def hold_one(self) -> tuple[int, int, str]:
+        """Claims a job and never finishes it. Returns the job, and this process's id and node."""
+        self._held = self._jobs.claim(ttl_s=TTL_S)
+        assert self._held is not None, "a claim without a timeout returned no job"
+        return self._held.value, os.getpid(), ray.util.get_node_ip_address()
+
+    def work(self) -> None:
+        """Does jobs until none has come for `TIMEOUT_S`."""
+        while (claim := self._jobs.claim(ttl_s=TTL_S, timeout_s=TIMEOUT_S)) is not None:
+            with suppress(kv.LeaseEnded, kv.NotHeld), claim:  # a job whose claim is lost goes to the next worker
+                self._store.put(f"{RESULTS}{claim.value}", self._number, fence=claim)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobsOutcome:
+    """What the store holds after the workers have ended."""
+
+    held: int
+    """The job that worker 0 held when it was killed."""
+    done_by: dict[int, int]
+    """The worker that did each job."""
+    left_count: int
+    """Jobs that are still in the queue, dead letters included."""
+
+    def faults(self) -> Iterator[str]:
+        """Names each job without a result, and what was left in the queue."""
+        yield from (f"job {job}: enqueued, and never done" for job in range(JOB_COUNT) if job not in self.done_by)
+        if self.left_count:
+            yield f"{self.left_count} jobs are still in the queue"
+
+    def __str__(self) -> str:
+        if any(self.faults()):
+            return f"JOBS LOST: {len(self.done_by)} of {JOB_COUNT} are done, {self.left_count} are still in the queue"
+        successor = self.done_by[self.held]
+        return f"no job lost: all {JOB_COUNT} are done; worker {successor} did job {self.held} of the killed worker"
+
+
+def run_jobs(store: kv.Client) -> JobsOutcome:
+    """Enqueues the jobs, starts the workers, and kills worker 0. Raises `KVError` and `RayError`."""
+    say(f"{WORKER_COUNT} Ray workers take {JOB_COUNT} jobs from a queue")
+    jobs = store.queue(QUEUE)
+    jobs.put_nowait_batch(range(JOB_COUNT))
+    actor: Any = ray.remote(JobWorker).options(num_cpus=0, **IN_NO_GROUP)
+    with head_timeout(TIMEOUT_S):
+        victim, *survivors = ask_head(lambda: [actor.remote(store, each) for each in range(WORKER_COUNT)], once=True)
+    with ExitStack() as stack:
+        for worker in (victim, *survivors):
+            stack.callback(ray.kill, worker)
+        held, pid, node = ray.get(victim.hold_one.remote(), timeout=TIMEOUT_S)
+        at_work = [worker.work.remote() for worker in survivors]
+        kill_process(pid, node)
+        say(f"SIGKILL for worker 0, process {pid}, which holds job {held}: its claim ends within {TTL_S:.0f} s")
+        _wait_until_drained(jobs, at_work)
+    results, state = store.get_many([f"{RESULTS}{job}" for job in range(JOB_COUNT)]), jobs.state()
+    return JobsOutcome(
+        held=held,
+        done_by={int(key.removeprefix(RESULTS)): number for key, number in results.items()},
+        left_count=state.waiting + state.claimed + state.dead,
+    )
+
+
+def _wait_until_drained(jobs: kv.Queue, at_work: list[Any]) -> None:
+    """Waits until no job is waiting or claimed, for `TIMEOUT_S` at most. Raises the exception of a worker."""
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while ((state := jobs.state()).waiting or state.claimed) and time.monotonic() < deadline_s:
+        ended, _ = ray.wait(at_work, timeout=POLL_S)
+        ray.get(ended)

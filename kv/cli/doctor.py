@@ -1,0 +1,266 @@
+"""`raft-kv doctor`: what a person would look at first when something is wrong, gathered in one go.
+
+Never:  changing anything; showing it (main.py).
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import os
+import platform
+import stat
+import statistics
+import tempfile
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+import ray
+from ray.exceptions import RayError
+
+from raft_actors._version import __version__
+from raft_actors.cluster.group import group_status, low_priority
+from raft_actors.cluster.lifecycle import group_options
+from raft_actors.cluster.metrics import MetricsExport
+from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
+from raft_actors.core.types import MemberId
+from raft_actors.errors import UnknownGroup, UnsupportedSystem
+from raft_actors.kv.cli.ray_connection import sends_token, token_source
+from raft_actors.network.actors import find_actor, get, wait_for_all
+from raft_actors.network.names import peer_name, server_name, shell_command
+from raft_actors.storage.inspection import member_path
+from raft_actors.system import require_calls
+
+LIBRARIES: Final = ("ray", "msgpack")
+
+FSYNC_COUNT: Final = 9
+FSYNC_BYTES: Final = 150
+"""About the size of a small put's log record."""
+CALL_COUNT: Final = 5
+CALL_TIMEOUT_S: Final = 3.0
+LOOK_TIMEOUT_S: Final = 20.0
+OPTIONS_TIMEOUT_S: Final = 5.0
+
+
+@dataclass(slots=True, kw_only=True)
+class Findings:
+    """The doctor's findings. Rows are dicts. `troubles` are sentences about what does not work, `risks` about what
+    works but is dangerous. All is well if both are empty."""
+
+    group: str
+    runs: bool = False
+    data_dir: str | None = None
+    nodes: list[dict[str, Any]] = field(default_factory=list)
+    members: list[dict[str, Any]] = field(default_factory=list)
+    data: list[dict[str, Any]] = field(default_factory=list)
+    security: list[dict[str, Any]] = field(default_factory=list)
+    troubles: list[str] = field(default_factory=list)
+    risks: list[str] = field(default_factory=list)
+
+    def verdict(self) -> str:
+        """Returns the summary line, which is never more optimistic than the findings."""
+        if self.troubles:
+            return f"troubles found: {len(self.troubles)}"
+        store = (
+            "" if self.runs else f"; store {self.group!r} does not run: {shell_command(self.group, 'start')} starts it"
+        )
+        if self.risks:
+            return f"no trouble was found, but risks: {len(self.risks)}{store}"
+        return f"nothing wrong was found{store}"
+
+
+def examine(group: str) -> Findings:
+    """Look at everything once. The group need not run; then its members are left out."""
+    found = Findings(
+        group=group,
+        security=security_rows(os.environ, Path.home()),
+        risks=security_risks(os.environ, Path.home()),
+    )
+    _examine_group(found)
+    reports = survey(live_nodes(), found.data_dir, group)
+    _examine_nodes(found, reports)
+    found.data = [
+        {
+            "member": int(each.member_id),
+            "node": report.node.address,
+            "node_id": report.node.node_id,
+            "directory_id": None if each.directory_id is None else each.directory_id.hex(),
+            "path": each.path,
+        }
+        for report in reports
+        for each in report.found
+    ]
+    if found.runs:
+        _examine_members(found)
+    return found
+
+
+def _examine_group(found: Findings) -> None:
+    try:
+        options = group_options(found.group, OPTIONS_TIMEOUT_S)
+    except UnknownGroup:
+        return
+    found.runs = True
+    if not options:
+        found.troubles.append(
+            "the keeper does not answer: nothing brings members back, and their data_dir is not known"
+        )
+        return
+    found.data_dir = options["data_dir"]
+
+
+# -- nodes -----------------------------------------------------------------------------------------------------------
+
+
+def _examine_nodes(found: Findings, reports: Sequence[NodeReport]) -> None:
+    task = TASK(look_here)
+    refs = {
+        report.node.node_id: run_on(report.node, task, found.data_dir)
+        for report in reports
+        if report.trouble is None  # else our code may not even load there
+    }
+    wait_for_all(list(refs.values()), LOOK_TIMEOUT_S)
+    for report in reports:
+        row: dict[str, Any] = {"node": report.node.address, "node_id": report.node.node_id}
+        trouble = report.trouble
+        if trouble is None:
+            try:
+                row.update(ray.get(refs[report.node.node_id], timeout=0.05))
+            except RayError as failure:
+                trouble = f"it could not be looked at ({type(failure).__name__}); see `ray status`"
+        found.nodes.append(row)
+        found.troubles.extend(node_troubles(report.node, row, trouble))
+
+
+def node_troubles(node: RayNode, row: dict[str, Any], trouble: str | None) -> list[str]:
+    troubles = [] if trouble is None else [trouble]
+    troubles.extend(row[kind] for kind in ("system_trouble", "data_trouble") if row.get(kind))
+    if row.get("raft_actors", __version__) != __version__:
+        troubles.append(f"raft-actors {row['raft_actors']} there and {__version__} here: install the same everywhere")
+    return [f"node {node.address}: {sentence}" for sentence in troubles]
+
+
+def look_here(data_dir: str | None) -> dict[str, Any]:
+    """Runs on a node. Returns its versions and the fsync latency at its data root."""
+    row: dict[str, Any] = {"python": platform.python_version(), "raft_actors": __version__}
+    row.update({name: importlib.metadata.version(name) for name in LIBRARIES})
+    row["metrics"] = "served" if MetricsExport.is_read() else "needs ray[default]"
+    try:
+        require_calls()
+    except UnsupportedSystem as refusal:
+        row["system_trouble"] = str(refusal)
+    root = Path(member_path(data_dir, "group", MemberId(0))).parent.parent
+    row["data_root"] = str(root)
+    place = next(path for path in (root, *root.parents) if path.is_dir())  # where the root would be made
+    try:
+        row["fsync_ms"] = fsync_ms(place)
+    except OSError as failure:
+        row["data_trouble"] = f"{place} cannot be written ({failure.strerror}): give the members a data_dir that can"
+    return row
+
+
+def fsync_ms(directory: Path) -> float:
+    """Median milliseconds until a small write to a file there is durable; the file never has a name."""
+    times = []
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+        for _ in range(FSYNC_COUNT):
+            file.write(bytes(FSYNC_BYTES))
+            times.append(_ms(lambda: os.fdatasync(file.fileno())))
+    return round(statistics.median(times), 3)
+
+
+def _ms(action: Callable[[], object]) -> float:
+    began_s = time.perf_counter()
+    action()
+    return (time.perf_counter() - began_s) * 1000
+
+
+# -- members --------------------------------------------------------------------------------------------------
+
+
+def _examine_members(found: Findings) -> None:
+    members = group_status(found.group)
+    fsync = {row["node"]: row.get("fsync_ms") for row in found.nodes}
+    paths = {row["directory_id"]: row["path"] for row in found.data}
+    for member in members:
+        row = {
+            "member": member.id,
+            "node": member.node,
+            "state": member.state,
+            "role": member.role,
+            "peer_ms": _round_trip_ms(peer_name(found.group, MemberId(member.id)), "get_state"),
+            "server_ms": _round_trip_ms(server_name(found.group, MemberId(member.id)), "status"),
+            "fsync_ms": fsync.get(member.node),
+            "stall_ms_max": member.stall_ms_max,
+            "data": paths.get(member.directory_id),
+            "error": member.error,
+            "failure": member.failure,
+            "niceness": member.niceness,
+        }
+        found.members.append(row)
+        found.troubles.extend(member_troubles(row))
+    found.troubles.extend({member.keeper_failure for member in members if member.keeper_failure})
+    if (risk := low_priority(members)) is not None:
+        found.risks.append(risk)
+    if not any(member.role == "leader" and member.state == "running" for member in members):
+        found.troubles.append("no member leads: writes and linearizable reads wait until a majority runs")
+
+
+def member_troubles(row: dict[str, Any]) -> list[str]:
+    troubles = []
+    if row["state"] == "unreachable":
+        where = f" on node {row['node']}" if row["node"] else ""
+        return [f"member {row['member']}: its peer{where} is unreachable: {row['error']}"]
+    if row["state"] != "running":
+        troubles.append(f"it is {row['state']}" + (f": {row['error']}" if row["error"] else ""))
+    elif row["failure"]:
+        troubles.append(row["failure"])
+    elif row["data"] is None:
+        troubles.append("its data directory was found on no node: was it deleted or moved under it?")
+    for part in ("peer", "server"):
+        if row[f"{part}_ms"] is None:
+            troubles.append(f"its {part} does not answer calls")
+    return [f"member {row['member']}: {sentence}" for sentence in troubles]
+
+
+def _round_trip_ms(name: str, method: str) -> float | None:
+    """Median of a few calls, after a first one that makes the connection; None without an answer."""
+    try:
+        if (actor := find_actor(name)) is None:
+            return None
+        times = [_ms(lambda: get(getattr(actor, method).remote(), CALL_TIMEOUT_S)) for _ in range(1 + CALL_COUNT)]
+    except RayError:
+        return None
+    return round(statistics.median(times[1:]), 2)
+
+
+# -- security --------------------------------------------------------------------------------------------------------
+
+
+def security_rows(environment: Mapping[str, str], home: Path) -> list[dict[str, Any]]:
+    """How this process would talk to Ray. Secrets are never shown, only where they would come from."""
+    source = token_source(environment, home)
+    tls = environment.get("RAY_USE_TLS", "0") not in ("", "0")
+    unset = f"not set: {'a' if sends_token(environment) else 'no'} token is sent"
+    return [
+        {"what": "RAY_AUTH_MODE", "is": environment.get("RAY_AUTH_MODE") or unset},
+        {"what": "Ray token", "is": "none" if source is None else f"in {source}"},
+        {"what": "RAY_USE_TLS", "is": "on" if tls else "off: calls between nodes can be read on the network"},
+    ]
+
+
+def security_risks(environment: Mapping[str, str], home: Path) -> list[str]:
+    """Returns the security risks of this process's established connection to Ray, each as a sentence that says what to
+    do."""
+    if not sends_token(environment):
+        return [
+            "Ray took this process without a token: any process that reaches its ports can run code, and read and "
+            "write every store. Run `ray get-auth-token --generate` and start Ray with RAY_AUTH_MODE=token, or "
+            "restrict access to those ports"
+        ]
+    source = token_source(environment, home)
+    if isinstance(source, Path) and stat.S_IMODE(source.stat().st_mode) & (stat.S_IRWXG | stat.S_IRWXO):
+        return [f"others may read or write Ray's token: chmod 600 {source}"]
+    return []

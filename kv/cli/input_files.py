@@ -1,0 +1,444 @@
+"""Reads the input files of `raft-kv load`, and produces the lines of `raft-kv dump`.
+
+Never:  the store, files by name, terminals (load.py, backup.py), how a value is written (render.py).
+
+The format and the caller determine how a file is read; nothing is guessed. CSV has no signature, so its first lines are
+inspected before any is used. A header decides the columns and the delimiter. Without a header each line is a key and a
+value, separated by a comma. If another delimiter fits all these lines too, or the first line looks like a header, the
+caller has to choose. The same holds for blanks around a field, which some writers mean and others do not. What is
+loaded as it stands but may not be meant, such as quotes in text, is counted in `InputFile.warnings`.
+
+A dump's first line identifies it, and its last line shows that it is complete. docs/FORMATS.md describes the format,
+which depends on no other format and so carries data across a change of the others.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import re
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import PurePath
+from typing import BinaryIO, Final, NamedTuple, TypeAlias
+
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv.backup import QueueName, SavedStore
+from raft_actors.kv.cli.render import json_text, noted, read_json
+from raft_actors.kv.config import BATCH_BYTES_LARGEST
+from raft_actors.kv.errors import ValueUnreadable
+from raft_actors.kv.protocol.values import opened
+
+INPUT_FORMATS: Final = ("csv", "jsonl", "text")
+SUFFIXES: Final = {".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".txt": "text"}
+
+LINE_BYTES_MAX: Final = 8 * BATCH_BYTES_LARGEST
+"""Fits the longest line of the largest store: JSON needs up to 7 bytes per byte of a value (`false, `)."""
+DELIMITERS: Final = (",", ";", "\t", "|")
+"""Delimiters that are detected automatically in a CSV file with a header."""
+COLUMNS: Final = ("key", "value")
+USUAL_NAMES: Final = frozenset({"code", "id", "k", "key", "name", "v", "val", "value"})
+"""A first line made of two of these is ambiguous: probably a header, but possibly a key and its value."""
+FIRST_LINES: Final = 20
+FIRST_BYTES_MAX: Final = 1024 * 1024
+"""Limits of the lookahead at the start of a file, in lines and in bytes."""
+BLANK: Final = " \t\r\n"
+"""White space, spelled out because Python's `strip` and `split` also match no-break spaces and more."""
+BLANKS: Final = ("keep", "strip")
+"""What may be done with blanks and tabs around a CSV field that is not quoted."""
+TEXT_LINE: Final = re.compile(r"[ \t]*([^ \t]+)[ \t]+([^ \t].*)", re.DOTALL)
+QUOTES: Final = ('"', "'")
+SINGLE_QUOTED: Final = re.compile(r"\s*'.*'\s*")
+LONE_RETURN: Final = "a carriage return stands outside of quotes: save the file with line ends of \\n or \\r\\n"
+
+Pairs: TypeAlias = Iterator[tuple[str, object]]
+
+
+class BadLine(RaftActorsError, ValueError):
+    """A line that does not match its format. The message names the file and the line."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InputItem:
+    """A key and its value, or a queue item, with its location in the file."""
+
+    place: str
+    """File and line."""
+    key: str
+    """The key, or a `QueueName` for a queue item."""
+    value: object
+    size_bytes: int
+    """Bytes of the file that were read for this item."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FileLayout:
+    """The caller's description of a file. All but the first field are for CSV, and `values_are_json` for text, too."""
+
+    input_format: str | None
+    """None if unknown; then only a dump is accepted. A dump identifies itself and overrides this field."""
+    delimiter: str | None = None
+    """None: the header's delimiter, or a comma if there is no header."""
+    columns: tuple[str, str] | None = None
+    """Names of the columns of keys and values in the first line. None: `key` and `value`, if they are there."""
+    first_is_data: bool = False
+    blanks: str | None = None
+    """One of `BLANKS`. None: a key or value with such blanks is refused."""
+    values_are_json: bool = False
+
+
+def input_format_of(file_name: str) -> str | None:
+    """The format that the suffix names; None where it names none."""
+    return SUFFIXES.get(PurePath(file_name).suffix.lower())
+
+
+class FormatUnknown(RaftActorsError, ValueError):
+    """Neither the caller nor the file names the file's format."""
+
+
+class InputFile:
+    """The keys and values of one file, each read when it is asked for."""
+
+    def __init__(self, source: BinaryIO, layout: FileLayout, file_name: str) -> None:
+        """Inspects the first lines. Raises `FormatUnknown`, and `BadLine` if they are ambiguous."""
+        self._lines = _Lines(source)
+        self._file_name = file_name
+        input_format = "dump" if next(iter(self._lines.ahead()), "").startswith(f'{{"{MARK}"') else layout.input_format
+        if input_format is None:
+            raise FormatUnknown(f"{file_name} has no suffix that identifies its format: give --input-format")
+        self._is_csv = input_format == "csv"
+        self._values_are_json = layout.values_are_json and input_format in ("csv", "text")
+        with self._blaming(1):
+            understood, self._pairs = _READERS[input_format](self._lines, layout)
+        self.understood = understood
+        """A short description of how the first lines were interpreted."""
+        self.count = 0
+        """Key-value pairs read so far, including repeated keys."""
+        self.keys: set[str] = set()
+        """The distinct keys read so far: no more than a store has to hold in memory anyway."""
+        self.queued_count = 0
+        """Items of queues that were read so far."""
+
+    @property
+    def warnings(self) -> list[str]:
+        """One sentence for each kind of thing, read so far, that is loaded in a way that its writer may not expect."""
+        return [
+            f"{self._file_name}:{first}{f' and {count - 1:,} more' if count > 1 else ''}: {warning}"
+            for warning, (first, count) in self._lines.warnings.items()
+        ]
+
+    def __iter__(self) -> Iterator[InputItem]:
+        """Yields the items; the file can be iterated only once. Raises `BadLine` at the first bad line."""
+        lines, before_bytes = self._lines, 0
+        while True:
+            # A quoted field may span lines, so an error names the record's first line.
+            with self._blaming(lines.number + 1 if self._is_csv else None):
+                found = next(self._pairs, None)
+                if found is None:
+                    return
+                key, value = found
+                if self._values_are_json:
+                    value = read_json(str(value))
+            if isinstance(key, QueueName):
+                self.queued_count += 1
+            else:
+                self.count += 1
+                self.keys.add(key)
+            size_bytes, before_bytes = lines.read_bytes - before_bytes, lines.read_bytes
+            yield InputItem(place=f"{self._file_name}:{lines.number}", key=key, value=value, size_bytes=size_bytes)
+
+    @contextmanager
+    def _blaming(self, line: int | None) -> Iterator[None]:
+        try:
+            yield
+        except (ValueError, csv.Error, RecursionError) as failure:
+            number = line or self._lines.number
+            raise BadLine(
+                f"{self._file_name}:{number}: {_why(failure)}", file=self._file_name, line=number
+            ) from failure
+
+
+def _why(failure: Exception) -> str:
+    match failure:
+        case UnicodeDecodeError():
+            return "the line is not UTF-8: save the file as UTF-8, or convert it with iconv"
+        case json.JSONDecodeError():
+            return f"not JSON: {failure.msg} at column {failure.colno}"
+        case RecursionError():
+            return "JSON nested too deeply"
+        case csv.Error() if "new-line character" in str(failure):
+            return LONE_RETURN
+        case _:
+            return str(failure)
+
+
+class _Lines:
+    """The text lines of a binary file, numbered from 1. Raises ValueError for a line that is too long or not valid
+    UTF-8."""
+
+    def __init__(self, source: BinaryIO) -> None:
+        self._source = source
+        self._ahead: deque[bytes] = deque()
+        self.number = 0
+        self.read_bytes = 0
+        self.warnings: dict[str, tuple[int, int]] = {}
+        """The first line and the number of lines, by warning."""
+
+    def warn(self, warning: str) -> None:
+        """Counts a warning about the current line."""
+        first, count = self.warnings.get(warning, (self.number, 0))
+        self.warnings[warning] = first, count + 1
+
+    def __iter__(self) -> Iterator[str]:
+        return self
+
+    def __next__(self) -> str:
+        data = self._ahead.popleft() if self._ahead else self._read()
+        if not data:
+            raise StopIteration
+        self.number += 1
+        self.read_bytes += len(data)
+        if len(data) > LINE_BYTES_MAX:
+            raise ValueError(f"the line has more than {LINE_BYTES_MAX} bytes")
+        text = data.decode("utf-8-sig" if self.number == 1 else "utf-8")
+        if "\0" in text:
+            raise ValueError("the line holds a NUL character, as UTF-16 does: save the file as UTF-8")
+        if text.startswith("\ufeff"):
+            self.warn("a byte order mark inside the file, as where two files were joined, is loaded as data")
+        return text
+
+    def ahead(self) -> list[str]:
+        """Returns the first lines without consuming them. A bad line raises only when it is consumed."""
+        while (
+            len(self._ahead) < FIRST_LINES and sum(map(len, self._ahead)) < FIRST_BYTES_MAX and (data := self._read())
+        ):
+            self._ahead.append(data)
+        return [data.decode("utf-8-sig", errors="replace") for data in self._ahead]
+
+    def _read(self) -> bytes:
+        return self._source.readline(LINE_BYTES_MAX + 1)
+
+
+# -- CSV -------------------------------------------------------------------------------------------------------------
+
+
+def _read_csv(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
+    csv.field_size_limit(LINE_BYTES_MAX)  # the module's own, 128 KiB, is below what a store takes
+    first = [line for line in lines.ahead() if line.strip("\r\n")]
+    delimiter, names = _header(first[0], layout) if first and not layout.first_is_data else (layout.delimiter, None)
+    if names is None and delimiter is None:
+        delimiter = ","
+        _require_sure(first, delimiter)
+    assert delimiter is not None
+    records = _records(lines, delimiter, layout.blanks)
+    said = f"CSV, separated by {_shown(delimiter)}"
+    if names is None:
+        return f"{said}; the first line is data", _csv_pairs(lines, records, None, (0, 1), layout.blanks)
+    key, value = layout.columns or COLUMNS
+    if others := [name for name in names if name not in (key, value)]:
+        said += f", without the column{'s' if len(others) > 1 else ''} {', '.join(map(repr, others))}"
+    header = next(records)
+    if len(header) != len(names):  # `_fields` skips blanks before a quote, and the reader of the records does not
+        raise ValueError("a quoted name has a blank before it: pass --blanks strip")
+    pairs = _csv_pairs(lines, records, header, (names.index(key), names.index(value)), layout.blanks)
+    return f"{said}; the first line names the columns", pairs
+
+
+class _Field(NamedTuple):
+    """One field of a CSV record."""
+
+    text: str
+    is_quoted: bool
+
+
+def _records(lines: _Lines, delimiter: str, blanks: str | None) -> Iterator[list[_Field]]:
+    """Yields the records that are not empty. Python's reader does not report quotes, so this finds them in the text."""
+    consumed: list[str] = []
+
+    def remembered() -> Iterator[str]:
+        for line in lines:
+            consumed.append(line)
+            yield line
+
+    for texts in csv.reader(remembered(), delimiter=delimiter, strict=True, skipinitialspace=blanks == "strip"):
+        raw, at, fields = "".join(consumed), 0, []
+        consumed.clear()
+        for text in texts:
+            while blanks == "strip" and raw.startswith(" ", at):
+                at += 1
+            is_quoted = raw.startswith('"', at)
+            at += len(text) + (text.count('"') + 2 if is_quoted else 0) + len(delimiter)
+            fields.append(_Field(text, is_quoted))
+        if fields:
+            yield fields
+
+
+def _header(line: str, layout: FileLayout) -> tuple[str | None, list[str] | None]:
+    """Returns the delimiter and the names of the columns, if this first line names them.
+
+    Raises ValueError if the line lacks the requested columns, or looks like a header with other names.
+    """
+    for delimiter in [layout.delimiter] if layout.delimiter else DELIMITERS:
+        names = _fields([line], delimiter)[0]
+        if layout.columns is None:
+            names = [name.strip(BLANK).lower() for name in names]
+        if all(names.count(name) == 1 for name in layout.columns or COLUMNS):
+            return delimiter, names
+        if layout.columns is None and len(names) == 2 and USUAL_NAMES.issuperset(names):
+            raise ValueError(
+                f"cannot tell whether the first line is a header or data: pass --columns {' '.join(names)}, or "
+                "--no-header"
+            )
+    if layout.columns:
+        raise ValueError("the first line does not name the --columns, once each")
+    return layout.delimiter, None
+
+
+def _require_sure(first: Sequence[str], delimiter: str) -> None:
+    """Raises ValueError if another delimiter, too, makes a key and a value of each of these lines."""
+    for other in DELIMITERS:
+        if first and other != delimiter and all(len(fields) == 2 for fields in _fields(first, other)):
+            raise ValueError(
+                f"the first lines are a key and a value each when {_shown(other)} separates them: say "
+                f"--delimiter {_shown(other)}, or --delimiter {_shown(delimiter)} if that is not meant"
+            )
+
+
+def _fields(lines: Sequence[str], delimiter: str) -> list[list[str]]:
+    """Splits lines by a delimiter that may be the wrong one. Returns one empty record if they do not parse."""
+    try:
+        return list(csv.reader(lines, delimiter=delimiter, skipinitialspace=True))
+    except csv.Error:
+        return [[]]
+
+
+def _shown(delimiter: str) -> str:
+    return "tab" if delimiter == "\t" else f"'{delimiter}'"
+
+
+def _csv_pairs(
+    lines: _Lines,
+    records: Iterable[list[_Field]],
+    header: list[_Field] | None,
+    columns: tuple[int, int],
+    blanks: str | None,
+) -> Pairs:
+    """Yields each record's key and value; `columns` are their indexes."""
+    count = len(COLUMNS if header is None else header)
+    for fields in records:
+        if len(fields) != count:
+            raise ValueError(f"expected {count} fields, as each line has, and found {len(fields)}")
+        if fields == header:
+            lines.warn("a repeated header is loaded as a key and its value")
+        key, value = (fields[column] for column in columns)
+        if any(not each.is_quoted and SINGLE_QUOTED.fullmatch(each.text) for each in (key, value)):
+            lines.warn("single quotes are loaded as data: CSV quotes with double ones")
+        yield _text_of(key, blanks), _text_of(value, blanks)
+
+
+def _text_of(field: _Field, blanks: str | None) -> str:
+    """Returns a key or value. Raises ValueError if it has blanks around it and the caller has not chosen."""
+    stripped = field.text.strip(BLANK)
+    if field.is_quoted or blanks == "keep" or stripped == field.text:
+        return field.text
+    if blanks is None:
+        raise ValueError(
+            "a key or value has blanks around it: pass --blanks strip, or --blanks keep to load them, and any quotes "
+            "after them, as data"
+        )
+    if stripped.startswith('"'):
+        raise ValueError("a tab stands before a quoted field: remove it")
+    return stripped
+
+
+# -- JSON lines, dumps, text -----------------------------------------------------------------------------------------
+
+
+def _read_jsonl(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
+    return "JSON lines", (_json_pair(read_json(line), lines) for line in lines if line.strip(BLANK))
+
+
+def _json_pair(found: object, lines: _Lines) -> tuple[str, object]:
+    if type(found) is dict:
+        for what, kind in (("key", str), ("queue", QueueName)):
+            if {what, "value"} <= found.keys() <= {what, "version", "value"} and type(found[what]) is str:
+                if "version" in found:
+                    lines.warn("the version is not loaded: the store assigns a new one")
+                return kind(found[what]), found["value"]
+    raise ValueError('expected {"key": "...", "value": ...} and nothing else')
+
+
+def _read_dump(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
+    header = read_json(next(lines))
+    if header[MARK] != VERSION:
+        raise ValueError(f"a dump of format {header[MARK]!r}, and this version knows {VERSION}: upgrade raft-actors")
+    return f"a dump of store {header.get('store')!r}", _dump_pairs(lines)
+
+
+def _dump_pairs(lines: _Lines) -> Pairs:
+    for line in lines:
+        found = read_json(line, pickles=True)
+        if found == END:
+            if any(behind.strip(BLANK) for behind in lines):
+                raise ValueError("there is more data after the end of the dump: load one file at a time")
+            return
+        yield _json_pair(found, lines)
+    raise ValueError("the dump is cut off: its last line is missing")
+
+
+def _text_pairs(lines: _Lines, layout: FileLayout) -> Pairs:
+    for line in lines:
+        if line.strip(BLANK):
+            found = TEXT_LINE.fullmatch(line.removesuffix("\n").removesuffix("\r"))
+            if found is None:
+                raise ValueError("expected a key, white space and a value")
+            key, value = found.groups()
+            if "\r" in found[0]:
+                raise ValueError(LONE_RETURN)
+            if key.startswith("#"):
+                lines.warn("text has no comments: a word that begins with # is loaded as a key")
+            if key.startswith(QUOTES):
+                lines.warn("a key keeps its quote, and ends at the first blank: use CSV for keys with blanks")
+            if value.startswith(QUOTES) and not layout.values_are_json:
+                lines.warn("a value keeps its quotes: --json reads a value in double quotes as a string")
+            if value != value.rstrip(BLANK) and not layout.values_are_json:
+                lines.warn("a value keeps the blanks at its end")
+            yield key, value
+
+
+_READERS: Final[dict[str, Callable[[_Lines, FileLayout], tuple[str, Pairs]]]] = {
+    "csv": _read_csv,
+    "dump": _read_dump,
+    "jsonl": _read_jsonl,
+    "text": lambda lines, layout: ("text, a key and its value on each line", _text_pairs(lines, layout)),
+}
+
+
+# -- dumps ------------------------------------------------------------------------------------------------------------
+
+MARK: Final = "raft-kv dump"
+VERSION: Final = 1
+END: Final = {MARK: "end"}
+
+
+def dump_lines(store: SavedStore) -> Iterator[str]:
+    """Yields the dump's lines, with newlines. Raises `BackupRefused`, and `ValueUnreadable`, which names the key."""
+    limits = store.limits
+    header = {
+        MARK: VERSION,
+        "store": store.name,
+        "index": store.index,
+        "newest_version": store.write_count,
+        "limits": {name: getattr(limits, name) for name in ("key_bytes_max", "value_bytes_max", "batch_bytes_max")},
+    }
+    yield f"{json_text(header)}\n"
+    for key, found in store.items():
+        try:
+            value = opened(found.value)
+        except ValueUnreadable as broken:
+            raise ValueUnreadable(f"key {key!r}: {broken}, or delete the key") from broken
+        what = "queue" if isinstance(key, QueueName) else "key"
+        yield f"{json_text({what: key, 'version': found.version, 'value': noted(value)})}\n"
+    yield f"{json_text(END)}\n"

@@ -1,0 +1,319 @@
+"""`raft-kv load`: loads a file into the store.
+
+Never:  what a file looks like (input_files.py).
+
+Puts are idempotent, so a load that stopped can be repeated once the cause is fixed. Queue items are not: they come last
+in a dump, and a repeated load duplicates those that were already enqueued.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from itertools import islice
+from typing import BinaryIO, Final
+
+import click
+
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv.backup import QueueName
+from raft_actors.kv.cli.input_files import (
+    BLANKS,
+    INPUT_FORMATS,
+    BadLine,
+    FileLayout,
+    FormatUnknown,
+    InputFile,
+    InputItem,
+    input_format_of,
+)
+from raft_actors.kv.cli.options import Common, command_options, say, stdin
+from raft_actors.kv.cli.render import CELL_CHARACTERS_MAX, noted, pages_text, row_text
+from raft_actors.kv.client import Client
+from raft_actors.kv.errors import KVError, StoreRefusal
+
+# -- batches of puts --------------------------------------------------------------------------------------------------
+
+
+BATCH_COUNT_MAX: Final = 500
+BATCH_BYTES_MAX: Final = 1024 * 1024
+"""Maximum keys and bytes in one put_many. Larger batches gain nothing, and delay other writers."""
+OPEN_MAX: Final = 4
+"""Maximum batches in flight: the next batches travel while the first is being written."""
+
+
+class LoadStopped(RaftActorsError):
+    """Not everything was loaded; says why, and how much was. `written`, `unknown` and `not_written` are counts."""
+
+
+class _Pipeline:
+    """The batch being filled, the batches in flight (oldest first), and the outcomes of the finished batches."""
+
+    def __init__(self, store: Client, timeout_s: float | None, written: Callable[[int], None]) -> None:
+        self._store = store
+        self._timeout_s = timeout_s
+        self._tell_written = written
+        self._batch: dict[str, InputItem] = {}
+        self._batch_bytes = 0
+        self._open: deque[tuple[dict[str, InputItem], Future[dict[str, int]]]] = deque()
+        self._queued: list[InputItem] = []
+        """Queue items not yet sent, all for the same queue."""
+        self.counts = {"written": 0, "unknown": 0, "not_written": 0}
+        self.failure: str | None = None
+        """The first failure, with its file and line."""
+
+    def put(self, item: InputItem) -> None:
+        """Adds an item. A key is never in two batches in flight, so that its last line wins."""
+        if isinstance(item.key, QueueName):
+            size_bytes = sum(before.size_bytes for before in self._queued) + item.size_bytes
+            is_other = bool(self._queued) and self._queued[0].key != item.key
+            if is_other or len(self._queued) >= BATCH_COUNT_MAX or size_bytes > BATCH_BYTES_MAX:
+                self.finish()
+            self._queued.append(item)
+            return
+        full = len(self._batch) >= BATCH_COUNT_MAX or self._batch_bytes + item.size_bytes > BATCH_BYTES_MAX
+        if full or item.key in self._batch:
+            self._send()
+        while any(item.key in batch for batch, _ in self._open):
+            self._finish_oldest()
+        self._batch[item.key] = item
+        self._batch_bytes += item.size_bytes
+
+    def finish(self) -> None:
+        """Sends the rest and waits for each batch to end or time out. Keys go first: a queue item may need them."""
+        self._send()
+        while self._open:
+            self._finish_oldest()
+        self._enqueue()
+
+    def give_up(self) -> None:
+        """Counts the batches in flight as unknown, without waiting for them."""
+        self.counts["unknown"] += sum(len(batch) for batch, _ in self._open)
+
+    def _send(self) -> None:
+        while len(self._open) >= OPEN_MAX:
+            self._finish_oldest()
+        batch, self._batch, self._batch_bytes = self._batch, {}, 0
+        if not batch or self.failure is not None:
+            return
+        values = {key: item.value for key, item in batch.items()}
+        try:
+            future = self._store.submit_put_many(values, timeout_s=self._timeout_s)
+        except KVError:
+            self._one_by_one(batch)
+            return
+        self._open.append((batch, future))
+
+    def _enqueue(self) -> None:
+        """Sends the pending queue items and waits for the answer, so that items keep their order."""
+        items, self._queued = self._queued, []
+        if not items or self.failure is not None:
+            return
+        try:
+            self._store.queue(str(items[0].key)).put_nowait_batch([item.value for item in items])
+        except KVError as failure:
+            self._failed(items, failure)
+        except KeyboardInterrupt:
+            self.counts["unknown"] += len(items)
+            raise
+        else:
+            self._written(items)
+
+    def _finish_oldest(self) -> None:
+        batch, future = self._open[0]
+        failure = future.exception()
+        self._open.popleft()  # only now: Ctrl-C during the wait must find the batch in flight
+        items = list(batch.values())
+        match failure:
+            case None:
+                self._written(items)
+            case StoreRefusal():
+                self._one_by_one(batch)
+            case KVError():
+                self._failed(items, failure)
+            case _:
+                raise failure
+
+    def _one_by_one(self, batch: Mapping[str, InputItem]) -> None:
+        """Retries a refused batch item by item, to find the line that caused the refusal."""
+        for item in batch.values():
+            if self.failure is not None:
+                return
+            try:
+                self._store.put(item.key, item.value, timeout_s=self._timeout_s)
+            except KVError as refusal:
+                self._failed([item], refusal)
+            except KeyboardInterrupt:
+                self.counts["unknown"] += 1
+                raise
+            else:
+                self._written([item])
+
+    def _written(self, items: Sequence[InputItem]) -> None:
+        self.counts["written"] += len(items)
+        self._tell_written(sum(item.size_bytes for item in items))
+
+    def _failed(self, items: Sequence[InputItem], failure: KVError) -> None:
+        self.counts["unknown" if failure.outcome == "unknown" else "not_written"] += len(items)
+        self.failure = self.failure or f"{items[0].place}: {failure}"
+
+
+def put_all(
+    store: Client, items: Iterable[InputItem], *, timeout_s: float | None = None, written: Callable[[int], None]
+) -> int:
+    """Puts all items in pipelined batches, keeping their order per key. Returns the number written.
+
+    Calls `written` with the number of newly acknowledged bytes of the file. Raises `LoadStopped` at the first bad line
+    or failed put, after the batches in flight have ended, and immediately on Ctrl-C.
+    """
+    pipeline = _Pipeline(store, timeout_s, written)
+    bad: BadLine | None = None
+    try:
+        try:
+            for item in items:
+                pipeline.put(item)
+                if pipeline.failure is not None:
+                    break
+        except BadLine as found:
+            bad = found
+        pipeline.finish()
+    except KeyboardInterrupt:
+        pipeline.give_up()
+        raise _stopped("interrupted", pipeline) from None
+    if bad is not None or pipeline.failure is not None:
+        raise _stopped("; ".join(filter(None, (str(bad or ""), pipeline.failure))), pipeline) from bad
+    return pipeline.counts["written"]
+
+
+def _stopped(why: str, pipeline: _Pipeline) -> LoadStopped:
+    counts = ", ".join(f"{what.replace('_', ' ')}: {count:,}" for what, count in pipeline.counts.items())
+    return LoadStopped(f"{why} ({counts}); fix the cause and load the file again", **pipeline.counts)
+
+
+# -- the command ------------------------------------------------------------------------------------------------------
+
+
+LOAD_TIMEOUT_S: Final = 30.0
+SHOWN_MAX: Final = 10
+"""Keys that `--dry-run` shows."""
+
+
+def _delimiter(_: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
+    character = "\t" if value in ("tab", r"\t") else value
+    if character is not None and (len(character) != 1 or character in '"\r\n'):
+        raise click.BadParameter("one character, but no quote and no line end", param=parameter)
+    return character
+
+
+@click.command()
+@command_options
+@click.argument("file", type=click.Path(allow_dash=True, dir_okay=False))
+@click.option("--input-format", type=click.Choice(INPUT_FORMATS), help="[default: by FILE's suffix]")
+@click.option(
+    "--delimiter",
+    callback=_delimiter,
+    metavar="CHARACTER",
+    help="The character between CSV fields, or `tab`. [default: a comma]",
+)
+@click.option(
+    "--columns",
+    nargs=2,
+    metavar="KEY VALUE",
+    help="Names of the key and value columns in the CSV header. [default: key value]",
+)
+@click.option("--no-header", is_flag=True, help="The first line of CSV is data, whatever it says.")
+@click.option(
+    "--blanks",
+    type=click.Choice(BLANKS),
+    help="What to do with blanks around a CSV key or value that is not quoted. [default: refuse the line]",
+)
+@click.option("--json", "is_json", is_flag=True, help="Values in CSV and text are JSON, not strings.")
+@click.option("--dry-run", is_flag=True, help="Read all of FILE, show how it is understood, and write nothing.")
+def load(
+    common: Common,
+    file: str,
+    input_format: str | None,
+    delimiter: str | None,
+    columns: tuple[str, str] | None,
+    no_header: bool,
+    blanks: str | None,
+    is_json: bool,
+    dry_run: bool,
+) -> None:
+    """Put all keys and values of FILE; `-` is stdin.
+
+    Of a key that comes twice the last value counts.
+
+    A dump (`raft-kv dump`) is known by its first line, and may have items of queues, too. csv: a first line that names
+    the columns key and value, in any order and among others, or a key and a value on each line. jsonl: {"key": ...,
+    "value": ...} on each line. text: a key, blanks or tabs, the value.
+    """
+    if columns and no_header:
+        raise click.UsageError("columns are named by a header: leave out --columns or --no-header")
+    chosen = input_format or input_format_of(file)
+    if (delimiter or columns or no_header or blanks) and chosen != "csv":
+        raise click.UsageError("--delimiter, --columns, --no-header and --blanks are for CSV: give --input-format csv")
+    layout = FileLayout(
+        input_format=chosen,
+        delimiter=delimiter,
+        columns=columns,
+        first_is_data=no_header,
+        blanks=blanks,
+        values_are_json=is_json,
+    )
+    name = "stdin" if file == "-" else file
+    with _opened(file) as source, ExitStack() as stack:
+        try:
+            reading = InputFile(source, layout, name)
+        except FormatUnknown as refusal:
+            raise click.UsageError(str(refusal)) from refusal
+        say(f"{name}: {reading.understood}")
+        stack.callback(_warn, reading)  # also after a failure: the lines before it are in the store
+        if dry_run:
+            items = iter(reading)
+            shown = [{"key": item.key, "value": noted(item.value)} for item in islice(items, SHOWN_MAX)]
+            deque(items, maxlen=0)  # read to the end, to find bad lines
+            text = "".join(pages_text([shown], common.format, ("key", "value"), CELL_CHARACTERS_MAX))
+        else:
+            with common.store() as store, _progress(source, name) as advance:
+                put_all(store, reading, timeout_s=common.timeout or LOAD_TIMEOUT_S, written=advance)
+            text = row_text({"file": file, "written": len(reading.keys)}, common.format) + "\n"
+    if dry_run and reading.count + reading.queued_count > SHOWN_MAX:
+        say(f"the first {SHOWN_MAX} are shown")
+    if reading.queued_count:
+        say(f"items of queues: {reading.queued_count}")
+    if reading.count > len(reading.keys):
+        say(f"values: {reading.count}, keys: {len(reading.keys)}; of each key the last value counts")
+    if dry_run:
+        say(f"keys: {len(reading.keys)}; nothing was written")
+    click.echo(text, nl=False)
+
+
+def _warn(reading: InputFile) -> None:
+    for warning in reading.warnings:
+        say(warning)
+
+
+def _opened(file: str) -> AbstractContextManager[BinaryIO]:
+    try:
+        return nullcontext(stdin()) if file == "-" else open(file, "rb")
+    except OSError as failure:
+        raise click.FileError(file, failure.strerror) from failure
+
+
+@contextmanager
+def _progress(source: BinaryIO, name: str) -> Iterator[Callable[[int], None]]:
+    """Shows a progress bar over the file's bytes, unless the size is unknown, as for a pipe."""
+    try:
+        size_bytes = os.fstat(source.fileno()).st_size
+    except OSError:  # the stream has no file descriptor
+        size_bytes = 0
+    if not size_bytes:
+        yield lambda _: None
+        return
+    with click.progressbar(range(size_bytes), label=f"loading {name}", file=sys.stderr) as bar:
+        yield bar.update

@@ -1,0 +1,260 @@
+"""Renders data as tables for people and as JSON or YAML for programs, and parses stored values from JSON.
+
+Never:  printing, where data comes from, the store's own bytes (kv/protocol/values.py): the JSON form outlives them.
+
+Stored values round-trip exactly. JSON covers None, bool, int, finite floats, str, list and dict. Any other value
+becomes an object with a single name that begins with `kv:`. docs/FORMATS.md has the table; the meaning of a name never
+changes.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+import re
+import struct
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain
+from typing import Any, Final
+
+import yaml  # type: ignore[import-untyped]
+
+from raft_actors.kv.protocol.encoded import Encoded, ValueKind
+
+# -- stored values as JSON --------------------------------------------------------------------------------------------
+
+PREFIX: Final = "kv:"
+BYTES: Final = "kv:bytes"
+"""Tags bytes, written as Base64."""
+TUPLE: Final = "kv:tuple"
+"""Tags a tuple, written as a list."""
+FLOAT: Final = "kv:float"
+"""`inf`, `-inf`, `nan`, or the 8 bytes of another NaN in hexadecimal digits."""
+DICT: Final = "kv:dict"
+"""Tags a dict that would itself look like a tagged value, written as a list of pairs."""
+PICKLE: Final = "kv:pickle"
+"""Base64 of a pickle, which is not opened."""
+REPR: Final = "kv:repr"
+"""Tags the `repr` of an unpickled object. It is for people only, and cannot be read back."""
+
+_FLOAT_NAMES: Final = {struct.pack(">d", float(name)): name for name in ("inf", "-inf", "nan")}
+_FLOATS: Final = {name: data for data, name in _FLOAT_NAMES.items()}
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False)
+_NONZERO: Final = re.compile(r"[-0.]*[1-9]")
+"""Matches a JSON number that has a digit other than 0 before its exponent."""
+_NOT_ASCII_TEXT: Final = re.compile(r"[^ -~\n]")
+
+
+def noted(value: Any) -> Any:
+    """Converts a stored value to JSON and YAML types. Only an unpickled object may become a description (`REPR`)."""
+    kind = type(value)
+    if value is None or kind in (str, int, bool):
+        return value
+    if kind is float:
+        if math.isfinite(value):
+            return value
+        data = struct.pack(">d", value)
+        return {FLOAT: _FLOAT_NAMES.get(data, data.hex())}
+    if kind is list:
+        return [noted(element) for element in value]
+    if kind is tuple:
+        return {TUPLE: [noted(element) for element in value]}
+    if kind is dict and all(type(name) is str for name in value):
+        pairs = {name: noted(element) for name, element in value.items()}
+        return {DICT: [list(pair) for pair in pairs.items()]} if _is_marked(list(pairs)) else pairs
+    if kind is bytes:
+        return {BYTES: _base64(value)}
+    if kind is Encoded and value.kind is ValueKind.OPAQUE:
+        return {PICKLE: _base64(value.data[1:])}
+    return {REPR: repr(value)}
+
+
+def json_text(document: Any, indent: int | None = None) -> str:
+    """Returns JSON with all unprintable characters escaped, except the newlines of the layout."""
+    text = (_ENCODER if indent is None else json.JSONEncoder(ensure_ascii=False, indent=indent)).encode(document)
+    return text if text.isprintable() else _NOT_ASCII_TEXT.sub(_escaped, text)
+
+
+def read_json(text: str, *, pickles: bool = False) -> Any:
+    """Parses a stored value from JSON. A pickle is accepted only with `pickles`, and becomes an unopened `Encoded`.
+
+    Raises ValueError for invalid JSON, for a notation that `noted` does not produce, and for a duplicate name in an
+    object. Raises RecursionError if the nesting is too deep.
+    """
+    return (_WITH_PICKLES if pickles else _WITHOUT_PICKLES).decode(text)
+
+
+def _is_marked(names: Sequence[str]) -> bool:
+    return len(names) == 1 and names[0].startswith(PREFIX)
+
+
+def _base64(data: bytes) -> str:
+    return base64.b64encode(data).decode("ascii")
+
+
+def _escaped(character: re.Match[str]) -> str:
+    return character[0] if character[0].isprintable() else json.dumps(character[0])[1:-1]
+
+
+# -- the way back ----------------------------------------------------------------------------------------------------
+
+
+def _dict(pairs: Sequence[Any]) -> dict[str, Any]:
+    found: dict[str, Any] = dict(pairs)
+    if len(found) < len(pairs):
+        raise ValueError("a name appears twice in one JSON object: remove one of them")
+    return found
+
+
+def _of_pairs(body: list[Any]) -> dict[str, Any]:
+    if not all(type(pair) is list and len(pair) == 2 and type(pair[0]) is str for pair in body):
+        raise ValueError("no pairs")
+    return _dict(body)
+
+
+def _of_base64(body: str) -> bytes:
+    return base64.b64decode(body, validate=True)
+
+
+def _float(body: str) -> float:
+    value: float = struct.unpack(">d", _FLOATS.get(body) or bytes.fromhex(body))[0]
+    return value
+
+
+_READERS: Final[Mapping[str, tuple[type, Callable[[Any], Any]]]] = {
+    BYTES: (str, _of_base64),
+    TUPLE: (list, tuple),
+    FLOAT: (str, _float),
+    DICT: (list, _of_pairs),
+    PICKLE: (str, lambda body: Encoded(bytes((ValueKind.OPAQUE,)) + _of_base64(body))),
+}
+"""Maps each tag to the type that its body must have and the function that parses the body."""
+_NOT_HERE: Final = {
+    PICKLE: "a pickle is taken from a whole `raft-kv dump` only, as it runs its writer's code when it is opened",
+    REPR: "this describes what a pickle held, and is not a value: `raft-kv dump` keeps the pickle",
+}
+
+
+def _object(pairs: list[tuple[str, Any]], *, refused: frozenset[str]) -> Any:
+    if not _is_marked([name for name, _ in pairs]):
+        return _dict(pairs)
+    [(mark, body)] = pairs
+    if mark in refused:
+        raise ValueError(_NOT_HERE[mark])
+    kind, read = _READERS.get(mark, (None, None))
+    try:
+        if read is not None and type(body) is kind:
+            return read(body)
+    except (ValueError, struct.error):
+        pass
+    raise ValueError(f"the content of {mark!r} is not a value that this version of raft-actors knows")
+
+
+def _finite(text: str) -> float:
+    value = float(text)
+    if math.isinf(value) or (value == 0 and _NONZERO.match(text)):
+        raise ValueError("a number is beyond what a float holds")
+    return value
+
+
+def _decoder(refused: frozenset[str]) -> json.JSONDecoder:
+    return json.JSONDecoder(object_pairs_hook=partial(_object, refused=refused), parse_float=_finite)
+
+
+_WITHOUT_PICKLES: Final = _decoder(frozenset({PICKLE, REPR}))
+_WITH_PICKLES: Final = _decoder(frozenset({REPR}))
+
+
+# -- tables and documents ---------------------------------------------------------------------------------------------
+
+FORMATS: Final = ("table", "json", "yaml")
+CELL_CHARACTERS_MAX: Final = 80
+"""Characters of a stored value in a table; JSON and YAML have all of it."""
+
+
+def plain(value: Any) -> Any:
+    """Converts our own data to JSON and YAML types: a tuple to a list, NaN to "nan", an unknown type to its repr."""
+    match value:
+        case None | bool():
+            return value
+        case float():
+            return float(value) if math.isfinite(value) else repr(float(value))
+        case int() | str():  # subclasses too: numpy's, for example
+            return int(value) if isinstance(value, int) else str(value)
+        case list() | tuple():
+            return [plain(element) for element in value]
+        case dict():
+            return {str(key): plain(element) for key, element in value.items()}
+        case _:
+            return repr(value)
+
+
+def document_text(document: Any, output: str) -> str:
+    if output == "yaml":
+        text: str = yaml.safe_dump(plain(document), sort_keys=False, allow_unicode=True)
+        return text.removesuffix("\n").removesuffix("\n...")
+    return json_text(plain(document), indent=2)
+
+
+def value_text(value: Any, output: str) -> str | bytes:
+    """Renders one stored value. "table" leaves str and bytes unchanged, for writing to a file; the rest is JSON."""
+    if output != "table":
+        return document_text(noted(value), output)
+    return value if isinstance(value, str | bytes) else json_text(noted(value))
+
+
+def row_text(row: Mapping[str, Any], output: str) -> str:
+    """One row: a table with one line, or one document."""
+    return rows_text([row], output, list(row)) if output == "table" else document_text(row, output)
+
+
+def rows_text(rows: Sequence[Mapping[str, Any]], output: str, columns: Sequence[str]) -> str:
+    """Renders rows. A table shows only `columns`; the other formats show every field."""
+    return "".join(pages_text([rows], output, columns)).removesuffix("\n")
+
+
+def pages_text(
+    pages: Iterable[Sequence[Mapping[str, Any]]], output: str, columns: Sequence[str], characters_max: int | None = None
+) -> Iterator[str]:
+    """Like `rows_text`, for rows that arrive in pages. Yields the text in parts, newlines included.
+
+    Only one page has to be in memory. A table's columns may widen from page to page, and its cells are truncated to
+    `characters_max`.
+    """
+    if output != "table":
+        yield from _list_text(pages, output)
+        return
+    lines, widths = [list(columns)], [0] * len(columns)
+    for rows in chain(pages, [()]):  # an empty table still has its header
+        lines += [[cell(row.get(column), characters_max) for column in columns] for row in rows]
+        widths = [max(width, *map(len, texts), 0) for width, *texts in zip(widths, *lines, strict=True)]
+        padded = ("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
+        yield "".join(f"{line}\n" for line in padded)
+        lines = []
+
+
+def _list_text(pages: Iterable[Sequence[Mapping[str, Any]]], output: str) -> Iterator[str]:
+    """One list of all rows, as JSON or YAML."""
+    is_empty = True
+    for rows in filter(None, pages):
+        text = document_text([dict(row) for row in rows], output)
+        if output == "json":  # without its brackets, which stand around all pages
+            text = ("[" if is_empty else ",") + text[1:-2]
+        yield text if output == "json" else f"{text}\n"
+        is_empty = False
+    if is_empty:
+        yield "[]\n"
+    elif output == "json":
+        yield "\n]\n"
+
+
+def cell(value: Any, characters_max: int | None = None) -> str:
+    """Renders a table cell on one line. Escapes control characters, which the terminal would interpret."""
+    if value is None:
+        return "-"
+    text = value if isinstance(value, str) else json_text(plain(value))
+    if characters_max is not None and len(text) > characters_max:
+        text = text[: characters_max - 3] + "..."
+    return text if text.isprintable() else repr(text)[1:-1]

@@ -1,0 +1,200 @@
+"""`raft-kv top`: a store at work, as `htop` shows a machine.
+
+Never:  asking members (cluster/lifecycle.py), metrics for Prometheus (cluster/metrics.py).
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext, suppress
+from typing import IO, Any, Final, NamedTuple, Self
+
+import click
+
+from raft_actors.cluster.actors import MemberAnswers
+from raft_actors.cluster.group import status_of, with_the_missing
+from raft_actors.cluster.lifecycle import member_rows
+from raft_actors.config import MIB
+from raft_actors.core.types import MemberId
+from raft_actors.kv.cli.options import Common, command_options
+from raft_actors.kv.cli.render import cell, json_text
+from raft_actors.process import BOUNDS_S
+
+try:
+    from rich.console import Console, Group
+    from rich.live import Live
+    from rich.table import Table
+
+    HAS_RICH = True
+except ImportError:  # optional: without rich the output is plain lines
+    HAS_RICH = False
+
+QUANTILES: Final = {0.5: 1, 0.99: 100}
+"""The quantiles shown, each with the number of requests that it needs: with fewer, a p99 is a guess."""
+STATE_FROM: Final = 9
+"""Index in a headline at which the state machine's gauges begin."""
+WORDS: Final = ("node", "state", "role")
+"""Columns that may take several lines."""
+HEAD_EVERY: Final = 20
+"""Lines between two header lines, if stdout is not a terminal."""
+
+
+class Look(NamedTuple):
+    """What all members said at one moment."""
+
+    at_s: float
+    rows: list[MemberAnswers]
+
+    @classmethod
+    def at(cls, group: str) -> Self:
+        """Polls all members now. Raises `UnknownGroup`."""
+        return cls(time.monotonic(), with_absent_voters(member_rows(group)))
+
+
+def with_absent_voters(rows: Sequence[MemberAnswers]) -> list[MemberAnswers]:
+    """Adds a row for each voter without an actor, as `status` does: else two of three would be shown as all."""
+    present = {int(row.member_id): row for row in rows}
+    ids = (MemberId(status.id) for status in with_the_missing(list(map(status_of, rows)), {}))
+    return [present.get(member_id) or MemberAnswers(member_id=member_id, peer=None, server=None) for member_id in ids]
+
+
+def headline(before: Look, now: Look) -> dict[str, Any]:
+    """Returns the state of the whole store, and its rates and latencies between the two polls."""
+    running = [row.peer for row in now.rows if row.peer is not None and row.peer["state"] == "running"]
+    leaders = [peer for peer in running if peer.get("role") == "leader"]
+    leader = max(leaders, key=lambda peer: peer["term"], default=None)
+    shown: dict[str, Any] = {
+        "leader": None if leader is None else int(leader["member_id"]),
+        "term": max((peer.get("term", 0) for peer in running), default=None),
+        "running": f"{len(running)}/{len(now.rows)}",
+    }
+    for name, kind in (("writes", "submit"), ("reads", "query")):
+        counts, operations = _done(before, now, kind)
+        shown[f"{name}_per_s"] = round(operations / (now.at_s - before.at_s))
+        for share, count_min in QUANTILES.items():
+            found = quantile(counts, share) if sum(counts) >= count_min else None
+            shown[f"{name}_p{100 * share:g}_ms"] = None if found is None else round(1000 * found, 1)
+    gauges = [row.server["gauges"] for row in now.rows if row.server is not None]
+    for what in sorted(set().union(*gauges)):
+        shown[what] = max(each.get(what, 0) for each in gauges)
+    return shown
+
+
+def members(before: Look, now: Look) -> list[dict[str, Any]]:
+    """A row for each member. `behind`: committed entries that it has not applied."""
+    earlier = {row.member_id: row.peer for row in before.rows}
+    newest = max((row.peer.get("commit_index", 0) for row in now.rows if row.peer is not None), default=0)
+    return [_member(row, earlier.get(row.member_id), now.at_s - before.at_s, newest) for row in now.rows]
+
+
+def _member(row: MemberAnswers, before: Mapping[str, Any] | None, seconds: float, newest: int) -> dict[str, Any]:
+    peer: Mapping[str, Any] | None = row.peer
+    if peer is None:
+        return {"member": int(row.member_id), "node": row.last_node, "state": "does not answer"}
+    shown = {"member": int(row.member_id), "node": peer["node"], "state": peer["state"], "role": peer.get("role")}
+    if before is not None and before["pid"] == peer["pid"]:
+        shown["cpu_%"] = round(100 * (peer["cpu_s"] - before["cpu_s"]) / seconds)
+        syncs = peer.get("log_syncs", 0) - before.get("log_syncs", 0)
+        if syncs > 0:
+            shown["fsync_ms"] = round(1000 * (peer["log_sync_s"] - before["log_sync_s"]) / syncs, 1)
+    shown["memory_mib"] = round(peer["rss_bytes"] / MIB)
+    if "log_bytes" in peer:
+        shown["log_mib"] = round(peer["log_bytes"] / MIB, 1)
+        shown["behind"] = newest - peer["last_applied"]
+        shown["stall_ms"] = round(peer["stall_ms_max"])
+    return shown
+
+
+def _done(before: Look, now: Look, kind: str) -> tuple[list[int], int]:
+    """Returns the requests per bucket (`BOUNDS_S`) and the operations that all members answered between two polls."""
+    earlier = {row.member_id: row.server for row in before.rows}
+    counts, operations = [0] * (len(BOUNDS_S) + 1), 0
+    for row in now.rows:
+        then = earlier.get(row.member_id)
+        if row.server is None or then is None or then["pid"] != row.server["pid"]:
+            continue
+        new, old = row.server["requests"][kind], then["requests"][kind]
+        counts = [total + a - b for total, a, b in zip(counts, new["counts"], old["counts"], strict=True)]
+        operations += new["operations"] - old["operations"]
+    return counts, operations
+
+
+def quantile(counts: Sequence[int], share: float) -> float | None:
+    """Returns the latency quantile `share` in seconds, interpolated linearly within its bucket as Prometheus does.
+    Returns None if there were no requests."""
+    sought = share * sum(counts)
+    if not sought:
+        return None
+    below = 0
+    for lower, upper, count in zip((0.0, *BOUNDS_S), (*BOUNDS_S, BOUNDS_S[-1]), counts, strict=True):
+        if count and below + count >= sought:
+            return lower + (upper - lower) * (sought - below) / count
+        below += count
+    return BOUNDS_S[-1]
+
+
+@click.command()
+@command_options
+@click.option(
+    "--interval", default=2.0, show_default=True, type=click.FloatRange(0.2, 3600), help="Seconds between updates."
+)
+@click.option("--count", type=click.IntRange(1), help="How many times. [default: until Ctrl-C]")
+def top(common: Common, interval: float, count: int | None) -> None:
+    """Watch the store at work: members, rates, latencies, locks and queues.
+
+    Where stdout is no terminal there is a line each time, with `--format json` an object.
+    """
+    stdout = sys.stdout  # saved, because `connected` redirects stdout to keep Ray's output off it
+    live = live_screen(stdout) if common.format == "table" else None
+    with common.connected(), suppress(KeyboardInterrupt):
+        before = Look.at(common.name)
+        with live or nullcontext():
+            for number in itertools.count() if count is None else range(count):
+                time.sleep(interval)
+                now = Look.at(common.name)
+                head, rows = headline(before, now), members(before, now)
+                if live is not None:
+                    live.update(_screen(common.name, head, rows), refresh=True)
+                elif common.format == "table":
+                    if number % HEAD_EVERY == 0:
+                        click.echo("  ".join(head), file=stdout)
+                    click.echo("  ".join(cell(value).rjust(len(name)) for name, value in head.items()), file=stdout)
+                else:
+                    click.echo(json_text({**head, "members": rows}), file=stdout)
+                before = now
+
+
+def live_screen(file: IO[str]) -> Live | None:
+    """Returns a live-updating terminal display; None if `file` is not a terminal or `rich` is not installed."""
+    live = Live(console=Console(file=file), auto_refresh=False) if HAS_RICH else None
+    return live if live is not None and live.console.is_terminal else None
+
+
+def screen(title: str, *parts: Sequence[Mapping[str, Any]] | str) -> Group:
+    """A title, and below it tables and lines."""
+    shown = (part if isinstance(part, str) else _table(part) for part in parts)
+    return Group(title, *(each for part in shown for each in ("", part)))
+
+
+def _screen(name: str, head: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> Group:
+    leads = "no leader" if head["leader"] is None else f"member {head['leader']} leads"
+    done = [
+        {"operations": kind, **{column: head[f"{kind}_{column}"] for column in ("per_s", "p50_ms", "p99_ms")}}
+        for kind in ("writes", "reads")
+    ]
+    state = "   ".join(f"{what.replace('_', ' ')} {head[what]:,}" for what in list(head)[STATE_FROM:])
+    title = f"store {name}   {leads}, term {head['term']}, {head['running']} members run"
+    return screen(title, done, rows, state)
+
+
+def _table(rows: Sequence[Mapping[str, Any]]) -> Table:
+    names = list(dict.fromkeys(name for row in rows for name in row))
+    table = Table(box=None, header_style="bold", collapse_padding=True, pad_edge=False)
+    for name in names:  # where there is no room, words take two lines; a number or an address is never cut
+        table.add_column(name.replace("_", "\n"), no_wrap=name not in WORDS, overflow="fold")
+    for row in rows:
+        table.add_row(*(cell(row.get(name)) for name in names))
+    return table

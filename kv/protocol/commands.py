@@ -1,0 +1,473 @@
+"""Requests to the store as bytes: commands that change it and queries that do not.
+
+Here:   for each command and query an encoder, which refuses early what the store would refuse, and a decoder, which
+        trusts nothing. The first byte is the `Opcode`.
+Never:  what a command does (kv/server/machine.py), results (results.py), sessions and batches of commands (the
+        application host).
+
+Every member decodes every command, so single-key commands have a fixed header, and decoders return plain tuples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from enum import IntEnum
+from struct import Struct
+from struct import error as StructError
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from raft_actors.kv.config import Limits
+from raft_actors.kv.errors import HALF_CHARACTER, ArgumentInvalid, CommandMalformed, KeyInvalid
+from raft_actors.kv.protocol.encoded import KIND_BYTES, Encoded, is_encoded, pack, pack_many, unpack, unpack_many
+
+CALL_KEYS_MAX: Final = 10_000
+"""Keys or items in one call, for reads and writes alike. Only clients check it: a log may hold larger commands."""
+SCAN_LIMIT_DEFAULT: Final = 1000
+"""Keys in one page of a reader that goes through all pages."""
+SCAN_LIMIT_MAX: Final = 10_000
+"""Keys in one page of a scan, so that one query never holds the machine for long."""
+
+NAME_BYTES_MAX: Final = 1024
+"""Limit on the UTF-8 bytes in the name of a lock, semaphore, barrier, queue or rate limiter."""
+HOLDER_BYTES_MAX: Final = 1024
+"""Bytes of the description of a lease's holder; more is cut off."""
+BURST_MAX: Final = 1_000_000
+FULL_NS_MAX: Final = 366 * 86_400 * 10**9
+"""The longest time that a rate limiter's bucket may take to fill."""
+WAIT_MS_MAX: Final = 86_400_000
+
+CLOCK_US_MAX: Final = 2**52
+"""A time in the year 2112. A later clock reading is wrong, and must not push write numbers close to their limit."""
+LEAP: Final = 2**40
+"""More than the number of writes in any one life of a store: 12.7 days in microseconds."""
+
+
+class Opcode(IntEnum):
+    """First byte of every command and query. The numbers are in the log: never give one another meaning."""
+
+    PUT = 1
+    APPEND = 2
+    DELETE = 3
+    PUT_MANY = 4
+    SKIP = 5
+    COMMIT = 6
+    GRANT = 7
+    RENEW = 8
+    END_LEASE = 9
+    ENTER = 10
+    FENCED = 11
+    """A command or a query."""
+    ADD = 12
+    TAKE = 13
+    ENQUEUE = 14
+    CLAIM = 15
+    GET = 16
+    SCAN = 17
+    GET_MANY = 18
+    STANDING = 19
+    """A query or a command. The command also confirms that a process waiting at a barrier is present."""
+    PLACES = 20
+    ACKNOWLEDGE = 21
+    PURGE = 22
+    QUEUE = 23
+    CLAIMED = 24
+    UNCLAIM = 25
+
+
+class ConditionKind(IntEnum):
+    """What a condition of a commit asks of a key. The numbers are in the log: never give one another meaning."""
+
+    VERSION_IS = 0
+    """The version of a missing key is 0, here and in the conditions below."""
+    VERSION_IS_NOT = 1
+    VERSION_BELOW = 2
+    VERSION_AT_MOST = 3
+    VERSION_ABOVE = 4
+    VERSION_AT_LEAST = 5
+    VALUE_IS = 6
+    """Never holds for a missing key."""
+    VALUE_IS_NOT = 7
+    """Always holds for a missing key."""
+    RANGE_IS = 8
+    """The keys with a prefix are those that a scan has found, in the same versions (`Scanned`)."""
+
+
+class Scanned(NamedTuple):
+    """What one page of a scan has found: enough to tell later whether anything in its range has changed.
+
+    Versions rise across all keys, so any new write in the range has a version above `newest`. Without such a write the
+    range can only have lost keys, which lowers the count. A store restored from a backup may hold as many other, older
+    keys, but none with the version `newest`, if that version was assigned after the backup (docs/adr/0016).
+    """
+
+    after: bytes | None
+    """The range starts after this key; None: at the first key with the prefix."""
+    until: bytes | None
+    """The last key of the range; None: the range extends to the end of the prefix."""
+    key_count: int
+    newest: int
+    """The highest version among its keys; 0: it has none."""
+
+
+EncodedCondition: TypeAlias = tuple[ConditionKind, bytes, Any]
+"""Kind, key or prefix, and what it is compared with: a version, an encoded value, or `Scanned`."""
+Change: TypeAlias = tuple[bytes, bytes | None, int]
+"""A key, its encoded value (None: delete the key), and its lease (0: none)."""
+
+_PUT: Final = Struct("<BqQI")
+"""Op, required version of the key (negative: any), lease, length of the key; then key and value."""
+_APPEND: Final = Struct("<BQI")
+"""Op, lease, length of the key; then the key and the value."""
+_DELETE: Final = Struct("<Bq")
+"""Op, version as for a put; then the key."""
+_SKIP: Final = Struct("<BQQ")
+"""Op, `beyond`, `leap`: see `decode_skip`."""
+_ADD: Final = Struct("<Bq")
+"""Op, what is added; then the key."""
+_TAKE: Final = Struct("<BIQII")
+"""Op, token count, ns between two tokens, bucket size, longest wait in ms; then the name."""
+_PUT_OPCODE: Final = Opcode.PUT.value
+_PUT_MANY: Final = bytes((Opcode.PUT_MANY,))
+_COMMIT: Final = bytes((Opcode.COMMIT,))
+_VALUE_KINDS: Final = (ConditionKind.VALUE_IS, ConditionKind.VALUE_IS_NOT)
+_GET: Final = bytes((Opcode.GET,))
+_GET_MANY: Final = bytes((Opcode.GET_MANY,))
+_SCAN: Final = bytes((Opcode.SCAN,))
+
+
+# -- the client's side ----------------------------------------------------------------------------------------------
+
+
+def encode_put(key: str, value: Encoded, *, if_version: int | None = None, lease_id: int = 0, limits: Limits) -> bytes:
+    """`if_version` is the version the key must have, 0 for a key that must be missing, None for either.
+
+    Raises `KeyInvalid`, `KeyTooLarge`, `ValueTooLarge`, `ArgumentInvalid`.
+    """
+    limits.check_value(len(value.data) - 1)
+    encoded = _key(key, limits)
+    version = -1 if if_version is None else _version(if_version)
+    return _PUT.pack(_PUT_OPCODE, version, lease_id, len(encoded)) + encoded + value.data
+
+
+def encode_append(key: str, value: Encoded, *, lease_id: int = 0, limits: Limits) -> bytes:
+    """Raises `KeyInvalid`, `KeyTooLarge`, `ValueTooLarge`. Only the store can check that the kinds match."""
+    limits.check_value(value.size_bytes)
+    encoded = _key(key, limits)
+    return _APPEND.pack(Opcode.APPEND, lease_id, len(encoded)) + encoded + value.data
+
+
+def encode_delete(key: str, *, if_version: int | None = None, limits: Limits) -> bytes:
+    """Raises `KeyInvalid`, `KeyTooLarge`, `ArgumentInvalid`."""
+    return _DELETE.pack(Opcode.DELETE, -1 if if_version is None else _version(if_version)) + _key(key, limits)
+
+
+def encode_put_many(values: Mapping[str, Encoded], *, lease_id: int = 0, limits: Limits) -> bytes:
+    """One atomic command; versions are given in the mapping's order.
+
+    Raises `KeyInvalid`, `KeyTooLarge`, `ValueTooLarge`, and `BatchTooLarge` when the command is too long.
+    """
+    fields: list[bytes] = []
+    for key, value in values.items():
+        limits.check_value(value.size_bytes)
+        fields += (_key(key, limits), value.data)
+    # Checked before packing as well: a mapping far too large must not be copied first.
+    limits.check_batch(sum(map(len, fields)))
+    command = _PUT_MANY + pack_many((lease_id, *fields))
+    limits.check_batch(len(command))
+    return command
+
+
+def encode_commit(
+    conditions: Iterable[tuple[ConditionKind, str, Any]],
+    then: Mapping[str, Encoded | None],
+    otherwise: Mapping[str, Encoded | None],
+    *,
+    leases: Mapping[str, int] = MappingProxyType({}),
+    limits: Limits,
+) -> bytes:
+    """One atomic command: applies `then` if all conditions hold, else `otherwise`. A value of None deletes the key.
+    `leases` maps a written key to its lease.
+
+    Raises the errors of `encode_put_many`, and `ArgumentInvalid` for an invalid version. The scanned ranges may hold
+    `SCAN_LIMIT_MAX` keys in total.
+    """
+    asked: list[bytes | int] = []
+    for kind, key, operand in conditions:
+        if isinstance(operand, Scanned):
+            asked += (kind, _text("prefix", key, limits), pack(*operand))
+        else:
+            asked += (kind, _key(key, limits), operand.data if isinstance(operand, Encoded) else _version(operand))
+    changes: list[bytes | int | None] = []
+    for key, value in (*then.items(), *otherwise.items()):
+        if value is not None:
+            limits.check_value(value.size_bytes)
+        changes += (_key(key, limits), None if value is None else value.data, leases.get(key, 0))
+    # Checked before packing as well, as for put_many.
+    limits.check_batch(sum(len(field) for field in (*asked, *changes) if isinstance(field, bytes)))
+    command = _COMMIT + pack_many((len(asked) // 3, len(then), *asked, *changes))
+    limits.check_batch(len(command))
+    return command
+
+
+def encode_name(name: str) -> bytes:
+    """Returns the UTF-8 of a name, such as a lock's or a queue's. Raises `ArgumentInvalid`."""
+    try:
+        encoded = name.encode("utf-8") if type(name) is str else b""
+    except UnicodeEncodeError:
+        encoded = b""
+    if not 1 <= len(encoded) <= NAME_BYTES_MAX:
+        raise ArgumentInvalid(f"a name is a str of 1 to {NAME_BYTES_MAX} bytes of UTF-8, not {name!r:.80}")
+    return encoded
+
+
+def encode_add(key: str, amount: int, *, limits: Limits) -> bytes:
+    """The int under this key grows by `amount`; a missing key counts as 0. Raises `ArgumentInvalid`."""
+    if type(amount) is not int or not -(2**63) <= amount < 2**63:
+        raise ArgumentInvalid(f"{amount!r:.80} cannot be added to a counter: give an int of 64 bits")
+    return _ADD.pack(Opcode.ADD, amount) + _key(key, limits)
+
+
+def encode_take(name: str, count: int, interval_ns: int, burst: int, wait_ms_max: int) -> bytes:
+    """Command that takes tokens from a rate limiter; see `RateTable.take`. Raises `ArgumentInvalid`."""
+    if type(burst) is not int or not 1 <= burst <= BURST_MAX or not 1 <= burst * interval_ns <= FULL_NS_MAX:
+        raise ArgumentInvalid(
+            f"burst={burst!r} must be a whole number from 1 to {BURST_MAX}, and must refill within a year"
+        )
+    if type(count) is not int or not 1 <= count <= burst:
+        raise ArgumentInvalid(f"{count!r} tokens cannot be taken at once: take 1 to burst={burst}")
+    return _TAKE.pack(Opcode.TAKE, count, interval_ns, burst, min(wait_ms_max, WAIT_MS_MAX)) + encode_name(name)
+
+
+def encode_skip(now_us: int, *, from_a_state: bool) -> bytes:
+    """The first command of a store's life: write numbers continue from the clock, in microseconds since 1970.
+
+    `from_a_state`: the store starts from an earlier life's state, whose numbers may exceed the clock if a clock is or
+    was wrong. They then leap by a distance that depends on the time, so that two restores of one state differ.
+    """
+    return _SKIP.pack(Opcode.SKIP, min(now_us, CLOCK_US_MAX), LEAP + now_us % LEAP if from_a_state else 0)
+
+
+def encode_get(key: str, *, limits: Limits) -> bytes:
+    """Raises `KeyInvalid`, `KeyTooLarge`."""
+    return _GET + _key(key, limits)
+
+
+def encode_get_many(keys: Iterable[str], *, limits: Limits) -> bytes:
+    """Raises `KeyInvalid`, `KeyTooLarge`, and `BatchTooLarge` when the request is too long."""
+    query = _GET_MANY + pack_many(_key(key, limits) for key in keys)
+    limits.check_batch(len(query))
+    return query
+
+
+def encode_scan(
+    prefix: str = "", *, start_after: str | None = None, limit: int = SCAN_LIMIT_DEFAULT, limits: Limits
+) -> bytes:
+    """One page of at most `limit` keys, and of at most batch_bytes_max bytes. Raises `ArgumentInvalid`.
+
+    `prefix` and `start_after` need not be keys; they only must not be longer than one.
+    """
+    if type(limit) is not int or not 1 <= limit <= SCAN_LIMIT_MAX:
+        raise ArgumentInvalid(f"limit={limit!r} must be a whole number from 1 to {SCAN_LIMIT_MAX}: scan page by page")
+    after = None if start_after is None else _text("start_after", start_after, limits)
+    return _SCAN + pack(_text("prefix", prefix, limits), after, limit)
+
+
+def _key(key: str, limits: Limits) -> bytes:
+    if type(key) is not str:
+        raise KeyInvalid.of()
+    try:
+        encoded = key.encode("utf-8")
+    except UnicodeEncodeError:
+        raise KeyInvalid(f"the key has {HALF_CHARACTER}") from None
+    limits.check_key_size(len(encoded))
+    return encoded
+
+
+def _text(name: str, text: str, limits: Limits) -> bytes:
+    try:
+        encoded = text.encode("utf-8") if type(text) is str else None
+    except UnicodeEncodeError:
+        raise ArgumentInvalid(f"{name} has {HALF_CHARACTER}") from None
+    if encoded is None or len(encoded) > limits.key_bytes_max:
+        raise ArgumentInvalid(f"{name} must be a str of at most {limits.key_bytes_max} bytes of UTF-8")
+    return encoded
+
+
+def _version(version: int) -> int:
+    if type(version) is not int or not 0 <= version < 2**63:
+        raise ArgumentInvalid(
+            f"{version!r} is not a version: use one that put or get_versioned returned, or 0 (no such key)"
+        )
+    return version
+
+
+# -- the store's side -----------------------------------------------------------------------------------------------
+#
+# Each takes a command or query as it came, op included, and raises `CommandMalformed`, the same on every member for the
+# same bytes. Limits are the machine's to check.
+
+
+def decode_put(command: bytes) -> tuple[bytes, bytes, int | None, int]:
+    """Key, encoded value, `if_version` as in `encode_put`, and lease."""
+    try:
+        _, if_version, lease_id, key_bytes = _PUT.unpack_from(command)
+    except StructError:
+        raise CommandMalformed.of() from None
+    value_at = _PUT.size + key_bytes
+    value = command[value_at:]
+    if not value or value[0] not in KIND_BYTES:
+        raise CommandMalformed.of()
+    return command[_PUT.size : value_at], value, None if if_version < 0 else if_version, lease_id
+
+
+def decode_append(command: bytes) -> tuple[bytes, bytes, int]:
+    """Returns the key, the encoded value to append, and the lease."""
+    _, lease_id, key_bytes = head_of(_APPEND, command)
+    value_at = _APPEND.size + key_bytes
+    value = command[value_at:]
+    if not value or value[0] not in KIND_BYTES:
+        raise CommandMalformed.of()
+    return command[_APPEND.size : value_at], value, lease_id
+
+
+def decode_delete(command: bytes) -> tuple[bytes, int | None]:
+    """Key, and `if_version` as in `encode_delete`."""
+    _, if_version = head_of(_DELETE, command)
+    return command[_DELETE.size :], None if if_version < 0 else if_version
+
+
+def decode_put_many(command: bytes) -> tuple[list[tuple[bytes, bytes]], int]:
+    """Keys and their encoded values, to be set all or none, and lease."""
+    lease_id, *fields = fields_of(command, least=1)
+    keys, values = fields[::2], fields[1::2]
+    if (
+        not is_count(lease_id)
+        or len(keys) != len(values)
+        or not all(type(key) is bytes for key in keys)
+        or not all(map(is_encoded, values))
+    ):
+        raise CommandMalformed.of()
+    return list(zip(keys, values, strict=True)), lease_id
+
+
+def decode_commit(command: bytes) -> tuple[list[EncodedCondition], list[Change], list[Change]]:
+    """Returns the conditions, the changes if all hold, and the changes otherwise. Neither branch repeats a key."""
+    condition_count, then_count, *fields = fields_of(command, least=2)
+    if not (is_count(condition_count) and is_count(then_count)):
+        raise CommandMalformed.of()
+    changes_at = 3 * condition_count
+    asked, changed = fields[:changes_at], fields[changes_at:]
+    if len(asked) != changes_at or len(changed) % 3 or 3 * then_count > len(changed):
+        raise CommandMalformed.of()
+    conditions = [_condition(*each) for each in zip(asked[::3], asked[1::3], asked[2::3], strict=True)]
+    if sum(operand.key_count for _, _, operand in conditions if isinstance(operand, Scanned)) > SCAN_LIMIT_MAX:
+        raise CommandMalformed.of()
+    return conditions, _changes(changed[: 3 * then_count]), _changes(changed[3 * then_count :])
+
+
+def _condition(kind: object, key: object, operand: object) -> EncodedCondition:
+    if type(kind) is int and type(key) is bytes:
+        if kind == ConditionKind.RANGE_IS and type(operand) is bytes:
+            return ConditionKind.RANGE_IS, key, _scanned(operand)
+        if kind in _VALUE_KINDS and is_encoded(operand):
+            return ConditionKind(kind), key, operand
+        if 0 <= kind < ConditionKind.VALUE_IS and is_count(operand):
+            return ConditionKind(kind), key, operand
+    raise CommandMalformed.of()
+
+
+def _scanned(row: bytes) -> Scanned:
+    try:
+        match unpack(row):
+            case [None | bytes() as after, None | bytes() as until, count, newest] if is_count(count) and is_count(
+                newest
+            ):
+                return Scanned(after, until, count, newest)
+            case _:
+                pass
+    except ValueError:
+        pass
+    raise CommandMalformed.of()
+
+
+def _changes(fields: Sequence[Any]) -> list[Change]:
+    keys, values, leases = fields[::3], fields[1::3], fields[2::3]
+    if not all(type(key) is bytes for key in keys) or len(set(keys)) != len(keys) or not all(map(is_count, leases)):
+        raise CommandMalformed.of()
+    if not all(value is None or is_encoded(value) for value in values):
+        raise CommandMalformed.of()
+    return list(zip(keys, values, leases, strict=True))
+
+
+def is_count(number: object) -> bool:
+    return type(number) is int and number >= 0
+
+
+def decode_add(command: bytes) -> tuple[bytes, int]:
+    """Key, and what is added."""
+    _, amount = head_of(_ADD, command)
+    return command[_ADD.size :], amount
+
+
+def decode_take(command: bytes) -> tuple[bytes, int, int, int, int]:
+    """Returns the name, token count, ns between two tokens, bucket size, and longest wait in ms."""
+    _, count, interval_ns, burst, wait_ms_max = head_of(_TAKE, command)
+    name = command[_TAKE.size :]
+    is_rate = 1 <= burst <= BURST_MAX and 1 <= burst * interval_ns <= FULL_NS_MAX and 1 <= count <= burst
+    if not is_rate or wait_ms_max > WAIT_MS_MAX or not 1 <= len(name) <= NAME_BYTES_MAX:
+        raise CommandMalformed.of()
+    return name, count, interval_ns, burst, wait_ms_max
+
+
+def decode_skip(command: bytes) -> tuple[int, int]:
+    """Returns which write numbers to skip, so that a new life of the store reuses none of an earlier life (ADR 16).
+
+    `beyond`: the next write gets a higher number. `leap`: how many numbers to skip if the store has already reached
+    `beyond`.
+    """
+    if len(command) != _SKIP.size:
+        raise CommandMalformed.of()
+    _, beyond, leap = _SKIP.unpack(command)
+    return beyond, leap
+
+
+def decode_get(query: bytes) -> bytes:
+    return query[1:]
+
+
+def decode_get_many(query: bytes) -> list[bytes]:
+    keys = fields_of(query)
+    if not all(type(key) is bytes for key in keys):
+        raise CommandMalformed.of()
+    return keys
+
+
+def decode_scan(query: bytes) -> tuple[bytes, bytes | None, int]:
+    """One page of the keys that start with a prefix, ascending: `prefix`, `start_after`, `limit`."""
+    try:
+        match unpack(query[1:]):
+            case [bytes(prefix), None | bytes() as start_after, int(limit)] if 1 <= limit <= SCAN_LIMIT_MAX:
+                return prefix, start_after, limit
+    except ValueError:
+        pass
+    raise CommandMalformed.of()
+
+
+def head_of(form: Struct, command: bytes) -> tuple[Any, ...]:
+    """The fixed part of a command. Raises `CommandMalformed`."""
+    try:
+        return form.unpack_from(command)
+    except StructError:
+        raise CommandMalformed.of() from None
+
+
+def fields_of(command: bytes, *, least: int = 0) -> list[Any]:
+    """All fields of a command without a fixed part. Raises `CommandMalformed`."""
+    try:
+        fields = unpack_many(command[1:])
+    except ValueError:
+        raise CommandMalformed.of() from None
+    if len(fields) < least:
+        raise CommandMalformed.of()
+    return fields

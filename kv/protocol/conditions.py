@@ -1,0 +1,91 @@
+"""What `Client.commit` takes besides keys and values: conditions, and the marker that deletes a key.
+
+Never:  whether a condition holds (kv/server/machine.py).
+
+A missing key has the version 0, so `version_of(key) == 0` says that it is missing, and `version_of(key) < 5` holds for
+it. It has no value, not even None: `value_of(key) == x` never holds for it, `value_of(key) != x` always does. Only
+`value_of(key) == MISSING` holds, which is another way to say that it is missing.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any, Final, Literal, NoReturn, TypeAlias
+
+from raft_actors.kv.protocol.commands import ConditionKind
+
+
+class _Mark(Enum):
+    MISSING = "missing"
+
+    def __repr__(self) -> str:
+        return "kv.MISSING"
+
+
+MISSING: Final = _Mark.MISSING
+"""Stands in for a value in a commit: a change to `MISSING` deletes the key, and a comparison tests for its absence."""
+
+Missing: TypeAlias = Literal[_Mark.MISSING]
+
+
+@dataclass(frozen=True, slots=True)
+class Condition:
+    """A comparison that the store evaluates at the moment of a commit."""
+
+    kind: ConditionKind
+    key: str
+    operand: Any
+    """A version or a value."""
+
+    def __bool__(self) -> NoReturn:
+        """Raises TypeError: otherwise `a and b` would mean `b`, and `0 < version_of(key) < 5` its second half."""
+        raise TypeError(
+            "the store evaluates a condition, not Python: instead of `and`, `or` or `not`, pass a list of conditions "
+            "that must all hold"
+        )
+
+
+class _Compared:
+    def __init__(self, key: str) -> None:
+        self._key = key
+
+
+class version_of(_Compared):
+    """The version of a key, to be compared with a number; each comparison gives a `Condition`."""
+
+    __hash__ = None  # type: ignore[assignment]
+
+    def __eq__(self, version: object) -> Condition:  # type: ignore[override]
+        return Condition(ConditionKind.VERSION_IS, self._key, version)
+
+    def __ne__(self, version: object) -> Condition:  # type: ignore[override]
+        return Condition(ConditionKind.VERSION_IS_NOT, self._key, version)
+
+    def __lt__(self, version: int) -> Condition:
+        return Condition(ConditionKind.VERSION_BELOW, self._key, version)
+
+    def __le__(self, version: int) -> Condition:
+        return Condition(ConditionKind.VERSION_AT_MOST, self._key, version)
+
+    def __gt__(self, version: int) -> Condition:
+        return Condition(ConditionKind.VERSION_ABOVE, self._key, version)
+
+    def __ge__(self, version: int) -> Condition:
+        return Condition(ConditionKind.VERSION_AT_LEAST, self._key, version)
+
+
+class value_of(_Compared):
+    """The value of a key, to be compared with another one; each comparison gives a `Condition`.
+
+    Values are equal if their encodings are: 1, 1.0 and True all differ, as do dicts with keys in a different order. A
+    value that needs a pickle cannot be compared.
+    """
+
+    __hash__ = None  # type: ignore[assignment]
+
+    def __eq__(self, value: object) -> Condition:  # type: ignore[override]
+        return Condition(ConditionKind.VALUE_IS, self._key, value)
+
+    def __ne__(self, value: object) -> Condition:  # type: ignore[override]
+        return Condition(ConditionKind.VALUE_IS_NOT, self._key, value)

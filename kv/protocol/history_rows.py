@@ -1,0 +1,162 @@
+"""How a client's request is recorded: the columns of a run's `ops` (raft_actors/recording/schema.py).
+
+Columns are computed lazily, by functions: every call makes a request, but few calls are recorded.
+
+Never:  what is asked (requests.py), when a record is made (raft_actors/client), what is judged from it (analysis).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from raft_actors.client.operation import Consistency
+from raft_actors.kv.protocol import results
+from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned, int_value
+from raft_actors.kv.protocol.results import Committed
+from raft_actors.recording.schema import Fingerprint, Row
+
+PARTS_MAX: Final = 1_000
+"""The most keys that a row lists. The row of an operation with more keys lists none."""
+PARTS_KEY_CHARS_MAX: Final = 100_000
+"""Limit on the total characters of those keys. A row beyond it also lists none."""
+_KIND_NAMES: Final = {int(kind): kind.name.lower() for kind in ValueKind}
+
+
+# -- one key ----------------------------------------------------------------------------------------------------------
+
+
+def written(key: str, value: Encoded, if_version: int | None, lease_id: int) -> Row:
+    """Columns of a put or an append."""
+    return {"key": key, "if_version": if_version, **_recorded(value), **_leased(bool(lease_id))}
+
+
+def sought(key: str, consistency: Consistency) -> Row:
+    """Columns of a get."""
+    return {"key": key, "consistency": consistency}
+
+
+def removed(key: str, if_version: int | None) -> Row:
+    """Columns of a delete."""
+    return {"key": key, "if_version": if_version}
+
+
+def version_told(result: bytes) -> Row:
+    return {"version": results.decode_version(result)}
+
+
+def place_told(result: bytes) -> Row:
+    return {"version": results.decode_standing(result).lease_id}
+
+
+def removal_told(result: bytes) -> Row:
+    """Columns of the result of a delete, or of the end of a lease."""
+    version = results.decode_number(result)
+    return {"found": True, "version": version} if version else {"found": False}
+
+
+def sum_told(result: bytes) -> Row:
+    """Columns of an add, which a checker treats as a put of the sum, conditional on the key's previous version."""
+    added = results.decode_added(result)
+    return {"version": added.version, "if_version": added.before, **_recorded(Encoded(int_value(added.value)))}
+
+
+def value_told(result: bytes) -> Row:
+    found = results.decode_found(result)
+    return {"found": False} if found is None else {"found": True, "version": found.version, **_recorded(found.value)}
+
+
+# -- several keys -----------------------------------------------------------------------------------------------------
+
+
+def found_told(decode: Callable[[bytes], Mapping[str, Versioned[Encoded] | None]], result: bytes) -> Row:
+    return {"parts": _parts(decode(result))}
+
+
+def page_told(prefix: str, start_after: str | None, result: bytes) -> Row:
+    """Columns of a scan's result. They include the scanned range, which shows that other keys in it were missing."""
+    page = results.decode_page(result)
+    scanned = {"prefix": prefix, "start_after": start_after, "more": page.more}
+    return {"parts": _parts(page.items), "scanned": scanned}
+
+
+def _parts(found: Mapping[str, Versioned[Encoded] | None]) -> Row | None:
+    """Maps each key to its version and fingerprint (0 and None if missing). Returns None if too large for a row."""
+    if not _is_recorded(found):
+        return None
+    return {key: [0, None] if each is None else [each.version, _fingerprint(each.value)] for key, each in found.items()}
+
+
+@dataclass(slots=True)
+class BatchRecord:
+    """Columns of a put_many. Each value's fingerprint is made once, and only if there is a record."""
+
+    values: Mapping[str, Encoded]
+    has_lease: bool
+    decode: Callable[[bytes], dict[str, int]]
+    _prints: dict[str, str] | None = None
+    """Fingerprints by key; None: too large for a row."""
+
+    def asked(self) -> Row:
+        if _is_recorded(self.values):
+            self._prints = {key: _fingerprint(value) for key, value in self.values.items()}
+        size = sum(value.size_bytes for value in self.values.values())
+        return {"value_size": size, "parts": self._parts({}), **_leased(self.has_lease)}
+
+    def told(self, result: bytes) -> Row:
+        return {"parts": self._parts(self.decode(result))}
+
+    def _parts(self, versions: Mapping[str, int]) -> Row | None:
+        return None if self._prints is None else {key: [versions.get(key), each] for key, each in self._prints.items()}
+
+
+@dataclass(slots=True)
+class CommitRecord:
+    """Columns of a commit. A part without a fingerprint is a deletion. The parts are known before the result only if
+    `otherwise` is empty."""
+
+    versions: Mapping[str, int]
+    """The versions that the conditions require."""
+    then: Mapping[str, Encoded | None]
+    otherwise: Mapping[str, Encoded | None]
+    has_lease: bool
+    decode: Callable[[bytes], Committed]
+
+    def asked(self) -> Row:
+        parts = None if self.otherwise else self._parts(self.then, {})
+        return {"conditions": self._conditions(), "parts": parts, **_leased(self.has_lease)}
+
+    def told(self, result: bytes) -> Row:
+        """Columns of the result. Omits the required versions if a condition failed: they prove nothing then."""
+        committed = self.decode(result)
+        changes = self.then if committed.held else self.otherwise
+        conditions = self._conditions() if committed.held else {}
+        return {"found": committed.held, "conditions": conditions, "parts": self._parts(changes, committed.versions)}
+
+    def _conditions(self) -> Row | None:
+        return dict(self.versions) if _is_recorded(self.versions) else None
+
+    def _parts(self, changes: Mapping[str, Encoded | None], versions: Mapping[str, int]) -> Row | None:
+        if not _is_recorded(changes):
+            return None
+        return {
+            key: [versions.get(key), None if value is None else _fingerprint(value)] for key, value in changes.items()
+        }
+
+
+def _leased(has_lease: bool) -> Row:
+    return {"leased": True} if has_lease else {}
+
+
+def _recorded(value: Encoded) -> Row:
+    return {"value_size": value.size_bytes, "value": _fingerprint(value)}
+
+
+def _is_recorded(parts: Mapping[str, object]) -> bool:
+    return len(parts) <= PARTS_MAX and sum(map(len, parts)) <= PARTS_KEY_CHARS_MAX
+
+
+def _fingerprint(value: Encoded) -> str:
+    """Fingerprint of kind and body: an append joins the bodies (encoded.py)."""
+    return Fingerprint.text_of(_KIND_NAMES[value.data[0]], value.data[1:])

@@ -1,0 +1,465 @@
+"""What each call of a client asks of the store, and how its answer is read. Keys and numbers may be NumPy's.
+
+Never:  sending and waiting (raft_actors/client), the bytes themselves (commands.py, results.py, values.py).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from types import MappingProxyType
+from typing import Any, Final, TypeVar
+
+from raft_actors.client.operation import Consistency, Request
+from raft_actors.kv.config import Limits
+from raft_actors.kv.errors import ArgumentInvalid, NotANumber, ResultTooLarge, TooManyKeys, ValueUnreadable
+from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.protocol import history_rows as rows
+from raft_actors.kv.protocol import leases as lease_commands
+from raft_actors.kv.protocol import queues as queue_commands
+from raft_actors.kv.protocol.commands import (
+    BURST_MAX,
+    CALL_KEYS_MAX,
+    FULL_NS_MAX,
+    SCAN_LIMIT_MAX,
+    ConditionKind,
+    Opcode,
+)
+from raft_actors.kv.protocol.conditions import MISSING, Condition, Missing
+from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
+from raft_actors.kv.protocol.leases import PLACES_MAX
+from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Claimed, QueueState
+from raft_actors.kv.protocol.results import Committed, Contender, Page, WaitPosition
+from raft_actors.kv.protocol.values import decode, encode, plain
+from raft_actors.recording.schema import Row
+
+T = TypeVar("T")
+
+NS_PER_S: Final = 10**9
+FAR_S: Final = 2**53
+"""Seconds beyond any lease's TTL. Larger numbers may not even fit in a float."""
+LEASE_TTL_S: Final = 15.0
+"""The default TTL of a lease, in seconds."""
+RENEWED_PER_TTL: Final = 3
+"""How many times per TTL a holder renews its lease."""
+NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})
+"""No changes."""
+
+
+@dataclass(slots=True)
+class StoreRequest(Request[T]):
+    """One operation on the store, ready to be sent."""
+
+    op: str
+    data: bytes
+    decode: Callable[[bytes], T]
+    read: Consistency | None = None
+    row: Callable[..., Row] = dict
+    """Builds, from `known`, the columns that are known when the request is sent."""
+    known: tuple[Any, ...] = ()
+    measure: Callable[[bytes], Row] = lambda _: {}
+    is_urgent: bool = False
+    found: Callable[[bytes], dict[str, Encoded]] | None = None
+    """Extracts the encoded values of a multi-key read, by key, so that they can be decoded one at a time."""
+
+    def asked(self) -> Row:
+        return self.row(*self.known)
+
+
+class LeaseToken:
+    """Names a lease in writes. A lease becomes a token when it is pickled, for example as a task's argument: the
+    receiver can write with it, but cannot renew or end it."""
+
+    def __init__(self, group: str, lease_id: int) -> None:
+        """Raises `ArgumentInvalid` for an id that no lease can have."""
+        if type(lease_id) is not int or not 0 <= lease_id < 2**63:
+            raise ArgumentInvalid(f"{lease_id!r:.80} is not the id of a lease: store.contenders() lists them")
+        self.group = group
+        """The name of the store."""
+        self.id = lease_id
+        """Unique among all leases of the store."""
+
+    @property
+    def fence(self) -> int:
+        """A fencing token for external systems: higher for each later holder of a lock or an item."""
+        return self.id
+
+    def _require_alive(self) -> None:
+        """Raises `LeaseEnded` if this process knows that the lease has ended. A mere token cannot know."""
+
+    def __repr__(self) -> str:
+        return f"<kv.{type(self).__name__} {self.id} of group {self.group!r}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return LeaseToken, (self.group, self.id)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Requests:
+    """Builds one client's requests. Each is named after the client's call, and decodes that call's result."""
+
+    group: str
+    allow_pickle: bool
+    limits: Limits
+
+    def key(self, key: Any) -> str:
+        """The key as a plain str. Raises `KeyInvalid` and `KeyTooLarge`, as every call with it does."""
+        key = plain(key)
+        commands.encode_get(key, limits=self.limits)
+        return str(key)
+
+    def decode(self, value: Encoded) -> Any:
+        """The value that was put; a pickle is opened only if this client may."""
+        return decode(value, self.allow_pickle)
+
+    def decode_one_of(self, key: str, value: Encoded) -> Any:
+        """Decodes one value of a multi-key read. A pickle that this client may not open stays `Encoded`, so that the
+        other values remain readable. Raises `ValueUnreadable`, which names the key."""
+        if value.kind is ValueKind.OPAQUE and not self.allow_pickle:
+            return value
+        try:
+            return self.decode(value)
+        except ValueUnreadable as broken:
+            raise ValueUnreadable(f"key {key!r}: {broken}") from broken
+
+    def get(self, key: str, default: Any, consistency: Consistency) -> StoreRequest[Any]:
+        def opened(result: bytes) -> Any:
+            found = results.decode_found(result)
+            return default if found is None else self.decode(found.value)
+
+        return self._read(key, opened, _checked(consistency))
+
+    def get_versioned(self, key: str) -> StoreRequest[Versioned[Any] | None]:
+        def opened(result: bytes) -> Versioned[Any] | None:
+            found = results.decode_found(result)
+            return None if found is None else Versioned(self.decode(found.value), found.version)
+
+        return self._read(key, opened)
+
+    def _read(
+        self, key: str, decode: Callable[[bytes], T], consistency: Consistency = "linearizable"
+    ) -> StoreRequest[T]:
+        key = plain(key)
+        data = commands.encode_get(key, limits=self.limits)
+        return StoreRequest("get", data, decode, consistency, rows.sought, (key, consistency), rows.value_told)
+
+    def put(self, key: str, value: Any, if_version: int | None, lease: LeaseToken | None = None) -> StoreRequest[int]:
+        key, encoded = plain(key), self.encode(value)
+        if if_version is not None:
+            if_version = plain(if_version)
+        lease_id = 0 if lease is None else self.lease_id(lease)
+        data = commands.encode_put(key, encoded, if_version=if_version, lease_id=lease_id, limits=self.limits)
+        known = key, encoded, if_version, lease_id
+        return StoreRequest("put", data, results.decode_version, None, rows.written, known, rows.version_told)
+
+    def append(self, key: str, value: Any, lease: LeaseToken | None = None) -> StoreRequest[int]:
+        key, encoded = plain(key), self.encode(value)
+        lease_id = 0 if lease is None else self.lease_id(lease)
+        data = commands.encode_append(key, encoded, lease_id=lease_id, limits=self.limits)
+        known = key, encoded, None, lease_id
+        return StoreRequest("append", data, results.decode_version, None, rows.written, known, rows.version_told)
+
+    def delete(self, key: str, if_version: int | None) -> StoreRequest[bool]:
+        key, if_version = plain(key), plain(if_version)
+        data = commands.encode_delete(key, if_version=if_version, limits=self.limits)
+        known = key, if_version
+        return StoreRequest("delete", data, results.decode_removed, None, rows.removed, known, rows.removal_told)
+
+    def put_many(self, values: Mapping[str, Any], lease: LeaseToken | None = None) -> StoreRequest[dict[str, int]]:
+        encoded = {plain(key): self.encode(value) for key, value in _items(values)}
+        lease_id = 0 if lease is None else self.lease_id(lease)
+        data = commands.encode_put_many(encoded, lease_id=lease_id, limits=self.limits)
+        decode = partial(results.decode_versions, keys=tuple(encoded))
+        record = rows.BatchRecord(encoded, bool(lease_id), decode)
+        return StoreRequest("put_many", data, decode, row=record.asked, measure=record.told)
+
+    def commit(
+        self,
+        compare: Condition | Iterable[Condition],
+        then: Mapping[str, Any],
+        otherwise: Mapping[str, Any],
+        lease: LeaseToken | None = None,
+    ) -> StoreRequest[Committed]:
+        """Request for a commit. Its result says whether all conditions held, and gives the new versions."""
+        compared = _bounded(compare if isinstance(compare, Iterable) else (compare,), "conditions")
+        conditions = [self._encode_condition(condition) for condition in compared]
+        changes = self._encode_changes(then), self._encode_changes(otherwise)
+        check_count(len(each_once([*(key for _, key, _ in conditions), *changes[0], *changes[1]])), "keys")
+        leases = {} if lease is None else dict.fromkeys({**changes[0], **changes[1]}, self.lease_id(lease))
+        return self.commit_encoded(conditions, *changes, {}, leases)
+
+    def commit_encoded(
+        self,
+        conditions: Sequence[tuple[ConditionKind, str, Any]],
+        then: Mapping[str, Encoded | None],
+        otherwise: Mapping[str, Encoded | None],
+        found: Mapping[str, int],
+        leases: Mapping[str, int],
+    ) -> StoreRequest[Committed]:
+        """Like `commit`, for encoded values. `found`: the versions that the conditions imply, for the record. `leases`
+        maps a written key to its lease."""
+        data = commands.encode_commit(conditions, then, otherwise, leases=leases, limits=self.limits)
+        versions = {key: version for kind, key, version in conditions if kind is ConditionKind.VERSION_IS}
+        decode = partial(results.decode_committed, then=tuple(then), otherwise=tuple(otherwise))
+        record = rows.CommitRecord({**found, **versions}, then, otherwise, bool(leases), decode)
+        if then or otherwise:
+            return StoreRequest("commit", data, decode, row=record.asked, measure=record.told)
+        return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.told)
+
+    def count(self, key: str) -> StoreRequest[int]:
+        """A counter's value. Raises `NotANumber`."""
+
+        def counted(result: bytes) -> int:
+            found = results.decode_found(result)
+            value = 0 if found is None else self.decode(found.value)
+            if type(value) is not int:
+                raise NotANumber.of(stored=f"a value of type {type(value).__name__}")
+            return value
+
+        return self._read(key, counted)
+
+    def add(self, key: str, amount: int) -> StoreRequest[int]:
+        key, amount = plain(key), plain(amount)
+        data = commands.encode_add(key, amount, limits=self.limits)
+        return StoreRequest("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_told)
+
+    def take(self, name: str, count: int, per_s: float, burst: int | None, wait_s: float) -> StoreRequest[int]:
+        """Request for tokens; its result is the wait in milliseconds. `burst` defaults to one second's worth."""
+        per_s = plain(per_s)
+        if type(per_s) not in (int, float) or not NS_PER_S / FULL_NS_MAX <= per_s <= NS_PER_S:
+            raise ArgumentInvalid(f"per_s={per_s!r} must be a number of tokens a second, and at least one a year")
+        burst = min(max(1, math.ceil(per_s)), BURST_MAX) if burst is None else plain(burst)
+        data = commands.encode_take(
+            plain(name), plain(count), round(NS_PER_S / per_s), burst, math.floor(wait_s * 1000)
+        )
+        return StoreRequest("take", data, results.decode_number)
+
+    def grant(self, ttl_s: float, holder: bytes) -> StoreRequest[int]:
+        data = lease_commands.encode_grant(self.ttl_ms(ttl_s), holder, limits=self.limits)
+        return StoreRequest("grant_lease", data, results.decode_version, is_urgent=True, measure=rows.version_told)
+
+    def ttl_ms(self, ttl_s: float) -> int:
+        """Converts a lease's TTL to milliseconds. Raises `ArgumentInvalid`."""
+        ttl_s = plain(ttl_s)
+        if type(ttl_s) not in (int, float) or not abs(ttl_s) < FAR_S:
+            raise ArgumentInvalid(f"ttl_s={ttl_s!r} must be seconds, as in store.lease(ttl_s=15)")
+        return round(ttl_s * 1000)
+
+    def enter(
+        self,
+        line: str,
+        ttl_s: float,
+        permits: int,
+        holder: bytes,
+        *,
+        resize: bool = False,
+        is_barrier: bool = False,
+    ) -> StoreRequest[WaitPosition]:
+        how: dict[str, Any] = {"resize": resize, "is_barrier": is_barrier, "limits": self.limits}
+        data = lease_commands.encode_enter(plain(line), self.ttl_ms(ttl_s), plain(permits), holder, **how)
+        return StoreRequest("enter", data, results.decode_standing, is_urgent=True, measure=rows.place_told)
+
+    def position(self, lease_id: int) -> StoreRequest[WaitPosition]:
+        query = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
+        return StoreRequest("standing", query, results.decode_standing, "linearizable")
+
+    def confirm(self, lease_id: int) -> StoreRequest[WaitPosition]:
+        """Like `position`, but also confirms that the holder of a place at a barrier is present."""
+        data = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
+        return StoreRequest("confirm", data, results.decode_standing, is_urgent=True)
+
+    def contenders(self, prefix: str, limit: int | None) -> StoreRequest[list[Contender]]:
+        """The first `limit` contenders; with None all of them, or `ResultTooLarge`."""
+        limit = plain(limit)
+        if limit is not None and not (type(limit) is int and 1 <= limit <= PLACES_MAX):
+            raise ArgumentInvalid(f"limit={limit!r:.80} must be a whole number from 1 to {PLACES_MAX}, or None")
+
+        def listed(result: bytes) -> list[Contender]:
+            places = results.decode_places(result)
+            if limit is None and len(places) > PLACES_MAX:
+                raise ResultTooLarge(
+                    f"more than {PLACES_MAX:,} holders and waiters have this prefix: give a longer prefix, or a limit"
+                )
+            return places[:limit]
+
+        return StoreRequest("places", lease_commands.encode_places_query(plain(prefix)), listed, "linearizable")
+
+    def fenced(self, request: StoreRequest[T], fence: LeaseToken | None) -> StoreRequest[T]:
+        """Makes the request conditional on `fence` still being held, if a fence is given."""
+        if fence is not None:
+            request.data = lease_commands.encode_fenced(self.lease_id(fence), request.data)
+        return request
+
+    def end_lease(self, lease_id: int) -> StoreRequest[bool]:
+        """Request to end a lease. Its result says whether the lease was still active."""
+        data = lease_commands.encode_for_lease(Opcode.END_LEASE, LeaseToken(self.group, plain(lease_id)).id)
+        return StoreRequest("end_lease", data, results.decode_removed, is_urgent=True, measure=rows.removal_told)
+
+    def enqueue(self, queue: str, values: Iterable[Any], count_max: int) -> StoreRequest[int]:
+        """Request to append all values, or none if the queue would exceed `count_max` items; 0: no bound."""
+        if not isinstance(values, Iterable):
+            raise ArgumentInvalid(f"a {type(values).__name__} is not a batch of items, such as a list")
+        encoded = map(self.encode, _bounded(values, "items"))
+        data = queue_commands.encode_enqueue(queue, encoded, count_max, limits=self.limits)
+        return StoreRequest("enqueue", data, results.decode_version)
+
+    def claim(
+        self, queue: str, ttl_s: float, tries: int, done: LeaseToken | None, holder: bytes
+    ) -> StoreRequest[Claimed | None]:
+        """Request to claim the next item. `done`: a claim to acknowledge first."""
+        done_id = 0 if done is None else self.lease_id(done)
+        data = queue_commands.encode_claim(queue, self.ttl_ms(ttl_s), tries, done_id, holder, limits=self.limits)
+        return StoreRequest("claim", data, queue_commands.decode_claimed)
+
+    def acknowledge(self, lease_id: int) -> StoreRequest[int]:
+        return StoreRequest("ack", lease_commands.encode_for_lease(Opcode.ACKNOWLEDGE, lease_id), results.decode_number)
+
+    def claimed(self, lease_id: int) -> StoreRequest[Versioned[Encoded] | None]:
+        query = lease_commands.encode_for_lease(Opcode.CLAIMED, lease_id)
+        return StoreRequest("claimed", query, results.decode_found, "linearizable")
+
+    def queue(self, name: str, items_max: int = ITEMS_SHOWN_MAX) -> StoreRequest[QueueState]:
+        query = queue_commands.encode_queue_query(name, items_max)
+        return StoreRequest("queue", query, queue_commands.decode_queue, "linearizable")
+
+    def purge_queue(self, name: str, how: int) -> StoreRequest[int]:
+        """Request to retry or drop items. Its result is their count; more may remain."""
+        return StoreRequest("tidy_queue", queue_commands.encode_purge(name, how), results.decode_number)
+
+    def lease_id(self, lease: LeaseToken) -> int:
+        """Returns the id for a write. Raises `LeaseEnded`, and `ArgumentInvalid` unless it is this store's lease."""
+        if not isinstance(lease, LeaseToken):
+            raise ArgumentInvalid(
+                "lease must be a result of store.lease(), and fence a held lock or permit: nothing was sent"
+            )
+        if lease.group != self.group:
+            raise ArgumentInvalid(
+                f"this lease is of the store {lease.group!r}, nothing was sent: take one with lease() of {self.group!r}"
+            )
+        lease._require_alive()
+        return lease.id
+
+    def get_encoded(
+        self, keys: Iterable[str], consistency: Consistency = "linearizable"
+    ) -> StoreRequest[dict[str, Versioned[Encoded] | None]]:
+        """Version and encoded value of each key; None: it is missing."""
+        keys = _bounded(keys, "keys")
+
+        def decode(result: bytes) -> dict[str, Versioned[Encoded] | None]:
+            return dict(zip(keys, results.decode_found_many(result, keys), strict=True))
+
+        data, told = commands.encode_get_many(keys, limits=self.limits), partial(rows.found_told, decode)
+        return StoreRequest("get_many", data, decode, consistency, partial(dict, consistency=consistency), measure=told)
+
+    def get_many(self, keys: Iterable[str], consistency: Consistency) -> StoreRequest[dict[str, Any]]:
+        read = self.get_encoded(each_once(keys), _checked(consistency))
+        return self._opened(read, read.decode)
+
+    def page(
+        self, prefix: str, start_after: str | None, limit: int, consistency: Consistency = "linearizable"
+    ) -> StoreRequest[Page]:
+        """One page of a scan as it came, its values not decoded."""
+        prefix, start_after, consistency = plain(prefix), plain(start_after), _checked(consistency)
+        data = commands.encode_scan(prefix, start_after=start_after, limit=plain(limit), limits=self.limits)
+        told = partial(rows.page_told, prefix, start_after)
+        return StoreRequest(
+            "scan", data, results.decode_page, consistency, partial(dict, consistency=consistency), measure=told
+        )
+
+    def scan(
+        self, prefix: str, start_after: str | None, limit: int | None, consistency: Consistency
+    ) -> StoreRequest[dict[str, Any]]:
+        """The first `limit` keys, with None all of them. Raises `ResultTooLarge` if one page does not hold them."""
+
+        def complete(result: bytes) -> dict[str, Versioned[Encoded]]:
+            page = results.decode_page(result)
+            if page.more and len(page.items) != limit:
+                raise ResultTooLarge(
+                    f"only {len(page.items):,} keys of this scan fit in one answer ({SCAN_LIMIT_MAX:,} keys, "
+                    f"{self.limits.batch_bytes_max:,} bytes): read all with scan_iter, or fewer with limit"
+                )
+            return page.items
+
+        page = self.page(prefix, start_after, SCAN_LIMIT_MAX if limit is None else limit, consistency)
+        return self._opened(page, complete)
+
+    def _opened(
+        self, ask: StoreRequest[Any], decode: Callable[[bytes], Mapping[str, Versioned[Encoded] | None]]
+    ) -> StoreRequest[dict[str, Any]]:
+        """Wraps a read so that its result has decoded values and omits missing keys."""
+
+        def found(result: bytes) -> dict[str, Encoded]:
+            return {key: each.value for key, each in decode(result).items() if each is not None}
+
+        def opened(result: bytes) -> dict[str, Any]:
+            return {key: self.decode_one_of(key, value) for key, value in found(result).items()}
+
+        return StoreRequest(ask.op, ask.data, opened, ask.read, ask.row, ask.known, ask.measure, found=found)
+
+    def _encode_condition(self, condition: object) -> tuple[ConditionKind, str, Any]:
+        if not isinstance(condition, Condition):
+            raise ArgumentInvalid(
+                "compare takes conditions, such as kv.version_of(key) == 3 or kv.value_of(key) != 'x'"
+            )
+        kind, key, operand = condition.kind, plain(condition.key), condition.operand
+        if kind not in (ConditionKind.VALUE_IS, ConditionKind.VALUE_IS_NOT):
+            return kind, key, plain(operand)
+        if operand is MISSING:
+            is_missing = kind is ConditionKind.VALUE_IS
+            return ConditionKind.VERSION_IS if is_missing else ConditionKind.VERSION_IS_NOT, key, 0
+        return kind, key, encode(operand, allow_pickle=False, value_bytes_max=self.limits.value_bytes_max)
+
+    def _encode_changes(self, changes: Mapping[str, Any | Missing]) -> dict[str, Encoded | None]:
+        return {plain(key): None if value is MISSING else self.encode(value) for key, value in _items(changes)}
+
+    def encode(self, value: Any) -> Encoded:
+        """The value as the store holds it. Raises `ValueTooLarge`, `ValueInvalid`, `ValueNotNative`."""
+        if value is MISSING:  # otherwise the marker would be pickled and stored
+            raise ArgumentInvalid("kv.MISSING is not a value, only a marker for `commit`: use delete(key)")
+        return encode(value, allow_pickle=self.allow_pickle, value_bytes_max=self.limits.value_bytes_max)
+
+
+def each_once(keys: Iterable[Any]) -> tuple[Any, ...]:
+    """Returns the keys without duplicates, NumPy's as plain values. Raises `ArgumentInvalid` if they cannot be keys."""
+    if isinstance(keys, str):
+        raise ArgumentInvalid(f"{keys!r:.80} is one key, and nothing was sent: put it into a list, or use get")
+    try:
+        return tuple(dict.fromkeys(map(plain, keys)))
+    except TypeError as failure:
+        raise ArgumentInvalid("keys are an iterable of str, such as a list: nothing was sent") from failure
+
+
+def _items(values: Mapping[str, T]) -> Iterable[tuple[str, T]]:
+    if not hasattr(values, "items"):  # a pandas Series has `items`, but is not a Mapping
+        raise ArgumentInvalid(f"a {type(values).__name__} is not a mapping of keys to values, such as a dict")
+    return _bounded(values.items(), "keys")
+
+
+def check_count(count: int, what: str) -> None:
+    """Raises `TooManyKeys` if one call cannot have `count` of `what` ("keys", "items" or "conditions")."""
+    if count > CALL_KEYS_MAX:
+        raise TooManyKeys(
+            f"one call or transaction takes at most {CALL_KEYS_MAX:,} {what}, and nothing was done: split them over "
+            "several",
+            count_max=CALL_KEYS_MAX,
+        )
+
+
+def _bounded(elements: Iterable[T], what: str) -> tuple[T, ...]:
+    """Returns the elements of one call, or raises `TooManyKeys`. Takes no more of them than it needs to know that."""
+    taken = tuple(islice(elements, CALL_KEYS_MAX + 1))
+    check_count(len(taken), what)
+    return taken
+
+
+def _sum(result: bytes) -> int:
+    return results.decode_added(result).value
+
+
+def _checked(consistency: Consistency) -> Consistency:
+    if consistency not in ("linearizable", "stale"):
+        raise ArgumentInvalid(f'consistency={consistency!r} must be "linearizable" or "stale"')
+    return consistency

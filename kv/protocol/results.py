@@ -1,0 +1,349 @@
+"""Answers of the store as bytes: results of commands and queries, refusals among them.
+
+Here:   an encoder for the machine and a decoder for the client, per result; the one table of refusal codes. The first
+        byte is 0 (`OK`) or such a code.
+Never:  texts on the wire: every member computes and hashes a result, so it holds codes and numbers alone.
+
+Every decoder raises the refusal that the result holds, or `AnswerMalformed` (outcome unknown) when it holds neither
+that nor what was asked for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from struct import Struct
+from typing import Any, Final, NamedTuple
+
+from raft_actors.kv import errors
+from raft_actors.kv.errors import AnswerMalformed, StoreRefusal
+from raft_actors.kv.protocol.commands import Scanned
+from raft_actors.kv.protocol.encoded import Encoded, Field, Rope, Versioned, pack, pack_many, unpack, unpack_many
+
+OK: Final = 0
+
+REFUSAL_CODES: Final[dict[int, type[StoreRefusal]]] = {
+    1: errors.KeyInvalid,
+    2: errors.KeyTooLarge,
+    3: errors.ValueTooLarge,
+    4: errors.BatchTooLarge,
+    5: errors.VersionMismatch,
+    6: errors.TypeMismatch,
+    7: errors.CommandMalformed,
+    8: errors.LeaseEnded,
+    9: errors.LeaseTtlInvalid,
+    10: errors.LeaseFull,
+    11: errors.TooManyLeases,
+    12: errors.NotHeld,
+    13: errors.PermitsDiffer,
+    14: errors.ClaimLost,
+    15: errors.Full,
+    16: errors.RateExceeded,
+    17: errors.TooManyLimiters,
+    18: errors.NotANumber,
+    19: errors.CounterOverflow,
+}
+"""First byte of a result that is not OK. The numbers are hashed and stored: never give one another meaning."""
+
+_CODE_OF: Final = {refusal: bytes((code,)) for code, refusal in REFUSAL_CODES.items()}
+_OK: Final = bytes((OK,))
+
+_VERSION: Final = Struct("<BQ")
+"""OK and a version: all that most results hold."""
+_STANDING: Final = Struct("<BQQIQ")
+"""OK, then a `WaitPosition`."""
+_ADDED: Final = Struct("<BQQq")
+"""OK, the version, the version before, and the counter."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Committed:
+    """The result of a commit."""
+
+    failed: int | None
+    """Index of the first condition that did not hold, from 0; None: all held."""
+    versions: dict[str, int]
+    """Maps each changed key to the number of its write, which for a put is the key's new version. 0: the key to delete
+    was already missing."""
+
+    @property
+    def held(self) -> bool:
+        """Whether all conditions held, so that `then` was done and not `otherwise`."""
+        return self.failed is None
+
+
+class WaitPosition(NamedTuple):
+    """A lease's position in its wait queue, or in the cohort with which it passed a barrier."""
+
+    lease_id: int
+    before_count: int
+    permits: int
+    """0: the lease waits at a barrier."""
+    cohort: int
+    """A number shared by all leases that passed a barrier together; 0: this lease has passed none."""
+
+    @property
+    def holds(self) -> bool:
+        return self.before_count < self.permits
+
+
+class Contender(NamedTuple):
+    """A holder of a lock or a semaphore, a waiter for one or at a barrier, or a lease that is none of these."""
+
+    name: bytes
+    """The name of the lock or semaphore, in UTF-8; a barrier's has the byte 0xff in front. Empty: a plain lease."""
+    permits: int
+    """0: it waits at a barrier, or is a plain lease."""
+    before_count: int
+    lease_id: int
+    remaining_ms: int
+    """Time until expiry, measured from the last applied entry."""
+    holder: bytes
+
+    @property
+    def holds(self) -> bool:
+        return self.before_count < self.permits
+
+    @property
+    def held_by(self) -> Holder:
+        try:
+            return Holder._make(unpack(self.holder))
+        except (TypeError, ValueError):  # written by another client implementation
+            return Holder(None, None, None, None)
+
+
+class Holder(NamedTuple):
+    """The holder of a lease, as that process described itself."""
+
+    host: str | None
+    process: int | None
+    label: str | None
+    """The client's `label`, or a generated name."""
+    since_us: int | None
+    """When the lease was requested: microseconds since 1970, by the holder's clock."""
+
+
+class Added(NamedTuple):
+    """The result of adding to a counter."""
+
+    version: int
+    before: int
+    """The version that its key had; 0: it was missing."""
+    value: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Page:
+    """One page of a scan, in ascending order of the keys' UTF-8."""
+
+    items: dict[str, Versioned[Encoded]]
+    more: bool
+    """Whether more keys follow: ask again with `start_after` = the last one here."""
+
+
+# -- the store's side -----------------------------------------------------------------------------------------------
+
+
+def encode_refusal(refusal: StoreRefusal) -> bytes:
+    return _CODE_OF[type(refusal)] + pack(*(refusal.details[name] for name in refusal.detail_names))
+
+
+def encode_number(number: int) -> bytes:
+    """Encodes a one-number result. Put, append, put_many: the (first) version written. A removal: the number of that
+    write, or 0 if there was nothing to remove. Take: the milliseconds until the tokens are available."""
+    return _VERSION.pack(OK, number)
+
+
+def encode_committed(failed: int | None, first: int, idle: Iterable[int]) -> bytes:
+    """Result of commit: the condition that failed, the number of the first change, and the places of changes that
+    removed nothing. The numbers of all others follow one another."""
+    return _OK + pack_many((failed, first, *idle))
+
+
+def encode_added(version: int, before: int, value: int) -> bytes:
+    return _ADDED.pack(OK, version, before, value)
+
+
+def encode_standing(lease_id: int, before_count: int, permits: int, cohort: int) -> bytes:
+    """Result of enter and standing."""
+    return _STANDING.pack(OK, lease_id, before_count, permits, cohort)
+
+
+def encode_fields(fields: Iterable[Field]) -> bytes:
+    """Result of renew (the leases that have ended), and of the places and queue queries."""
+    return _OK + pack_many(fields)
+
+
+def encode_found(stored: Rope | None) -> bytes:
+    """Result of get: version 0, or the key's version and value, which must be joined."""
+    return _VERSION.pack(OK, 0) if stored is None else _VERSION.pack(OK, stored.version) + stored.parts[0]
+
+
+def encode_found_many(values: Iterable[Rope | None]) -> bytes:
+    """Result of get_many: for each key asked for its version and value, in the order asked. Values must be joined."""
+    fields: list[Field] = []
+    for stored in values:
+        fields += (0, None) if stored is None else (stored.version, stored.parts[0])
+    return _OK + pack_many(fields)
+
+
+def encode_page(items: Iterable[tuple[bytes, Rope]], more: bool) -> bytes:
+    """Result of scan: keys with version and value. Values must be joined."""
+    fields: list[Field] = [more]
+    for key, stored in items:
+        fields += (key, stored.version, stored.parts[0])
+    return _OK + pack_many(fields)
+
+
+# -- the client's side ----------------------------------------------------------------------------------------------
+
+
+def decode_version(result: bytes) -> int:
+    if version := decode_number(result):
+        return version
+    raise malformed()
+
+
+def decode_versions(result: bytes, keys: Iterable[str]) -> dict[str, int]:
+    """The versions that a put_many of these keys, in this order, wrote."""
+    first = decode_version(result)
+    return {key: first + offset for offset, key in enumerate(keys)}
+
+
+def decode_committed(result: bytes, then: Collection[str], otherwise: Collection[str]) -> Committed:
+    match fields_of(result):
+        case [None | int() as failed, int(number), *places] if all(type(place) is int for place in places):
+            idle, versions = set(places), {}
+            for place, key in enumerate(then if failed is None else otherwise):
+                is_idle = place in idle
+                versions[key] = 0 if is_idle else number
+                number += not is_idle
+            return Committed(failed=failed, versions=versions)
+        case _:
+            raise malformed()
+
+
+def decode_number(result: bytes) -> int:
+    """Decodes a one-number result."""
+    if len(result) != _VERSION.size or result[0] != OK:
+        raise refusal_in(result)
+    number: int = _VERSION.unpack(result)[1]
+    return number
+
+
+def decode_removed(result: bytes) -> bool:
+    return decode_number(result) > 0
+
+
+def _numbers(form: Struct, result: bytes) -> tuple[int, ...]:
+    if len(result) != form.size or result[0] != OK:
+        raise refusal_in(result)
+    return form.unpack(result)[1:]
+
+
+def decode_added(result: bytes) -> Added:
+    return Added(*_numbers(_ADDED, result))
+
+
+def decode_standing(result: bytes) -> WaitPosition:
+    return WaitPosition(*_numbers(_STANDING, result))
+
+
+def decode_places(result: bytes) -> list[Contender]:
+    """Places line by line, each line in its order."""
+    fields = fields_of(result)
+    places = [Contender._make(fields[at : at + 6]) for at in range(0, len(fields) - 5, 6)]
+    if len(fields) % 6 or any(tuple(map(type, place)) != (bytes, int, int, int, int, bytes) for place in places):
+        raise malformed()
+    return places
+
+
+def decode_ended(result: bytes) -> list[int]:
+    """The leases that could not be renewed."""
+    lease_ids = fields_of(result)
+    if any(type(lease_id) is not int for lease_id in lease_ids):
+        raise malformed()
+    return lease_ids
+
+
+def decode_found(result: bytes) -> Versioned[Encoded] | None:
+    """Value and version that a get found; None for a missing key."""
+    if len(result) < _VERSION.size or result[0] != OK:
+        raise refusal_in(result)
+    _, version = _VERSION.unpack_from(result)
+    data = result[_VERSION.size :]
+    return _versioned(version, data) if version or data else None
+
+
+def decode_found_many(result: bytes, keys: Sequence[str]) -> list[Versioned[Encoded] | None]:
+    """Values and versions that a get_many of these keys found, in their order; None for a missing key."""
+    fields = fields_of(result)
+    if len(fields) != 2 * len(keys):
+        raise malformed()
+    pairs = zip(fields[::2], fields[1::2], strict=True)
+    return [None if version == 0 and data is None else _versioned(version, data) for version, data in pairs]
+
+
+def range_of(page: Page, start_after: str | None) -> Scanned:
+    """Summarises the page that a scan found after `start_after`, as a condition for a commit."""
+    return Scanned(
+        after=None if start_after is None else start_after.encode(),
+        until=list(page.items)[-1].encode() if page.more else None,
+        key_count=len(page.items),
+        newest=max((found.version for found in page.items.values()), default=0),
+    )
+
+
+def decode_page(result: bytes) -> Page:
+    match fields_of(result):
+        case [bool(more), *fields] if len(fields) % 3 == 0:
+            rows = zip(fields[::3], fields[1::3], fields[2::3], strict=True)
+            return Page(items={_key(key): _versioned(version, data) for key, version, data in rows}, more=more)
+        case _:
+            raise malformed()
+
+
+def fields_of(result: bytes) -> list[Any]:
+    """Returns the fields of a variable-length result, or raises the refusal that it holds."""
+    if result[:1] != _OK:
+        raise refusal_in(result)
+    try:
+        return unpack_many(result[1:])
+    except ValueError:
+        raise malformed() from None
+
+
+def refusal_in(result: bytes) -> StoreRefusal | AnswerMalformed:
+    """Returns the error for an unexpected result: the refusal that it holds, or else `AnswerMalformed`."""
+    refusal = REFUSAL_CODES.get(result[0]) if result else None
+    if refusal is None:
+        return malformed()
+    try:
+        details = unpack(result[1:])
+    except ValueError:
+        return malformed()
+    if len(details) != len(refusal.detail_names) or any(type(detail) not in (int, str) for detail in details):
+        return malformed()
+    return refusal.of(**dict(zip(refusal.detail_names, details, strict=True)))
+
+
+def _versioned(version: object, data: Any) -> Versioned[Encoded]:
+    if type(version) is not int or version <= 0:
+        raise malformed()
+    try:
+        return Versioned(Encoded(data), version)
+    except ValueError:
+        raise malformed() from None
+
+
+def _key(key: object) -> str:
+    try:
+        if type(key) is bytes and key:
+            return key.decode("utf-8")
+    except UnicodeDecodeError:
+        pass
+    raise malformed()
+
+
+def malformed() -> AnswerMalformed:
+    return AnswerMalformed("the store's answer cannot be decoded: use the version of raft-actors that the store runs")

@@ -1,0 +1,273 @@
+"""Python values to and from what the store holds. Used by clients, and by servers for what is native.
+
+Here:   what is native and how it is encoded; the pickle of everything else, which is logged once for each class, and
+        the only place that opens one.
+Never:  imported by kv/server/machine.py: the store compares, joins and returns values without knowing what they mean.
+
+Native are None, bool, int64, float, str, bytes, list, dict with str keys, and tuple, of exactly these types
+(`type(x) is`), nested up to 64 levels: they come back exactly as they went in, NaNs, -0.0 and the order of a dict
+included. NumPy's scalars are stored as the plain values that they are. Anything else, an int beyond 64 bits or a
+subclass too, makes the whole value opaque: a cloudpickle.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import sys
+from collections.abc import Callable
+from functools import cache, lru_cache
+from typing import Any, Final
+
+import cloudpickle
+import msgpack
+
+from raft_actors.kv.errors import (
+    HALF_CHARACTER,
+    ValueInvalid,
+    ValueNotNative,
+    ValueOpaque,
+    ValueTooLarge,
+    ValueUnreadable,
+)
+from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
+from raft_actors.protocol.codec import require_whole
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+DEPTH_MAX: Final = 64
+TUPLE_EXT: Final = 1
+"""msgpack extension type of a tuple; its data is the list of its elements."""
+
+LOGGED_MAX: Final = 1000
+"""Classes of pickled values that a process remembers, so that each is logged once."""
+
+_OTHER, _STR, _BYTES, _LIST, _OPAQUE = (bytes((kind,)) for kind in ValueKind)
+"""First byte of an encoded value, by kind."""
+
+_LEAVES: Final = frozenset({type(None), bool, float, str, bytes})
+"""Types whose values are always native."""
+
+
+def encode(value: Any, *, allow_pickle: bool = True, value_bytes_max: int) -> Encoded:
+    """Encodes a value for the store. An `Encoded`, such as a pickle that was read unopened, passes through.
+
+    Raises `ValueTooLarge` beyond value_bytes_max bytes, `ValueInvalid` for a text with a lone surrogate, and
+    `ValueNotNative` where the value is not native and allow_pickle is False, or where cloudpickle cannot take it.
+    """
+    kind = type(value)
+    if kind in _LEAVES or (kind is int and INT64_MIN <= value <= INT64_MAX):
+        encoded = _encode_native(value)
+    elif kind is Encoded:
+        encoded = value
+    elif (foreign := _foreign(value, value_bytes_max)) is None:
+        encoded = _encode_native(plain(value))
+    elif allow_pickle:
+        encoded = Encoded(_OPAQUE + _pickled(value, foreign))
+    else:
+        raise ValueNotNative(
+            f"the value holds {foreign}, and only None, bool, int64, float, str, bytes, list, tuple and dict with str "
+            "keys are stored without a pickle: convert it, or allow_pickle=True"
+        )
+    if len(encoded.data) > 1 + value_bytes_max:
+        raise ValueTooLarge.of(size_bytes=encoded.size_bytes, size_bytes_max=value_bytes_max)
+    return encoded
+
+
+def decode(encoded: Any, allow_pickle: bool = True) -> Any:
+    """Returns the value that was put. Anything but an `Encoded` is a value already, and is returned as it is.
+
+    **Opening an opaque value runs its writer's code**, like any unpickling: with allow_pickle=False it raises
+    `ValueOpaque` instead. Raises `ValueUnreadable` for damaged bytes, and for a pickle whose classes are not here.
+    """
+    if not isinstance(encoded, Encoded):
+        return encoded
+    body = encoded.data[1:]
+    try:
+        match encoded.kind:
+            case ValueKind.BYTES:
+                return body
+            case ValueKind.STR:
+                return body.decode("utf-8")
+            case ValueKind.LIST:
+                return _elements(body)
+            case ValueKind.OTHER:
+                return _unpack(body, 1)
+            case ValueKind.OPAQUE:
+                pass
+    except (ValueError, msgpack.UnpackException) as broken:
+        raise ValueUnreadable("the value's bytes are damaged: put it again") from broken
+    if not allow_pickle:
+        raise ValueOpaque("the value is a pickle, which runs its writer's code when it is opened: allow_pickle=True")
+    try:
+        return cloudpickle.loads(body)
+    except Exception as failure:  # a pickle runs its writer's code, which may raise anything
+        raise ValueUnreadable("the pickled value cannot be opened: is its writer's code installed here?") from failure
+
+
+def opened(value: Encoded) -> Any:
+    """Decodes a native value. A pickle stays `Encoded`."""
+    return value if value.kind is ValueKind.OPAQUE else decode(value, allow_pickle=False)
+
+
+class _Reference(Exception):
+    """A ray.ObjectRef within the value."""
+
+
+@cache
+def _pickler_of(library: Any) -> Any:
+    class Pickler(library.Pickler):  # type: ignore[misc]
+        def reducer_override(self, obj: Any) -> Any:
+            kind = type(obj)
+            if kind.__name__ == "ObjectRef" and kind.__module__.startswith("ray"):  # by name: this loads without Ray
+                raise _Reference
+            return super().reducer_override(obj)
+
+    return Pickler
+
+
+def _pickled(value: Any, foreign: str) -> bytes:
+    """Pickles the value, with Ray's own copy of cloudpickle if Ray is loaded.
+
+    A class from the user's script is pickled by value, and each copy of cloudpickle rebuilds it as a separate class. A
+    value that a task reads from the store would then not equal the same value passed through Ray.
+    """
+    library = sys.modules.get("ray.cloudpickle", cloudpickle)
+    try:
+        with io.BytesIO() as file:
+            _pickler_of(library)(file).dump(value)
+            pickled = file.getvalue()
+    except _Reference:
+        raise ValueNotNative(
+            "a reference into Ray's object store is of no use once its owner has ended: store the value itself"
+        ) from None
+    except Exception as failure:  # a value's own __reduce__ may raise anything
+        raise ValueNotNative(f"the value holds {foreign}, which cannot be pickled either: convert it") from failure
+    _log_pickled(foreign)
+    return pickled
+
+
+@lru_cache(LOGGED_MAX)
+def _log_pickled(foreign: str) -> None:
+    """Logs once per class. Avoids `warnings`: where warnings are errors, a valid put would fail."""
+    LOG.warning(
+        "a value that holds %s is stored as a pickle: only Python opens it, and runs its writer's code then. Convert "
+        "it, or use allow_pickle=False to have such values refused",
+        foreign,
+    )
+
+
+def _encode_native(value: Any) -> Encoded:
+    """Encodes a value that is entirely native."""
+    kind = type(value)
+    try:
+        if kind is str:
+            return Encoded(_STR + value.encode("utf-8"))
+        if kind is bytes:
+            return Encoded(_BYTES + value)
+        if kind is list:
+            packer = msgpack.Packer(strict_types=True, default=_packable, autoreset=False)
+            for element in value:
+                packer.pack(element)
+            return Encoded(_LIST + packer.bytes())
+        return Encoded(_OTHER + _pack(value))
+    except UnicodeEncodeError:
+        raise ValueInvalid(f"the value holds a text with {HALF_CHARACTER}") from None
+
+
+def _foreign(value: Any, value_bytes_max: int) -> str | None:
+    """Names the class of the first part of the value that is not native; None: all of it is.
+
+    Level by level, so that neither depth nor a value that contains itself can exhaust the stack or the memory."""
+    level, count = [value], 0
+    for _ in range(DEPTH_MAX):
+        below: list[Any] = []
+        for element in level:
+            kind = type(element)
+            if kind is int:
+                if not INT64_MIN <= element <= INT64_MAX:
+                    return "an int beyond 64 bits"
+            elif kind is list or kind is tuple:
+                below.extend(element)
+            elif kind is dict:
+                for key in element:
+                    if type(key) is not str and type(plain(key)) is not str:
+                        return f"a dict with a key of type {_name_of(type(key))}"
+                below.extend(element.values())
+            elif kind not in _LEAVES:
+                known = plain(element)
+                if known is element or (type(known) is int and known > INT64_MAX):
+                    return f"a {_name_of(kind)}"
+            # Each element takes at least a byte, so a value with too many can be refused before it is encoded.
+            if count + len(below) > value_bytes_max:
+                raise ValueTooLarge.of(size_bytes=count + len(below), size_bytes_max=value_bytes_max)
+        if not below:
+            return None
+        level, count = below, count + len(below)
+    return f"more than {DEPTH_MAX} levels of lists, tuples and dicts"
+
+
+def _name_of(kind: type) -> str:
+    return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _pack(value: Any) -> bytes:
+    return bytes(msgpack.packb(value, strict_types=True, default=_packable))
+
+
+def _packable(value: Any) -> Any:
+    """Makes a tuple our extension and NumPy's scalars plain values: msgpack knows neither by its exact type."""
+    return msgpack.ExtType(TUPLE_EXT, _pack(list(value))) if type(value) is tuple else plain(value)
+
+
+def _elements(body: bytes) -> list[Any]:
+    if not body:
+        return []
+    require_whole(body)
+    unpacker = msgpack.Unpacker(max_buffer_size=len(body), ext_hook=_extension_hook(1))
+    unpacker.feed(body)
+    elements = []
+    # Not list(unpacker), which silently drops a truncated last element.
+    while unpacker.tell() < len(body):
+        elements.append(unpacker.unpack())
+    return elements
+
+
+def _unpack(body: bytes, depth: int) -> Any:
+    require_whole(body)
+    return msgpack.unpackb(body, ext_hook=_extension_hook(depth))
+
+
+def _extension_hook(depth: int) -> Any:
+    """Returns a hook that decodes tuples down to `DEPTH_MAX`: bytes from another encoder could nest without limit."""
+
+    def tuple_of(code: int, data: bytes) -> tuple[Any, ...]:
+        elements = _unpack(bytes(data), depth + 1) if code == TUPLE_EXT and depth <= DEPTH_MAX else None
+        if type(elements) is not list:
+            raise ValueError("not a tuple")
+        return tuple(elements)
+
+    return tuple_of
+
+
+# -- scalars of NumPy -------------------------------------------------------------------------------------------------
+
+
+_INTEGERS: Final = ("int8", "int16", "int32", "int64", "longlong", "uint8", "uint16", "uint32", "uint64", "ulonglong")
+_PLAIN: Final[dict[str, Callable[[Any], Any]]] = {
+    **dict.fromkeys(("bool", "bool_"), bool),  # the name in NumPy 2, and in NumPy 1
+    **dict.fromkeys(_INTEGERS, int),
+    **dict.fromkeys(("float16", "float32", "float64"), float),
+    "str_": str.__str__,  # str() and .item() drop zeros at the end
+    "bytes_": bytes,
+}
+"""Maps the name of a NumPy class to the function that converts its scalars to equal plain values."""
+
+
+def plain(value: Any) -> Any:
+    """Converts a NumPy scalar to bool, int, float, str or bytes. Returns any other value unchanged."""
+    kind = type(value)
+    if kind is str:  # fast path: every key passes through here
+        return value
+    convert = _PLAIN.get(kind.__name__) if kind.__module__ == "numpy" else None
+    return value if convert is None else convert(value)

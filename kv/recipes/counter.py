@@ -1,0 +1,45 @@
+"""Counters. An addition is one command, so that any number of callers share a counter without a conflict."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raft_actors.kv.calls import Asked, LoopWaiter, awaited, blocking
+from raft_actors.kv.protocol.requests import LeaseToken
+from raft_actors.kv.recipes.handle import Handle, Store
+
+
+class _Counter(Handle):
+    """Base class of `Counter` and `AsyncCounter`."""
+
+    def __init__(self, store: Store, key: str) -> None:
+        super().__init__(store)
+        self._key = key
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._store, self._key)
+
+
+class Counter(_Counter):
+    """`store.counter("requests").add(1)`: an ordinary int under a key, visible to reads, watches and transactions."""
+
+    @blocking
+    def add(self, amount: int = 1, *, fence: LeaseToken | None = None, timeout_s: float | None = None) -> Asked[int]:
+        """Adds `amount`, which may be negative. Returns the new value. A missing key counts as 0.
+
+        fence: see `Client.put`.
+        """
+        return self._requests.fenced(self._requests.add(self._key, amount), fence), timeout_s
+
+    @blocking
+    def get(self, *, timeout_s: float | None = None) -> Asked[int]:
+        """Returns the current value. Like `add`, raises `NotANumber` if the key holds anything but an int."""
+        return self._requests.count(self._key), timeout_s
+
+
+class AsyncCounter(_Counter):
+    """A `Counter` for coroutines."""
+
+    _waiter_class = LoopWaiter
+    add = awaited(Counter.add)
+    get = awaited(Counter.get)

@@ -1,0 +1,480 @@
+"""Leases as their holders see them. Keys written with a lease are deleted when it ends.
+
+See also: the thread that renews (renewal.py), and when a lease ends in the store (kv/server/leases.py).
+
+Every lease, permit and claim has one `HeldLease`, which goes through these phases:
+
+    REQUESTED --> GRANTED --> RELEASING --> ENDED
+
+    REQUESTED   the store has not answered yet
+    GRANTED     the renewal thread renews it
+    RELEASING   its holder gives it up. `release`, `abandon` and `withdraw` go on to ENDED at once. An acknowledgement
+                stays here until it is answered, and goes back to GRANTED if it is refused
+    ENDED       also from any phase: the local clock runs out, a renewal reports the end, or the client closes
+
+ENDED is final, and is this process's view: the store may have the lease a little longer. A lease that ends without
+RELEASING is lost. `Lease`, `Permit` and `Claim` show a user only what a user may do with it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import contextlib
+import enum
+import math
+import os
+import socket
+import time
+from collections.abc import Callable, Generator
+from concurrent.futures import Future
+from typing import Any, Final, Self, TypeVar
+from weakref import ReferenceType, ref
+
+from raft_actors.client.operation import OperationKind, Request
+from raft_actors.client.records import client_name
+from raft_actors.client.sender import TIMEOUT_S_MAX
+from raft_actors.errors import (
+    ClientClosed,
+    ForkedProcess,
+    Outcome,
+    RaftActorsError,
+    RayNotInitialised,
+    TooManyCallbacks,
+)
+from raft_actors.kv.calls import Calls, LoopWaiter, ThreadWaiter, Waiter, left_s, run
+from raft_actors.kv.errors import KVError, LeaseEnded, UseAio
+from raft_actors.kv.protocol.encoded import pack
+from raft_actors.kv.protocol.requests import RENEWED_PER_TTL, LeaseToken
+from raft_actors.kv.protocol.values import plain
+from raft_actors.kv.recipes import renewal
+from raft_actors.kv.recipes.renewal import clock_s
+from raft_actors.network.actors import leave_ray
+
+T = TypeVar("T")
+
+UNREACHABLE: Final = (KVError, ForkedProcess, RayNotInitialised)
+"""Errors that prevent a release for now. They must not mask a block's exception; a forked child exits blocks, too."""
+POLL_S: Final = 0.001
+"""Seconds between two checks by a closing client that waits for its releases."""
+EXIT_S: Final = 1.0
+"""Seconds that an exiting process waits for its leases to be released."""
+_unsettled: Final[set[ReferenceType[HeldLease]]] = set()
+"""The leases that the store may have: those that are renewed, and those whose grant or release is in flight. It has no
+lock, because a signal handler may be waiting for the sender thread that changes it."""
+
+
+# -- what a user holds ------------------------------------------------------------------------------------------------
+
+
+class BaseLease(LeaseToken):
+    """What leases, permits and claims have in common."""
+
+    def __init__(self, held: HeldLease) -> None:
+        """Only the store's client makes one."""
+        super().__init__(held.leases.group, held.id)
+        self._held = held
+
+    @property
+    def ttl_s(self) -> float:
+        """Seconds that it lasts after its last renewal."""
+        return self._held.ttl_s
+
+    @property
+    def alive(self) -> bool:
+        """Whether it is still valid. Checks the clock; once False, it stays False."""
+        return self._held.alive
+
+    @property
+    def remaining_s(self) -> float:
+        """Seconds until it expires unless it is renewed; 0: it has ended."""
+        return self._held.remaining_s
+
+    def _require_alive(self) -> None:
+        self._held.require_alive()
+
+
+class Lease(BaseLease):
+    """A lease: keys written with it are deleted when it ends. This process renews it until `end()`, the end of its
+    `with` block, or process exit. Thread-safe.
+
+    Example:
+        with store.lease() as lease:
+            store.put("workers/7", address, lease=lease)
+            serve()
+    """
+
+    def end(self, *, timeout_s: float | None = None) -> None:
+        """Releases it, and deletes the keys that were written with it. Does nothing if it has ended.
+
+        Args:
+            timeout_s: Seconds to wait for the store; by default the client's. After that, the release goes on in the
+                background.
+        """
+        run(self._held.release(ThreadWaiter(self._held.leases.calls), timeout_s))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        """Releases it. Raises `LeaseEnded` if it was lost before the block ended."""
+        loss = self._held.loss()
+        self.end()
+        _report_loss(loss or self._held.loss(), failure)
+
+
+class AsyncLease(BaseLease):
+    """A `Lease` for coroutines: `async with store.aio.lease() as lease:` or `lease = await store.aio.lease()`. If the
+    lease is lost, the body of the block is cancelled, and the block raises `LeaseEnded`."""
+
+    def __init__(self, held: HeldLease, timeout_s: float | None = None) -> None:
+        super().__init__(held)
+        self._timeout_s = timeout_s
+        self._body: asyncio.Task[Any] | None = None
+        self._cancelled_before = 0
+        self._was_cancelled = False
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self._acquire().__await__()
+
+    async def _acquire(self) -> Self:
+        if not self.id:  # already granted if it was awaited before `async with`
+            await self._held.acquire(LoopWaiter(self._held.leases.calls), self._timeout_s)
+            self.id = self._held.id
+        return self
+
+    async def end(self, *, timeout_s: float | None = None) -> None:
+        """Like `Lease.end`."""
+        await self._held.release(LoopWaiter(self._held.leases.calls), timeout_s)
+
+    async def __aenter__(self) -> Self:
+        await self
+        if self._held.loss() is not None:  # a cancellation would arrive at the next `await`, perhaps after the block
+            raise self._held.ended_error()
+        self._body = asyncio.current_task()
+        assert self._body is not None, "a coroutine without a task"
+        self._cancelled_before = self._body.cancelling()
+        self._held.on_end = self._notify_body
+        self._guard_body()
+        return self
+
+    def _notify_body(self) -> None:
+        """Runs in any thread."""
+        if (body := self._body) is not None:  # read once: the body's thread may leave the block meanwhile
+            with contextlib.suppress(RuntimeError):  # its loop is closed
+                body.get_loop().call_soon_threadsafe(self._guard_body)
+
+    def _guard_body(self) -> None:
+        """Cancels the body if the lease is lost; while it is valid, schedules another check for its expiry."""
+        if self._body is None or self._was_cancelled:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        if remaining_s := self.remaining_s:
+            self._timer = asyncio.get_running_loop().call_later(remaining_s, self._guard_body)
+        elif not self._held.is_released:
+            self._was_cancelled = self._body.cancel()
+
+    async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        body, self._body, self._held.on_end = self._body, None, None
+        if self._timer is not None:
+            self._timer.cancel()
+        loss = self._held.loss()
+        is_ours = self._was_cancelled and body is not None and body.uncancel() <= self._cancelled_before
+        await self.end()
+        if is_ours and isinstance(failure, asyncio.CancelledError):
+            raise loss or self._held.ended_error() from failure
+        _report_loss(loss or self._held.loss(), failure)
+
+
+def _report_loss(loss: LeaseEnded | None, failure: BaseException | None) -> None:
+    """Raises `loss`, unless that would mask an exception from the block's body."""
+    if loss is not None and failure is None:
+        raise loss
+    if loss is not None and failure is not None and not isinstance(failure, LeaseEnded):
+        failure.add_note(str(loss))
+
+
+# -- the life cycle ---------------------------------------------------------------------------------------------------
+
+
+class Phase(enum.IntEnum):
+    """Where a lease is in its life; see the head of this file."""
+
+    REQUESTED = enum.auto()
+    GRANTED = enum.auto()
+    RELEASING = enum.auto()
+    ENDED = enum.auto()
+
+
+class HeldLease:
+    """A lease that this process requests, renews and must release. Thread-safe."""
+
+    loss_class: type[LeaseEnded] = LeaseEnded
+    is_kept = True
+    """Whether renewal continues when nothing refers to this object any more."""
+
+    def __init__(self, leases: Leases, ttl_s: float, *, expires_locally: bool = True) -> None:
+        self.leases: Final = leases
+        self.shared = leases.calls.shared
+        self.ttl_s: float = plain(ttl_s)
+        self.id = 0
+        """0 until it is granted."""
+        self.expires_locally = expires_locally
+        """Whether the local clock can end it. False suits a lease that excludes no other holder: the store decides."""
+        self.on_end: Callable[[], None] | None = None
+        """Notifies the coroutine whose block depends on this lease. Any thread may call it."""
+        self.granting: Future[Any] | None = None
+        """The operation that `request` has started."""
+        self.renew_at_s = 0.0
+        self._sent_s = 0.0
+        """When the request was sent that granted or last renewed the lease."""
+        self._reached = {Phase.REQUESTED}
+        """The phases so far. Threads add to a set, so that none can undo another's ENDED. A lock would not do: a signal
+        handler may be waiting for the sender thread that ends the lease."""
+        self._was_revoked = False
+        """Whether the release found that the store had already ended the lease, unknown to this process."""
+
+    @property
+    def phase(self) -> Phase:
+        return max(self._reached.copy())
+
+    @property
+    def is_released(self) -> bool:
+        """Whether the holder has given the lease up."""
+        return Phase.RELEASING in self._reached
+
+    # -- requested ----------------------------------------------------------------------------------------------------
+
+    async def acquire(self, waiter: Waiter, timeout_s: float | None) -> None:
+        """Acquires a plain lease. One that is granted after its caller gave up has no keys, and is left to expire."""
+        self._sent_s = clock_s()
+        self.mark_granted(await waiter.call(self.leases.grant(self.ttl_s), timeout_s))
+
+    def request(self, request: Request[T], until_s: float) -> Future[T]:
+        """Requests a position in a wait queue, or a claim, for a caller that waits until `until_s`. The request may
+        take `ttl_s` longer, so that a late grant can still be released. From now on a closing client releases it."""
+        try:
+            self._mark_unsettled()  # first: `end_all` either finds the lease, or has set `is_ending` in time
+            if self.leases.is_ending:
+                raise ClientClosed("the store's client is being closed, and takes nothing any more", outcome="not_done")
+            self._sent_s = clock_s()
+            self.granting = self.leases.calls.submit(request, min(left_s(until_s) + self.ttl_s, TIMEOUT_S_MAX))
+        except BaseException:
+            self.mark_settled()
+            raise
+        return self.granting
+
+    def withdraw(self) -> None:
+        """Gives up what `request` asked for: releases it now, or as soon as it is granted. Does not wait."""
+        self.mark_released()
+        self.mark_ended()
+        if self.granting is not None:
+            with contextlib.suppress(TooManyCallbacks):  # the lease then expires
+                self.granting.add_done_callback(self.end_unused)
+
+    def end_unused(self, granted: Future[Any]) -> None:
+        """Releases the lease that this finished request has granted, if any. Does not wait."""
+        if granted.exception() is None and granted.result() is not None:
+            self._send_end(self.unused_command(granted.result().lease_id))
+        else:
+            self.mark_settled()
+
+    def unused_command(self, lease_id: int) -> bytes:
+        """Returns the command that ends a lease that was never used."""
+        return self.leases.requests.end_lease(lease_id).data
+
+    # -- granted ------------------------------------------------------------------------------------------------------
+
+    def mark_granted(self, lease_id: int) -> None:
+        """Records the grant, and starts renewing. From now on a closing client releases the lease."""
+        self.id = lease_id  # first: a closing client needs it
+        self._mark_unsettled()
+        self.renew_at_s = self._sent_s + self.ttl_s / RENEWED_PER_TTL
+        self._reached.add(Phase.GRANTED)
+        renewal.start(self)
+
+    def mark_renewed(self, sent_s: float) -> None:
+        """Extends the lease, even past its local deadline: if the store stalled, so did log time, and no other process
+        took over. But a lease that was already reported as ended stays ended."""
+        if self.phase is not Phase.ENDED:
+            self._sent_s = max(self._sent_s, sent_s)
+
+    @property
+    def until_s(self) -> float:
+        """When the lease expires by the local clock, unless it is renewed."""
+        return self._sent_s + self.ttl_s
+
+    @property
+    def remaining_s(self) -> float:
+        """Seconds until the lease expires. Ends a lease that has expired, so that an answer of 0 is final."""
+        if self.phase in (Phase.REQUESTED, Phase.ENDED):
+            return 0.0
+        remaining_s = max(0.0, self.until_s - clock_s()) if self.expires_locally else math.inf
+        if not remaining_s:
+            self._reached.add(Phase.ENDED)
+        return remaining_s
+
+    @property
+    def alive(self) -> bool:
+        return self.remaining_s > 0
+
+    def require_alive(self) -> None:
+        if not self.alive:
+            raise self.ended_error()
+
+    def should_renew(self) -> bool:
+        """Whether the store may still have the lease for this holder. Under a coroutine's block the clock counts too,
+        because the body is cancelled on expiry."""
+        return self.phase is not Phase.ENDED if self.on_end is None else self.alive
+
+    def is_overdue(self) -> bool:
+        """Whether the lease has expired by the local clock, but is not known to have ended."""
+        return self.should_renew() and clock_s() >= self.until_s
+
+    # -- releasing ----------------------------------------------------------------------------------------------------
+
+    async def release(self, waiter: Waiter, timeout_s: float | None) -> None:
+        """Releases the lease and waits for the store. Goes on in the background if no answer arrives."""
+        try:
+            if self.alive:
+                waiter.require_may_wait()
+            if self._give_up():
+                self._was_revoked = not await waiter.call(self.leases.requests.end_lease(self.id), timeout_s)
+                self.mark_settled()
+        except UseAio:  # nothing has changed
+            raise
+        except BaseException as failure:  # also Ctrl-C or a cancellation: the request may not have been sent
+            self._give_up()
+            self.end_in_background()
+            if not isinstance(failure, UNREACHABLE):
+                raise
+
+    def abandon(self) -> None:
+        """Releases a lease that was granted but not used. Does not wait."""
+        if self._give_up():
+            self._send_end(self.unused_command(self.id))
+
+    def _give_up(self) -> bool:
+        """Ends the lease here; returns False if it had already ended. This comes before the store is asked, which may
+        end the lease at once, whether or not the caller waits for the answer."""
+        if was_alive := self.alive:
+            self.mark_released()
+        self.mark_ended()
+        if not self.is_released:  # expired by the local clock, but perhaps not in a store that stalled
+            self.end_in_background()
+        return was_alive
+
+    def mark_released(self) -> None:
+        """Records that the holder gives the lease up, so that its end is no loss."""
+        self._reached.add(Phase.RELEASING)
+
+    def mark_release_refused(self) -> None:
+        self._reached.discard(Phase.RELEASING)
+
+    # -- ended --------------------------------------------------------------------------------------------------------
+
+    def mark_ended(self) -> None:
+        """Ends the lease here and stops renewing it. The store has ended it, or will."""
+        self._reached.add(Phase.ENDED)
+        renewal.stop(self)
+        if (on_end := self.on_end) is not None:
+            on_end()
+
+    def end_in_background(self) -> None:
+        """Asks the store to end the lease, so that others need not wait for its expiry. Does not wait."""
+        self._send_end(self.leases.requests.end_lease(self.id).data)
+
+    def _send_end(self, command: bytes) -> None:
+        try:
+            self.shared.get().begin(
+                OperationKind.URGENT, command, self.ttl_s, bytes, observe=lambda *_: self.mark_settled()
+            )
+        except RaftActorsError:  # the lease then expires
+            self.mark_settled()
+
+    def _mark_unsettled(self) -> None:
+        """Records that the store may have this lease, so that a closing client releases it."""
+        _unsettled.add(ref(self, _unsettled.discard))
+
+    def mark_settled(self) -> None:
+        """Records that nothing is left to release, so that a closing client skips this lease."""
+        _unsettled.discard(ref(self))
+
+    def loss(self) -> LeaseEnded | None:
+        """Returns the error to raise at the end of the block; None if the lease is valid or was released in time."""
+        if self.alive or (self.is_released and not self._was_revoked):
+            return None
+        return self._error(self.loss_class.in_block, "unknown")
+
+    def ended_error(self) -> LeaseEnded:
+        """Returns the error to raise when the ended lease is used."""
+        return self._error(self.loss_class.sentence, "not_done")
+
+    def _error(self, sentence: str, outcome: Outcome) -> LeaseEnded:
+        stalled_s = renewal.stalled_s(self._sent_s)
+        why = f". This process ran no Python for {stalled_s:.1f} s" if stalled_s else ""
+        return self.loss_class(sentence + why, outcome=outcome, stalled_s=stalled_s)
+
+
+# -- all leases of a client, and of the process -----------------------------------------------------------------------
+
+
+class Leases:
+    """What the leases of one client share."""
+
+    def __init__(self, calls: Calls, label: str | None) -> None:
+        self.calls: Final = calls
+        self.group: Final = calls.requests.group
+        self.requests: Final = calls.requests
+        self.is_ending = False
+        """Whether all leases are being released, because the client is closing or the process is exiting."""
+        self._label = label
+
+    def grant(self, ttl_s: float) -> Request[int]:
+        return self.requests.grant(ttl_s, self.holder())
+
+    def holder(self) -> bytes:
+        """Describes this holder for display: host, process, label, and the time (microseconds since 1970)."""
+        return pack(socket.gethostname(), os.getpid(), self._label or client_name(), time.time_ns() // 1000)
+
+    def end_all(self) -> None:
+        """Releases all leases of this client. Waits at most `EXIT_S`."""
+        self.is_ending = True
+        _end([lease for lease in _unsettled_leases() if lease.leases is self])
+
+
+def _unsettled_leases() -> list[HeldLease]:
+    return [lease for reference in list(_unsettled) if (lease := reference()) is not None]
+
+
+def _end(leases: list[HeldLease]) -> None:
+    """Releases these leases, each as soon as it is granted, and waits at most `EXIT_S` for the store.
+
+    It polls, because this call may block the thread or the loop of a caller, or the thread of the callbacks.
+    """
+    until_s = time.monotonic() + EXIT_S
+    requested = []
+    for lease in leases:
+        lease.leases.is_ending = True  # set first, or a waiter for a lock would rejoin its wait queue
+        lease.mark_ended()
+        if lease.id:
+            lease.end_in_background()
+        else:
+            requested.append(lease)
+    while any(ref(lease) in _unsettled for lease in leases) and time.monotonic() < until_s:
+        time.sleep(POLL_S)
+        for lease in list(requested):
+            if lease.granting is not None and lease.granting.done():
+                requested.remove(lease)
+                lease.end_unused(lease.granting)
+
+
+def _end_all() -> None:
+    leave_ray()
+    _end(_unsettled_leases())
+
+
+atexit.register(_end_all)  # registered after shared_client.py's hook, so it runs before the clients close
+os.register_at_fork(after_in_child=_unsettled.clear)  # a child must not end its parent's leases

@@ -1,0 +1,200 @@
+"""The clock of leases, and the thread that renews all leases of a process.
+
+See also: the life cycle of a lease (lease.py), and when it ends in the store (kv/server/leases.py).
+
+A holder counts from before it sent the request that granted or renewed its lease, and the store counts longer
+(kv/server/leases.py), so the holder knows of an expiry before the store acts on it. Every check reads a clock that
+keeps running while the machine sleeps (schedule 21). No clock reveals that a virtual machine was frozen from outside.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Iterable
+from functools import partial
+from typing import Final, Protocol
+from weakref import ReferenceType, ref
+
+from raft_actors.client.operation import OperationKind, OperationReport, Result
+from raft_actors.client.sender import GroupClient
+from raft_actors.client.shared_client import SharedClient
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv.errors import KVError
+from raft_actors.kv.protocol.leases import encode_renew
+from raft_actors.kv.protocol.requests import RENEWED_PER_TTL
+from raft_actors.kv.protocol.results import decode_ended
+
+log = logging.getLogger(__name__)
+
+POLL_S: Final = 0.5
+"""Seconds between two checks by the renewal thread. A late check also reveals that this process stalled."""
+STALL_S: Final = 1.0
+"""A check that is this many seconds late counts as a stall, which the error for a lost lease mentions."""
+
+
+def _best_clock() -> int:
+    """Returns the clock that goes on while the machine sleeps, unless this Python or its kernel lacks it."""
+    try:
+        time.clock_gettime(time.CLOCK_BOOTTIME)
+    except (AttributeError, OSError):
+        return time.CLOCK_MONOTONIC
+    return time.CLOCK_BOOTTIME
+
+
+CLOCK: Final = _best_clock()
+
+
+def clock_s() -> float:
+    """Returns the time in seconds on the clock that leases use."""
+    return time.clock_gettime(CLOCK)
+
+
+class Renewable(Protocol):
+    """What the renewal thread needs of a lease."""
+
+    id: int
+    ttl_s: float
+    shared: SharedClient
+    renew_at_s: float
+    is_kept: bool
+
+    def should_renew(self) -> bool: ...
+
+    def mark_renewed(self, sent_s: float) -> None: ...
+
+    def mark_ended(self) -> None: ...
+
+
+def start(lease: Renewable) -> None:
+    """Renews the lease from now on."""
+    _renewer.add(lease)
+
+
+def stop(lease: Renewable) -> None:
+    _renewer.drop(lease)
+
+
+def stalled_s(since_s: float) -> float:
+    """Returns the length in seconds of this process's latest stall after `since_s`; 0: none worth reporting."""
+    return _renewer.stalled_s(since_s)
+
+
+class _Renewer:
+    """Renews all leases of a process, with one request per store. Its thread runs only while there are leases."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        """Guards the start and exit of the thread. Reentrant, like the lock of a `GroupClient`."""
+        self._held: dict[ReferenceType[Renewable], Renewable | None] = {}
+        """The leases to renew. The value is a strong reference if the lease `is_kept`."""
+        self._thread: threading.Thread | None = None
+        self._polled_s = 0.0
+        self._stall_s, self._stalled_until_s = 0.0, 0.0
+        """Duration and end time of this process's latest stall."""
+
+    def held(self) -> list[Renewable]:
+        held = []
+        for reference in list(self._held):
+            if (lease := reference()) is None:
+                self._held.pop(reference, None)
+            else:
+                held.append(lease)
+        return held
+
+    def add(self, lease: Renewable) -> None:
+        with self._lock:
+            if self._thread is None:
+                self._polled_s = clock_s()
+                thread = threading.Thread(target=self._run, name="raft-leases", daemon=True)
+                thread.start()
+                self._thread = thread  # set after the start: if that fails, the next lease tries again
+            self._held[ref(lease)] = lease if lease.is_kept else None
+
+    def drop(self, lease: Renewable) -> None:
+        """Stops renewing the lease. Lock-free: a signal handler may be waiting for the calling sender thread."""
+        self._held.pop(ref(lease), None)
+
+    def stalled_s(self, since_s: float) -> float:
+        late_s = clock_s() - self._polled_s - POLL_S
+        if self._thread is not None and late_s > STALL_S:  # the renewal thread has not run since the stall
+            return late_s
+        return self._stall_s if self._stalled_until_s > since_s else 0.0
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(POLL_S)
+            with self._lock:
+                if not self._held:
+                    self._thread = None
+                    return
+            try:
+                self._poll()
+            except Exception:  # leases must not end because one client of several cannot be used
+                log.exception("leases could not be renewed; they are tried again")
+
+    def _poll(self) -> None:
+        now_s = clock_s()
+        if now_s - self._polled_s > POLL_S + STALL_S:
+            self._stall_s, self._stalled_until_s = now_s - self._polled_s - POLL_S, now_s
+        self._polled_s = now_s
+        for client, leases in _by_client(self.held()).items():
+            if any(lease.renew_at_s <= now_s for lease in leases):
+                self._renew(client, leases)
+
+    def _renew(self, client: GroupClient, leases: list[Renewable]) -> None:
+        """Renews these leases with one request, which times out when the next renewal is due."""
+        sent_s = clock_s()
+        for lease in leases:
+            lease.renew_at_s = sent_s + lease.ttl_s / RENEWED_PER_TTL
+        timeout_s = min(lease.ttl_s for lease in leases) / RENEWED_PER_TTL
+        observe = partial(self._answered, leases, sent_s)
+        client.begin(
+            OperationKind.URGENT, encode_renew([lease.id for lease in leases]), timeout_s, bytes, observe=observe
+        )
+
+    @staticmethod
+    def _answered(leases: Iterable[Renewable], sent_s: float, result: Result, report: OperationReport) -> None:
+        """Handles the result of a renewal. Runs in the sender thread."""
+        try:
+            if isinstance(result, KVError):
+                raise result
+            ended = set(decode_ended(result))
+        except KVError:
+            for lease in leases:
+                lease.renew_at_s = 0.0  # retry at the next check
+            return
+        for lease in leases:
+            if lease.id in ended:
+                lease.mark_ended()
+            else:
+                lease.mark_renewed(sent_s)
+
+
+def _by_client(leases: Iterable[Renewable]) -> dict[GroupClient, list[Renewable]]:
+    """Groups the renewable leases by the client that sends for them. A closed client's leases are left to expire."""
+    by_client: defaultdict[GroupClient, list[Renewable]] = defaultdict(list)
+    for lease in leases:
+        try:
+            if lease.should_renew():
+                by_client[lease.shared.get()].append(lease)
+            else:
+                lease.mark_ended()
+        except RaftActorsError:
+            _renewer.drop(lease)
+    return by_client
+
+
+_renewer = _Renewer()
+
+
+def _reset_after_fork() -> None:
+    """Resets the renewer in a forked child, which has no renewal thread and must not renew its parent's leases."""
+    global _renewer  # noqa: PLW0603 - a fork is what makes a second one
+    _renewer = _Renewer()
+
+
+os.register_at_fork(after_in_child=_reset_after_fork)

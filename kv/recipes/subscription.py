@@ -1,0 +1,185 @@
+"""One reader's end of the watch hub: the news of some keys, of a wait queue, or of a queue.
+
+See also: the thread that fetches the news (watch_hub.py), and what a watch of keys makes of them (watch.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+import weakref
+from collections.abc import Callable
+from typing import Final, Self, TypeVar
+
+from raft_actors.client.operation import Request
+from raft_actors.errors import ClientClosed, NoQuorum, Overloaded, RaftActorsError, Timeout
+from raft_actors.kv.calls import POLL_S, Late, Mailbox, Waiter
+from raft_actors.kv.errors import ArgumentInvalid
+from raft_actors.kv.protocol.watch import LINE
+from raft_actors.kv.recipes.lease import HeldLease
+from raft_actors.kv.recipes.watch_hub import Delivery, Item, WatchInbox, hub_of
+
+T = TypeVar("T")
+
+RETRIED: Final = (Timeout, NoQuorum, Overloaded)
+"""Errors after which a reader asks again. Its next wait for news raises if the outage lasts too long."""
+
+
+class Subscription:
+    """The news under a prefix, for one thread or task. No wait goes beyond the deadline `until_s`."""
+
+    def __init__(
+        self,
+        waiter: Waiter,
+        prefix: bytes,
+        until_s: float,
+        *,
+        since: int | None = None,
+        silence_s: float = math.inf,
+        is_one_key: bool = False,
+    ) -> None:
+        self._waiter = waiter
+        self._calls = waiter.calls
+        self._until_s = until_s
+        self._silence_s = silence_s
+        self._mailbox: Mailbox[Item] = waiter.mailbox()
+        self.inbox: Final = WatchInbox(hub_of(self._calls.shared.get()), prefix, self._mailbox.put, since, is_one_key)
+        self._has_joined = False
+        self._has_lost_client = False
+        self._leave = weakref.finalize(self, self.inbox.leave)
+        """Runs at `close`, at garbage collection, and at the exit of the process."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Leaves the hub. A wait in another thread or task raises `ClientClosed` within `POLL_S`."""
+        self._leave()
+
+    def begin(self) -> None:
+        """Joins the hub, unless it has joined before."""
+        if not (self._leave.alive or self._has_joined):
+            raise ArgumentInvalid("this watch was closed: begin another one")
+        self._require_open()
+        if not self._has_joined:
+            self._has_joined = True
+            self._join()
+
+    def _require_open(self) -> None:
+        """Raises `ClientClosed`. Only the exit of the process closes the watch under a waiter for a lock, an item or a
+        value, because no user has that watch."""
+        if not self._leave.alive:
+            raise ClientClosed(
+                "the client was closed or its process is exiting, so this wait has ended", outcome="not_done"
+            )
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the watch was closed while its client was open. That ends an iteration without an error."""
+        return not (self._leave.alive or self._has_lost_client)
+
+    def _join(self) -> None:
+        self.inbox.hub.join(self.inbox)
+        if not self._leave.alive:  # another thread closed it meanwhile
+            self.inbox.leave()
+
+    async def call(self, request: Request[T]) -> T:
+        """Sends a request that must end by the deadline."""
+        timeout_s = max(0.001, min(self._calls.timeout_s, self._until_s - time.monotonic()))
+        return await self._waiter.call(request, timeout_s)
+
+    async def receive(self) -> Delivery | None:
+        """Returns the next news; None: there is a gap. Raises `Timeout`, `NoQuorum` and `ClientClosed`."""
+        while True:
+            with contextlib.suppress(Late):
+                return self._accept(await self._mailbox.get(self._next_wait_s()))
+
+    def _next_wait_s(self) -> float:
+        """Seconds to wait for the next item. Raises `NoQuorum` if the store is silent, `Timeout` at the deadline."""
+        self._require_open()
+        now_s = time.monotonic()
+        if now_s >= self._until_s:
+            late = Timeout(
+                "the awaited change did not happen in time: wait again, or raise timeout_s", outcome="not_done"
+            )
+            raise self._calls.shared.explained(late)
+        silent_s = self.inbox.hub.silent_s
+        if silent_s > self._silence_s and self._mailbox.is_empty():
+            silence = NoQuorum(
+                f"the store has been silent for {silent_s:.0f} s, so changes may be missing: see `raft-kv status`, and "
+                "watch again with since= the version of the last change"
+            )
+            raise self._calls.shared.explained(silence)
+        return min(POLL_S, self._until_s - now_s)
+
+    def _accept(self, item: Item) -> Delivery | None:
+        """Accounts for one inbox item. Rejoins the hub after a gap."""
+        if isinstance(item, ClientClosed):
+            self._change_hub(item)
+            item = None
+        if item is None:
+            self.inbox.read_bytes, self.inbox.position = self.inbox.delivered_bytes, None
+            self._join()
+        else:
+            was_full = self.inbox.is_full
+            self.inbox.read_bytes += item.size_bytes
+            if was_full and not self.inbox.is_full:
+                self.inbox.hub.wake()
+        return item
+
+    def _change_hub(self, end: ClientClosed) -> None:
+        """Handles the closing of the process's shared `GroupClient`. Unless the user closed this watch's client, a new
+        `GroupClient` takes over (after a store shutdown, for example), and the watch resumes when the store does."""
+        with contextlib.suppress(RaftActorsError):
+            self.inbox.hub = hub_of(self._calls.shared.get())
+            return
+        self._fail(end)
+
+    def _fail(self, end: ClientClosed) -> None:
+        self._has_lost_client = True
+        self.close()
+        raise end
+
+
+class Notifications(Subscription):
+    """The store's notifications that a wait queue, a barrier or a queue has changed. They say only that it is worth
+    asking again."""
+
+    def __init__(self, waiter: Waiter, name: bytes, until_s: float, lease: HeldLease | None = None) -> None:
+        """`name`: the name under which the store announces the changes. `lease`: the contender that waits. Only changes
+        that may concern it count, and its loss ends the wait with `LeaseEnded`."""
+        super().__init__(waiter, LINE + name, until_s)
+        self.inbox.lease_id = 0 if lease is None else lease.id
+        self._lease = lease
+        self._needs_refresh = True
+
+    async def wait(self) -> None:
+        """Waits for a notification. The first one comes without a change, so that none before it is missed."""
+        self.begin()
+        if self._needs_refresh:
+            self._needs_refresh = False
+            self.inbox.refresh()
+        if await self.receive() is None:
+            self._needs_refresh = True
+
+    async def wait_and_call(self, request: Callable[[], Request[T]]) -> T:
+        """Waits for a notification, and returns the result of a request that is sent after it."""
+        while True:
+            await self.wait()
+            try:
+                return await self.call(request())
+            except RETRIED:
+                self._needs_refresh = True
+
+    def _require_open(self) -> None:
+        super()._require_open()
+        if self._lease is not None:
+            self._lease.require_alive()
+
+    def _change_hub(self, end: ClientClosed) -> None:
+        """Raises `end`: what this reader waited for is lost with its client."""
+        self._fail(end)

@@ -1,0 +1,200 @@
+"""The KV server: the co-located application actor, with the store's own methods for one attempt at one server.
+
+Never:  retries and leader search (kv/client.py), batching and waiting (raft_actors/application/actor.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from raft_actors.application.actor import CALLS_MAX, ApplicationActor
+from raft_actors.application.client_listener import Method
+from raft_actors.application.reads import settle
+from raft_actors.application.settings import HostLimits
+from raft_actors.client.operation import ClientSession, Request
+from raft_actors.clock import monotonic_ms
+from raft_actors.core.types import MemberId
+from raft_actors.errors import OperationError
+from raft_actors.kv.config import Limits
+from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.protocol.requests import Requests
+from raft_actors.kv.protocol.values import opened
+from raft_actors.kv.protocol.watch import HOLD_MS
+from raft_actors.kv.server.change_log import Watched, Watchers
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.protocol.application_messages import Apply, ApplyAnswer, NotLeader
+from raft_actors.protocol.batches import ClientId, SessionExpired, encode_batch
+from raft_actors.protocol.client_messages import (
+    ANSWER,
+    QUERY_ANSWER,
+    Answer,
+    Done,
+    Query,
+    QueryAnswer,
+    QueryDone,
+    Unknown,
+    encode_query,
+    encode_submit,
+)
+from raft_actors.protocol.codec import split_pieces
+from raft_actors.protocol.frames import IpcKind
+
+T = TypeVar("T")
+
+WATCHERS_MAX: Final = CALLS_MAX // 2
+"""Watchers may use half of the call slots; the rest stay free for calls that need a prompt answer."""
+TIMEOUT_MS: Final = 2000
+"""How long one attempt at one server may take."""
+
+
+class KVServer(ApplicationActor):
+    """One member of a store. Pickled values are not opened here: they come back as `kv.Encoded`."""
+
+    def __init__(
+        self,
+        group: str,
+        member_id: MemberId,
+        machine: Callable[[bytes], KVMachine],
+        limits: HostLimits | None = None,
+    ) -> None:
+        def made(settings: bytes) -> KVMachine:
+            self._store = machine(settings)
+            return self._store
+
+        super().__init__(group, member_id, made, limits)
+        self._store = KVMachine(Limits())
+        """The machine created most recently: in use, or about to be."""
+        self._session = ClientSession(ClientId(os.urandom(16)), opens=0)
+        self._watchers = Watchers(self._watched, self._confirm, WATCHERS_MAX)
+
+    def __repr__(self) -> str:
+        return f"KVServer({self._member})"
+
+    @staticmethod
+    def first_command() -> bytes:
+        return commands.encode_skip(_now_us(), from_a_state=True)
+
+    def preface(self) -> bytes | None:
+        """Returns the command that starts a new store's versions above a deleted store's; None once it has begun."""
+        return None if self._store.write_count else commands.encode_skip(_now_us(), from_a_state=False)
+
+    def client_methods(self) -> Mapping[IpcKind, Method]:
+        return {**super().client_methods(), IpcKind.WATCH: self.watch}
+
+    def gauges(self) -> dict[str, int]:
+        return {**self._store.gauges(), "watchers": len(self._watchers)}
+
+    def peer_applies(self, request: Apply) -> ApplyAnswer:
+        """Applies entries, like any application, then notifies the watchers."""
+        answer = super().peer_applies(request)
+        self._watchers.applied()
+        return answer
+
+    async def watch(self, *data: bytes) -> bytes:
+        """Returns the changes since the caller's position (change_log.py). Waits a few seconds at most for one."""
+        loop = asyncio.get_running_loop()
+        answer: asyncio.Future[bytes] = loop.create_future()
+        self._watchers.watch(b"".join(data), monotonic_ms(), partial(settle, answer))
+        if not answer.done():
+            loop.call_later(HOLD_MS / 1000, lambda: self._watchers.expire(monotonic_ms()))
+        return await answer
+
+    def _watched(self) -> Watched:
+        return self._store.watched()
+
+    def _confirm(self, done: Callable[[bool], None]) -> None:
+        """Catches up with the newest acknowledged write, then calls `done` with whether that succeeded."""
+
+        async def ask() -> None:
+            is_new = False
+            try:
+                with contextlib.suppress(OperationError):
+                    await self._one_query(commands.encode_get("-", limits=self._store.limits), linearizable=True)
+                    is_new = True
+            finally:  # even after a bug: the watch call holds a slot until `done` runs
+                done(is_new)
+
+        self._spawn(ask())
+
+    async def get(self, key: str, default: Any = None, consistency: str = "linearizable") -> Any:
+        """The value of `key` as this member sees it, or `default`."""
+        found = await self.get_versioned(key, consistency)
+        return default if found is None else found.value
+
+    async def get_versioned(self, key: str, consistency: str = "linearizable") -> Versioned[Any] | None:
+        """The value and its version, or None."""
+        request = commands.encode_get(key, limits=self._store.limits)
+        answer = await self._one_query(request, linearizable=consistency != "stale")
+        found = results.decode_found(answer)
+        return None if found is None else Versioned(value=opened(found.value), version=found.version)
+
+    async def put(self, key: str, value: Any, if_version: int | None = None) -> int:
+        """Sets the key, if this member leads. Returns the new version."""
+        return await self._one_change(self._requests.put(key, value, if_version))
+
+    async def append(self, key: str, value: Any) -> int:
+        """Appends to the key, if this member leads. Returns the new version."""
+        return await self._one_change(self._requests.append(key, value))
+
+    async def delete(self, key: str, if_version: int | None = None) -> bool:
+        """Deletes the key, if this member leads. Returns whether the key existed."""
+        return await self._one_change(self._requests.delete(key, if_version))
+
+    @property
+    def _requests(self) -> Requests:
+        return Requests(group=self._group, allow_pickle=True, limits=self._store.limits)
+
+    async def _one_query(self, request: bytes, *, linearizable: bool) -> bytes:
+        query = Query(requests=[request], linearizable=linearizable, timeout_ms=TIMEOUT_MS)
+        answer = QUERY_ANSWER.decode(await self.query(encode_query(query)))
+        if isinstance(answer, QueryDone) and not answer.failed:
+            (result,) = split_pieces(answer.results)
+            return result
+        raise self._no_result(answer)
+
+    async def _one_change(self, request: Request[T]) -> T:
+        answer = await self._one_attempt(request.data)
+        if isinstance(answer, SessionExpired):  # nothing happened, and the answer gave the index for a new session
+            answer = await self._one_attempt(request.data)
+        if isinstance(answer, Done):
+            (result,) = split_pieces(answer.results)
+            return request.decode(result)
+        raise self._no_result(answer)
+
+    async def _one_attempt(self, command: bytes) -> Answer:
+        """Submits the command once, as its own batch, in the session that all direct callers of this server share."""
+        session = self._session
+        batch = session.cut([command])
+        try:
+            request = encode_submit(encode_batch(batch), timeout_ms=TIMEOUT_MS, attempt=1)
+            answer = ANSWER.decode(await self.submit(request))
+        finally:
+            session.end(batch.sequence)
+        if isinstance(answer, Done):
+            session.answered()
+        elif isinstance(answer, SessionExpired) and session is self._session:
+            self._session = ClientSession(ClientId(os.urandom(16)), opens=answer.applied_index)
+        return answer
+
+    def _no_result(self, answer: Answer | QueryAnswer) -> OperationError:
+        me = f"server {self._member_id} of group {self._group!r}"
+        match answer:
+            case NotLeader(leader=leader):
+                whom = f"ask server {leader}" if leader is not None else "ask another one"
+                return OperationError(f"{me} does not lead, nothing happened: {whom}, or use a kv.Client")
+            case Unknown(why=why):
+                return OperationError(f"{me} does not know the outcome of the operation ({why})", outcome="unknown")
+            case _:
+                return OperationError(f"{me} refused, nothing happened ({type(answer).__name__}): try again later")
+
+
+def _now_us() -> int:
+    """Wall clock, in microseconds since 1970."""
+    return time.time_ns() // 1000

@@ -1,0 +1,305 @@
+"""Leases in the state machine: keys that disappear with their owner (schedules 23 to 27).
+
+Never:  the keys themselves and the numbers of writes (machine.py), clocks: time is the stamp of the entry that is
+        applied (raft_actors/core/log_time.py).
+
+A holder must know that its lease has expired before another process may act on that. It counts `ttl_ms` from before it
+sent the request that granted or renewed the lease; the store counts 3 % more, from the entry that carries the request.
+So the store never expires a lease first if the clocks of holder and leader drift by at most 1 %.
+
+The first `permits` places of a line hold its permits. A barrier is a line that releases that many places at once, which
+then leave it. Only places confirmed since the newest arrival count: otherwise a process that crashed and restarted
+would count twice until its old place expired.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from raft_actors.kv.errors import LeaseEnded, LeaseFull, PermitsDiffer, TooManyLeases
+from raft_actors.kv.protocol.encoded import ITEM
+from raft_actors.kv.protocol.leases import BARRIER
+from raft_actors.kv.protocol.results import Contender
+
+GRACE_PERCENT: Final = 3
+LEASES_MAX: Final = 100_000
+LEASE_KEYS_MAX: Final = 10_000
+"""The most keys that one lease holds, or that expire in one log entry, so that expiry never stalls a member."""
+
+
+class LeaseRow(NamedTuple):
+    """A lease as a snapshot stores it. Its keys are not listed: each key names its lease."""
+
+    lease_id: int
+    ttl_ms: int
+    deadline_ms: int
+    """Log time."""
+    holder: bytes
+    line: bytes
+    permits: int
+    """Permits of the line, or of the barrier that it has passed; 0: neither."""
+    rank: int
+    cohort: int
+    """See `Passed`. 0: the lease has passed no barrier, and `rank` is 1 if it has confirmed its presence at one."""
+
+
+class Passed(NamedTuple):
+    """A lease has passed a barrier, together with others."""
+
+    rank: int
+    """The lease's position in its cohort, from 0, in order of arrival."""
+    parties: int
+    """The size of the cohort."""
+    cohort: int
+    """The id of the cohort's newest lease, which identifies this meeting uniquely."""
+
+
+@dataclass(slots=True)
+class _Lease:
+    ttl_ms: int
+    deadline_ms: int
+    holder: bytes
+    line: bytes = b""
+    """The name of the lease's line; empty: none."""
+    passed: Passed | None = None
+    keys: set[bytes] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class _Line:
+    """The holders and waiters of a lock, a semaphore or a barrier."""
+
+    permits: int
+    places: list[int] = field(default_factory=list)
+    """Lease ids, ascending, which is the order of arrival."""
+    confirmed: set[int] = field(default_factory=set)
+    """Leases at a barrier whose holders have confirmed their presence."""
+
+
+class EndedLease(NamedTuple):
+    """What a lease leaves behind."""
+
+    line: bytes
+    keys: list[bytes]
+    """Ascending."""
+
+
+class LeaseTable:
+    """All leases and lines of a store. Used by one thread at a time."""
+
+    def __init__(self, rows: Iterable[LeaseRow] = ()) -> None:
+        self._lines: dict[bytes, _Line] = {}
+        self._leases: dict[int, _Lease] = {}
+        for row in rows:
+            passed = Passed(row.rank, row.permits, row.cohort) if row.cohort else None
+            self._leases[row.lease_id] = _Lease(row.ttl_ms, row.deadline_ms, row.holder, row.line, passed)
+            if row.line:
+                line = self._lines.setdefault(row.line, _Line(row.permits))
+                line.places.append(row.lease_id)
+                line.confirmed.update([row.lease_id] * row.rank)
+        self._barriers = {name for name in self._lines if name.startswith(BARRIER)}
+        self._deadlines = [(lease.deadline_ms, lease_id) for lease_id, lease in self._leases.items()]
+        """A heap. Renewals leave stale deadlines in it, but the top entry is always current."""
+        heapq.heapify(self._deadlines)
+
+    def __len__(self) -> int:
+        return len(self._leases)
+
+    @property
+    def lock_count(self) -> int:
+        """Number of locks, semaphores and elections that have a holder or a waiter."""
+        return len(self._lines) - len(self._barriers)
+
+    def rows(self) -> list[LeaseRow]:
+        rows = []
+        for lease_id, lease in sorted(self._leases.items()):
+            rank, parties, cohort = lease.passed or (0, 0, 0)
+            permits = parties
+            if lease.line:
+                line = self._lines[lease.line]
+                rank, permits = int(lease_id in line.confirmed), line.permits
+            rows.append(
+                LeaseRow(lease_id, lease.ttl_ms, lease.deadline_ms, lease.holder, lease.line, permits, rank, cohort)
+            )
+        return rows
+
+    @property
+    def next_due_ms(self) -> int | None:
+        """Log time at which the next lease ends if it is not renewed; None: there is none."""
+        return self._deadlines[0][0] if self._deadlines else None
+
+    def grant(self, lease_id: int, ttl_ms: int, holder: bytes, now_ms: int) -> None:
+        """Begin a lease. Raises `TooManyLeases`."""
+        if len(self._leases) >= LEASES_MAX:
+            raise TooManyLeases.of(leases_max=LEASES_MAX)
+        self._leases[lease_id] = lease = _Lease(ttl_ms, 0, holder)
+        self._count_from(lease_id, lease, now_ms)
+
+    def renew(self, lease_ids: Iterable[int], now_ms: int) -> list[int]:
+        """Restarts the TTL of these leases. Returns the ids of those that have already ended."""
+        ended = []
+        for lease_id in lease_ids:
+            lease = self._leases.get(lease_id)
+            if lease is None:
+                ended.append(lease_id)
+            else:
+                self._count_from(lease_id, lease, now_ms)
+        self._drop_stale_deadlines()
+        return ended
+
+    def _count_from(self, lease_id: int, lease: _Lease, now_ms: int) -> None:
+        lease.deadline_ms = now_ms + lease.ttl_ms * (100 + GRACE_PERCENT) // 100
+        heapq.heappush(self._deadlines, (lease.deadline_ms, lease_id))
+
+    def end(self, lease_id: int) -> EndedLease | None:
+        """Forget the lease; None: it has ended already."""
+        lease = self._leases.pop(lease_id, None)
+        self._drop_stale_deadlines()
+        if lease is None:
+            return None
+        if lease.line:
+            line = self._lines[lease.line]
+            del line.places[bisect_left(line.places, lease_id)]
+            line.confirmed.discard(lease_id)
+            if not line.places:
+                del self._lines[lease.line]
+                self._barriers.discard(lease.line)
+        return EndedLease(lease.line, sorted(lease.keys))
+
+    def end_due(self, now_ms: int) -> Iterator[EndedLease]:
+        """Ends the expired leases, the longest overdue first.
+
+        Stops at about `LEASE_KEYS_MAX` leases and keys in total; the rest wait for the next entry.
+        """
+        room = LEASE_KEYS_MAX + 1
+        while self._deadlines and self._deadlines[0][0] <= now_ms:
+            lease_id = self._deadlines[0][1]
+            room -= 1 + len(self._leases[lease_id].keys)
+            if room < 0:
+                return
+            if (ended := self.end(lease_id)) is not None:
+                yield ended
+
+    def _drop_stale_deadlines(self) -> None:
+        """Pops stale deadlines off the heap, and rebuilds the heap when it is mostly stale."""
+        while self._deadlines and not self._is_in_force(*self._deadlines[0]):
+            heapq.heappop(self._deadlines)
+        if len(self._deadlines) > 2 * len(self._leases) + 100:
+            self._deadlines = [(lease.deadline_ms, lease_id) for lease_id, lease in self._leases.items()]
+            heapq.heapify(self._deadlines)
+
+    def _is_in_force(self, deadline_ms: int, lease_id: int) -> bool:
+        lease = self._leases.get(lease_id)
+        return lease is not None and lease.deadline_ms == deadline_ms
+
+    # -- lines --------------------------------------------------------------------------------------------------------
+
+    def check_permits(self, name: bytes, permits: int) -> None:
+        """Raises `PermitsDiffer` if the line exists with another number of permits."""
+        line = self._lines.get(name)
+        if line is not None and line.permits != permits:
+            raise PermitsDiffer.of(permits=line.permits, given=permits)
+
+    def stand(self, lease_id: int, name: bytes, permits: int) -> int:
+        """Appends the newest lease to the line, and sets the line's permits. Returns the last lease to notify, or 0:
+        the last holder if a permit may have been granted; at a barrier, the last lease that passed or must confirm.
+        """
+        line = self._lines.setdefault(name, _Line(permits))
+        has_more = permits > line.permits
+        line.permits = permits
+        line.places.append(lease_id)
+        self._leases[lease_id].line = name
+        if not name.startswith(BARRIER):
+            return self.last_in(name) if has_more or len(line.places) <= permits else 0
+        self._barriers.add(name)
+        line.confirmed = {lease_id}
+        return self.confirm(lease_id) or (lease_id if len(line.places) >= permits else 0)
+
+    def confirm(self, lease_id: int) -> int:
+        """Marks this place at a barrier as present. Returns the newest lease that passes as a result; 0: none."""
+        lease = self._leases.get(lease_id)
+        if lease is None or not lease.line.startswith(BARRIER):
+            return 0
+        name, line = lease.line, self._lines[lease.line]
+        line.confirmed.add(lease_id)
+        if len(line.confirmed) < line.permits:
+            return 0
+        together, line.confirmed = sorted(line.confirmed), set()
+        for rank, each in enumerate(together):
+            self._leases[each].line, self._leases[each].passed = b"", Passed(rank, line.permits, together[-1])
+        line.places = [each for each in line.places if self._leases[each].line]
+        if not line.places:
+            del self._lines[name]
+            self._barriers.discard(name)
+        return together[-1]
+
+    def standing(self, lease_id: int) -> tuple[int, int, int]:
+        """Returns the number of places ahead, the line's permits (0 at a barrier), and 0; or `Passed` once the lease
+        has passed a barrier. Raises `LeaseEnded`, also for a lease that is in no line."""
+        lease = self._leases.get(lease_id)
+        if lease is not None and lease.passed is not None:
+            return lease.passed
+        if lease is None or not lease.line:
+            raise LeaseEnded.of()
+        line = self._lines[lease.line]
+        return bisect_left(line.places, lease_id), 0 if lease.line.startswith(BARRIER) else line.permits, 0
+
+    def line(self, lease_id: int) -> bytes:
+        """Returns the name of the lease's line; empty: none."""
+        lease = self._leases.get(lease_id)
+        return b"" if lease is None else lease.line
+
+    def last_in(self, name: bytes) -> int:
+        """The newest lease that has a permit of this line; 0: none has one."""
+        line = self._lines.get(name)
+        if line is None or name.startswith(BARRIER):
+            return 0
+        return line.places[min(line.permits, len(line.places)) - 1]
+
+    def is_in(self, lease_id: int) -> bool:
+        """Whether the lease holds a permit, has passed a barrier, or claims a queue item."""
+        lease = self._leases.get(lease_id)
+        if lease is None or not (lease.line or lease.passed):
+            return self.item(lease_id) is not None
+        before_count, permits, _ = self.standing(lease_id)
+        return before_count < permits
+
+    def places(self, prefix: bytes, now_ms: int, count_max: int) -> list[Contender]:
+        """Lists the places in the lines with this prefix, in order. An empty prefix adds leases in no line, last."""
+        found = [(lease.line, lease_id) for lease_id, lease in self._leases.items() if lease.line.startswith(prefix)]
+        places = []
+        for name, lease_id in heapq.nsmallest(count_max, found, key=lambda each: (not each[0], *each)):
+            before_count, permits, _ = self.standing(lease_id) if name else (0, 0, 0)
+            places.append(Contender(name, permits, before_count, lease_id, *self.holder(lease_id, now_ms)))
+        return places
+
+    # -- keys ---------------------------------------------------------------------------------------------------------
+
+    def check(self, lease_id: int, keys: Iterable[bytes]) -> None:
+        """Raises `LeaseEnded`, or `LeaseFull` if the lease has no room for these keys."""
+        lease = self._leases.get(lease_id)
+        if lease is None:
+            raise LeaseEnded.of()
+        if len(lease.keys) + sum(key not in lease.keys for key in keys) > LEASE_KEYS_MAX:
+            raise LeaseFull.of(keys_max=LEASE_KEYS_MAX)
+
+    def item(self, lease_id: int) -> bytes | None:
+        """Returns the key of the item that the lease claims, if any."""
+        lease = self._leases.get(lease_id)
+        return None if lease is None else next((key for key in lease.keys if key.startswith(ITEM)), None)
+
+    def holder(self, lease_id: int, now_ms: int) -> tuple[int, bytes]:
+        """Returns the lease's remaining milliseconds and its holder's description."""
+        lease = self._leases[lease_id]
+        return max(0, lease.deadline_ms - now_ms), lease.holder
+
+    def move(self, key: bytes, before: int, after: int) -> None:
+        """Moves the key from the lease `before`, which may have ended, to the lease `after`; 0: no lease."""
+        if (lease := self._leases.get(before)) is not None:
+            lease.keys.discard(key)
+        if after:
+            self._leases[after].keys.add(key)

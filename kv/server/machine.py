@@ -1,0 +1,550 @@
+"""The state machine of the store: one command in, one result out, the same on every member.
+
+Never:  clocks, random numbers, pickles, sessions, Ray; limits that are not replicated; a look inside a value's body.
+
+`apply` validates everything before it changes anything; a refusal is a result like any other. One counter numbers the
+writes: +1 for each key written and for each key that a delete removes, also within one put_many. So a version is never
+used twice, not even for a key that was deleted and created again. Refusals and deletes of missing keys write nothing
+and do not count. A lease takes a number when it is granted, which is its id, and its keys take one each when they go
+with it. Nor is a number used twice by a store that is created anew or goes on from an earlier state: its log goes on
+with a `Skip` (docs/adr/0016).
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
+from typing import Any, Final, TypeAlias, assert_never
+
+from raft_actors.kv.config import Limits, check_machine_version, decode_settings, encode_settings
+from raft_actors.kv.errors import (
+    ClaimLost,
+    CommandMalformed,
+    CounterOverflow,
+    NotANumber,
+    NotHeld,
+    SnapshotMalformed,
+    StoreRefusal,
+    TypeMismatch,
+    VersionMismatch,
+)
+from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.protocol import leases as lease_commands
+from raft_actors.kv.protocol import queues as queue_commands
+from raft_actors.kv.protocol.commands import ConditionKind, EncodedCondition, Opcode, Scanned
+from raft_actors.kv.protocol.encoded import (
+    APPENDABLE,
+    INT64_MAX,
+    INT64_MIN,
+    ITEM,
+    Field,
+    Rope,
+    ValueKind,
+    int_in,
+    int_value,
+)
+from raft_actors.kv.protocol.leases import PLACES_MAX
+from raft_actors.kv.protocol.queues import CLAIM_VALUE_BYTES_MAX, DROP_DEAD, RETRY_DEAD, TIDIED_MAX
+from raft_actors.kv.protocol.watch import Kind
+from raft_actors.kv.server.change_log import Watched
+from raft_actors.kv.server.keyspace import Keyspace
+from raft_actors.kv.server.leases import EndedLease, LeaseTable
+from raft_actors.kv.server.queues import QueueTable, is_dead, keys_of
+from raft_actors.kv.server.rate_limits import RateTable
+from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, read_snapshot
+from raft_actors.protocol.codec import Malformed, pack_fields
+
+ITEM_OVERHEAD_BYTES: Final = 32
+"""Overhead of one key in an answer beyond key and value, rounded up; less than the room that Limits leaves for it."""
+
+
+class KVMachine:
+    """The replicated state: a keyspace, and the tables of leases, queues and rate limiters.
+
+    `_DISPATCH`, below the class, names the method for each opcode. Such a method decodes its request, and returns the
+    encoded result or raises `StoreRefusal`. Used by one thread at a time.
+    """
+
+    def __init__(self, limits: Limits) -> None:
+        """Raises `VersionDiffers` if the limits name another machine version."""
+        check_machine_version(limits.machine_version)
+        self.now_ms = 0
+        """The stamp of the entry that is applied."""
+        self._hold(limits, LeaseTable(), RateTable(), 0, {})
+
+    def _hold(
+        self, limits: Limits, leases: LeaseTable, rates: RateTable, write_count: int, values: dict[bytes, Rope]
+    ) -> None:
+        self._limits, self._leases, self._rates = limits, leases, rates
+        self._keys = Keyspace(leases, write_count, values)
+        self._queues = QueueTable(self._keys)
+
+    @classmethod
+    def from_settings(cls, settings: bytes) -> KVMachine:
+        """An empty store with the settings of a group's genesis. Raises `VersionDiffers` and `ConfigError`."""
+        return cls(decode_settings(settings))
+
+    @property
+    def limits(self) -> Limits:
+        return self._limits
+
+    @property
+    def write_count(self) -> int:
+        """Number of the newest write, or the last one that was skipped; 0 before the first."""
+        return self._keys.write_count
+
+    @property
+    def size_bytes(self) -> int:
+        """Bytes of all keys and values, without Python's overhead."""
+        return self._keys.size_bytes
+
+    @property
+    def next_due_ms(self) -> int | None:
+        """Log time of the next lease expiry, which needs a log entry (raft_actors/application/machine.py)."""
+        return self._leases.next_due_ms
+
+    def __len__(self) -> int:
+        """Number of keys, and of items in queues."""
+        return len(self._keys.values)
+
+    def gauges(self) -> dict[str, int]:
+        """Returns counts for monitoring."""
+        waiting, claimed, dead = self._queues.totals()
+        return {
+            "keys": len(self._keys.values),
+            "leases": len(self._leases),
+            "locks": self._leases.lock_count,
+            "queued": waiting,
+            "claimed": claimed,
+            "dead_letters": dead,
+        }
+
+    def watched(self) -> Watched:
+        """Returns the state that a server answers watchers from. The first call starts the change log."""
+        return self._keys.watched()
+
+    # -- entry points -------------------------------------------------------------------------------------------------
+
+    def begin_entry(self, index: int, stamp_ms: int) -> None:
+        """Starts the entry at `index`. Leases that are due by its stamp expire before its commands run."""
+        self.now_ms = stamp_ms
+        for ended in self._leases.end_due(stamp_ms):
+            self._clear(ended, Kind.EXPIRED)
+
+    def apply(self, index: int, command: bytes) -> bytes:
+        """Result of the next command (kv/protocol/results.py). Never raises on what a client can send.
+
+        `index` is the entry's place in the log; the store numbers writes by itself, since one entry may carry many.
+        """
+        return self.apply_batch((command,))[0]
+
+    def apply_batch(self, batch: Sequence[bytes]) -> list[bytes]:
+        """Results of the next commands, one after the other."""
+        answers = []
+        for command in batch:
+            try:
+                answers.append(_COMMANDS.get(command[:1], _refuse)(self, command))
+            except StoreRefusal as refusal:
+                answers.append(results.encode_refusal(refusal))
+        return answers
+
+    def query(self, request: bytes) -> bytes:
+        """Result of a get, scan or comparison of the present state (kv/protocol/results.py). Never raises on what a
+        client can send."""
+        try:
+            return _QUERIES.get(request[:1], _refuse)(self, request)
+        except StoreRefusal as refusal:
+            return results.encode_refusal(refusal)
+
+    # -- keys: commands -----------------------------------------------------------------------------------------------
+
+    def _put(self, command: bytes) -> bytes:
+        key, value, if_version, lease_id = commands.decode_put(command)
+        self._check(key, value)
+        if if_version is not None:
+            self._check_version(key, if_version)
+        if lease_id:
+            self._leases.check(lease_id, (key,))
+        return results.encode_number(self._keys.write(key, value, lease_id))
+
+    def _append(self, command: bytes) -> bytes:
+        key, value, lease_id = commands.decode_append(command)
+        self._check(key, value)
+        stored = self._keys.values.get(key)
+        given = value[0]
+        if given not in APPENDABLE or (stored is not None and stored.kind_byte != given):
+            before = "missing" if stored is None else _label(stored.kind_byte)
+            raise TypeMismatch.of(stored=before, given=_label(given))
+        if stored is not None:
+            self._limits.check_value(stored.size_bytes + len(value) - 1)
+        if lease_id:
+            self._leases.check(lease_id, (key,))
+        if stored is None:
+            return results.encode_number(self._keys.write(key, value, lease_id))
+        return results.encode_number(self._keys.append(key, value[1:], lease_id))
+
+    def _delete(self, command: bytes) -> bytes:
+        key, if_version = commands.decode_delete(command)
+        self._limits.check_key(key)
+        if if_version is not None:
+            self._check_version(key, if_version)
+        return results.encode_number(self._keys.remove(key))
+
+    def _put_many(self, command: bytes) -> bytes:
+        items, lease_id = commands.decode_put_many(command)
+        self._limits.check_batch(len(command))
+        for key, value in items:
+            self._check(key, value)
+        if lease_id:
+            self._leases.check(lease_id, {key for key, _ in items})
+        first = self._keys.write_count + 1
+        for key, value in items:
+            self._keys.write(key, value, lease_id)
+        return results.encode_number(first)
+
+    def _commit(self, command: bytes) -> bytes:
+        conditions, then, otherwise = commands.decode_commit(command)
+        self._limits.check_batch(len(command))
+        for key, value, _ in (*then, *otherwise):
+            if value is None:
+                self._limits.check_key(key)
+            else:
+                self._check(key, value)
+        failed = self._failed(conditions)
+        changes = then if failed is None else otherwise
+        leased: dict[int, list[bytes]] = {}
+        for key, _, lease_id in changes:
+            if lease_id:
+                leased.setdefault(lease_id, []).append(key)
+        for lease_id, keys in leased.items():
+            self._leases.check(lease_id, keys)
+        first = self._keys.write_count + 1
+        numbers = [
+            self._keys.remove(key) if value is None else self._keys.write(key, value, lease_id)
+            for key, value, lease_id in changes
+        ]
+        return results.encode_committed(failed, first, (place for place, number in enumerate(numbers) if not number))
+
+    def _failed(self, conditions: Iterable[EncodedCondition]) -> int | None:
+        """Returns the index of the first condition that does not hold, or None."""
+        return next((place for place, condition in enumerate(conditions) if not self._holds(condition)), None)
+
+    def _holds(self, condition: EncodedCondition) -> bool:
+        kind, key, operand = condition
+        if isinstance(operand, Scanned):
+            return self._is_unchanged(key, operand)
+        if kind in _COMPARED_VERSIONS:
+            return _COMPARED_VERSIONS[kind](self._keys.version(key), operand)
+        stored = self._keys.joined(key)
+        return (stored is not None and stored.parts[0] == operand) == (kind is ConditionKind.VALUE_IS)
+
+    def _is_unchanged(self, prefix: bytes, scanned: Scanned) -> bool:
+        count = newest = 0
+        for key in self._keys.walk(prefix, scanned.after):
+            if scanned.until is not None and key > scanned.until:
+                break
+            count += 1
+            newest = max(newest, self._keys.values[key].version)
+            if count > scanned.key_count or newest > scanned.newest:
+                return False
+        return count == scanned.key_count and newest == scanned.newest
+
+    def _add(self, command: bytes) -> bytes:
+        key, amount = commands.decode_add(command)
+        stored = self._keys.joined(key)
+        if stored is None:
+            self._limits.check_key(key)
+        before = 0 if stored is None else int_in(stored.parts[0])
+        if before is None:
+            raise NotANumber.of(stored=_label(stored.kind_byte) if stored else "nothing")
+        if not INT64_MIN <= before + amount <= INT64_MAX:
+            raise CounterOverflow.of(value=before)
+        version = self._keys.write(key, int_value(before + amount), 0)
+        return results.encode_added(version, 0 if stored is None else stored.version, before + amount)
+
+    def _skip(self, command: bytes) -> bytes:
+        return results.encode_number(self._keys.skip(*commands.decode_skip(command)))
+
+    def _check(self, key: bytes, value: bytes) -> None:
+        if key not in self._keys.values or key >= ITEM:  # only items sort there; other keys were checked when new
+            self._limits.check_key(key)
+        self._limits.check_value(len(value) - 1)
+
+    def _check_version(self, key: bytes, if_version: int) -> None:
+        current = self._keys.version(key)
+        if current != if_version:
+            raise VersionMismatch.of(current=current, expected=if_version)
+
+    # -- keys: queries ------------------------------------------------------------------------------------------------
+
+    def _get(self, query: bytes) -> bytes:
+        key = commands.decode_get(query)
+        stored = self._keys.joined(key)
+        if stored is None:
+            self._limits.check_key(key)
+        return results.encode_found(stored)
+
+    def _get_many(self, query: bytes) -> bytes:
+        keys = commands.decode_get_many(query)
+        for key in keys:
+            self._limits.check_key(key)
+        sizes = (stored.size_bytes for key in keys if (stored := self._keys.values.get(key)))
+        self._limits.check_batch(sum(sizes) + len(keys) * ITEM_OVERHEAD_BYTES)
+        return results.encode_found_many([self._keys.joined(key) for key in keys])
+
+    def _scan(self, query: bytes) -> bytes:
+        prefix, after, limit = commands.decode_scan(query)
+        page: list[tuple[bytes, Rope]] = []
+        size_bytes, more = 0, False
+        for key in self._keys.walk(prefix, after):
+            size_bytes += len(key) + self._keys.values[key].size_bytes + ITEM_OVERHEAD_BYTES
+            if len(page) == limit or size_bytes > self._limits.batch_bytes_max:
+                assert page, "the first item always fits: Limits demands it"
+                more = True
+                break
+            stored = self._keys.joined(key)
+            assert stored is not None, "a key in the order without a value"
+            page.append((key, stored))
+        return results.encode_page(page, more)
+
+    def _compare(self, query: bytes) -> bytes:
+        """Evaluates a commit's conditions, and changes nothing."""
+        conditions, _, _ = commands.decode_commit(query)
+        return results.encode_committed(self._failed(conditions), self._keys.write_count + 1, ())
+
+    # -- leases -------------------------------------------------------------------------------------------------------
+
+    def _grant(self, command: bytes) -> bytes:
+        ttl_ms, holder = lease_commands.decode_grant(command)
+        self._limits.check_ttl(ttl_ms)
+        self._leases.grant(self._keys.write_count + 1, ttl_ms, holder, self.now_ms)
+        return results.encode_number(self._keys.next_number())
+
+    def _renew(self, command: bytes) -> bytes:
+        return results.encode_fields(self._leases.renew(lease_commands.decode_renew(command), self.now_ms))
+
+    def _end_lease(self, command: bytes) -> bytes:
+        """Ends a lease. The result is like a delete's: the write's number, or 0 if the lease had already ended."""
+        ended = self._leases.end(lease_commands.decode_for_lease(command))
+        return results.encode_number(0 if ended is None else self._clear(ended, Kind.DELETED))
+
+    def _clear(self, ended: EndedLease, kind: Kind, *, is_done: bool = False) -> int:
+        """Cleans up after an ended lease: notifies its line and removes its keys. Returns the write number of its end.
+
+        A claimed item returns to its queue, unless `is_done`."""
+        number = self._keys.next_number()
+        if ended.line:
+            self._keys.notify(ended.line, self._leases.last_in(ended.line))
+        for key in ended.keys:
+            if not key.startswith(ITEM):
+                self._keys.remove(key, kind)
+            elif is_done:
+                self._queues.done(key)
+            else:
+                self._queues.put_back(key)
+        return number
+
+    # -- locks, semaphores and barriers -------------------------------------------------------------------------------
+
+    def _enter(self, command: bytes) -> bytes:
+        line, ttl_ms, permits, resize, holder = lease_commands.decode_enter(command)
+        self._limits.check_ttl(ttl_ms)
+        if not resize:
+            self._leases.check_permits(line, permits)
+        lease_id = self._keys.write_count + 1
+        self._leases.grant(lease_id, ttl_ms, holder, self.now_ms)
+        last_in = self._leases.stand(lease_id, line, permits)
+        self._keys.next_number()
+        if last_in:
+            self._keys.notify(line, last_in)
+        return results.encode_standing(lease_id, *self._leases.standing(lease_id))
+
+    def _confirm(self, command: bytes) -> bytes:
+        """Like `_standing`, but at a barrier also marks the caller as present."""
+        lease_id = lease_commands.decode_for_lease(command)
+        line = self._leases.line(lease_id)
+        if last_in := self._leases.confirm(lease_id):
+            self._keys.next_number()
+            self._keys.notify(line, last_in)
+        return results.encode_standing(lease_id, *self._leases.standing(lease_id))
+
+    def _standing(self, query: bytes) -> bytes:
+        lease_id = lease_commands.decode_for_lease(query)
+        return results.encode_standing(lease_id, *self._leases.standing(lease_id))
+
+    def _places(self, query: bytes) -> bytes:
+        places = self._leases.places(query[1:], self.now_ms, PLACES_MAX + 1)
+        return results.encode_fields(chain.from_iterable(places))
+
+    # -- fences -------------------------------------------------------------------------------------------------------
+
+    def _fenced(self, command: bytes) -> bytes:
+        return _COMMANDS.get((fenced := self._within_fence(command))[:1], _refuse)(self, fenced)
+
+    def _fenced_query(self, query: bytes) -> bytes:
+        return _QUERIES.get((fenced := self._within_fence(query))[:1], _refuse)(self, fenced)
+
+    def _within_fence(self, command: bytes) -> bytes:
+        lease_id, fenced = lease_commands.decode_fenced(command)
+        if not self._leases.is_in(lease_id):
+            raise NotHeld.of()
+        return fenced
+
+    # -- queues -------------------------------------------------------------------------------------------------------
+
+    def _enqueue(self, command: bytes) -> bytes:
+        name, count_max, values = queue_commands.decode_enqueue(command)
+        self._limits.check_batch(len(command))
+        for value in values:
+            self._limits.check_value(len(value) - 1)
+        return results.encode_number(self._queues.put(name, values, self._keys.write_count + 1, count_max))
+
+    def _claim(self, command: bytes) -> bytes:
+        name, ttl_ms, tries_max, done, holder = queue_commands.decode_claim(command)
+        self._limits.check_ttl(ttl_ms)
+        if done:
+            self._finish(done)
+        if not self._queues.has_waiting(name):
+            return queue_commands.encode_claimed(0, None)
+        lease_id = self._keys.write_count + 1
+        self._leases.grant(lease_id, ttl_ms, holder, self.now_ms)  # cannot fail after `_finish`, which made room
+        self._keys.next_number()
+        return queue_commands.encode_claimed(lease_id, self._queues.claim(name, lease_id, tries_max))
+
+    def _acknowledge(self, command: bytes) -> bytes:
+        return results.encode_number(self._finish(lease_commands.decode_for_lease(command)))
+
+    def _finish(self, lease_id: int) -> int:
+        """Acknowledges the claim's item. Only the current claim can do so (schedule 33)."""
+        if self._leases.item(lease_id) is None or (ended := self._leases.end(lease_id)) is None:
+            raise ClaimLost.of()
+        return self._clear(ended, Kind.DELETED, is_done=True)
+
+    def _unclaim(self, command: bytes) -> bytes:
+        lease_id = lease_commands.decode_for_lease(command)
+        if (key := self._leases.item(lease_id)) is not None:
+            self._queues.uncount(key, lease_id)
+        ended = self._leases.end(lease_id)
+        return results.encode_number(0 if ended is None else self._clear(ended, Kind.DELETED))
+
+    def _purge(self, command: bytes) -> bytes:
+        name, how = queue_commands.decode_purge(command)
+        if how == RETRY_DEAD:
+            return results.encode_number(self._queues.retry(name, TIDIED_MAX))
+        return results.encode_number(self._queues.drop(name, TIDIED_MAX, only_dead=how == DROP_DEAD))
+
+    def _queue(self, query: bytes) -> bytes:
+        """Returns a queue's counts and its first items, starting with the dead letters."""
+        name, items_max = queue_commands.decode_queue_query(query)
+        keys = islice((key for prefix in keys_of(name) for key in self._keys.walk(prefix, None)), items_max)
+        return results.encode_fields(chain(self._queues.counts(name), *map(self._queue_row, keys)))
+
+    def _queue_row(self, key: bytes) -> tuple[Field, ...]:
+        """The arguments of `queue_commands._queue_item`."""
+        item, lease_id = self._queues.item(key), self._keys.values[key].lease_id
+        value = item.value if len(item.value) <= CLAIM_VALUE_BYTES_MAX else None
+        claim = (lease_id, *self._leases.holder(lease_id, self.now_ms)) if lease_id else (0, 0, b"")
+        return item.number, is_dead(key), item.tries, value, *claim
+
+    def _claimed(self, query: bytes) -> bytes:
+        """The item of a claim, encoded like the result of a get."""
+        key = self._leases.item(lease_commands.decode_for_lease(query))
+        if key is None:
+            raise ClaimLost.of()
+        return results.encode_found(Rope.of(self._queues.item(key).value, self._keys.values[key].version))
+
+    # -- rate limiters ------------------------------------------------------------------------------------------------
+
+    def _take(self, command: bytes) -> bytes:
+        return results.encode_number(self._rates.take(*commands.decode_take(command), self.now_ms))
+
+    # -- snapshots --------------------------------------------------------------------------------------------------
+
+    def snapshot(self) -> Iterator[bytes]:
+        """The state as it is at this call, in small pieces; equal states give equal bytes.
+
+        Nothing is copied here, so it takes no longer with more keys; commands may be applied between two pieces.
+        """
+        frozen = self._keys.freeze()
+        leases, rates = self._leases.rows(), self._rates.rows(self.now_ms)
+        counts = len(leases), len(rates), len(self._keys.values)
+        header: list[Any] = [SNAPSHOT_FORMAT, encode_settings(self._limits), self._keys.write_count, *counts]
+        keys = ((key, stored.version, stored.lease_id, stored.join().parts[0]) for key, stored in frozen.items())
+        return pack_fields(chain.from_iterable(chain((header,), leases, rates, keys)))
+
+    def restore(self, chunks: Iterator[memoryview]) -> None:
+        """Replaces the state, limits included, with a snapshot's. Changes nothing if it raises.
+
+        Raises `SnapshotMalformed`, and `VersionDiffers` for the snapshot of another machine version.
+        """
+        try:
+            state = read_snapshot(chunks)
+            values = dict(state.items)
+        except Malformed as broken:
+            raise SnapshotMalformed(
+                f"these bytes are not a snapshot of the store ({broken}): restore another one"
+            ) from broken
+        # Snapshots in progress keep reading the old keyspace, which no longer changes.
+        self._hold(state.limits, LeaseTable(state.leases), RateTable(state.rates), state.write_count, values)
+
+
+def _refuse(machine: KVMachine, request: bytes) -> bytes:
+    raise CommandMalformed.of()
+
+
+_COMPARED_VERSIONS: Final[dict[int, Callable[[int, int], bool]]] = {
+    ConditionKind.VERSION_IS: operator.eq,
+    ConditionKind.VERSION_IS_NOT: operator.ne,
+    ConditionKind.VERSION_BELOW: operator.lt,
+    ConditionKind.VERSION_AT_MOST: operator.le,
+    ConditionKind.VERSION_ABOVE: operator.gt,
+    ConditionKind.VERSION_AT_LEAST: operator.ge,
+}
+
+_Handler: TypeAlias = Callable[[KVMachine, bytes], bytes]
+
+_DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
+    Opcode.PUT: (KVMachine._put, _refuse),
+    Opcode.APPEND: (KVMachine._append, _refuse),
+    Opcode.DELETE: (KVMachine._delete, _refuse),
+    Opcode.PUT_MANY: (KVMachine._put_many, _refuse),
+    Opcode.COMMIT: (KVMachine._commit, KVMachine._compare),
+    Opcode.ADD: (KVMachine._add, _refuse),
+    Opcode.SKIP: (KVMachine._skip, _refuse),
+    Opcode.GET: (_refuse, KVMachine._get),
+    Opcode.GET_MANY: (_refuse, KVMachine._get_many),
+    Opcode.SCAN: (_refuse, KVMachine._scan),
+    Opcode.GRANT: (KVMachine._grant, _refuse),
+    Opcode.RENEW: (KVMachine._renew, _refuse),
+    Opcode.END_LEASE: (KVMachine._end_lease, _refuse),
+    Opcode.ENTER: (KVMachine._enter, _refuse),
+    Opcode.STANDING: (KVMachine._confirm, KVMachine._standing),
+    Opcode.PLACES: (_refuse, KVMachine._places),
+    Opcode.FENCED: (KVMachine._fenced, KVMachine._fenced_query),
+    Opcode.ENQUEUE: (KVMachine._enqueue, _refuse),
+    Opcode.CLAIM: (KVMachine._claim, _refuse),
+    Opcode.ACKNOWLEDGE: (KVMachine._acknowledge, _refuse),
+    Opcode.UNCLAIM: (KVMachine._unclaim, _refuse),
+    Opcode.PURGE: (KVMachine._purge, _refuse),
+    Opcode.QUEUE: (_refuse, KVMachine._queue),
+    Opcode.CLAIMED: (_refuse, KVMachine._claimed),
+    Opcode.TAKE: (KVMachine._take, _refuse),
+}
+"""What each opcode does as a command, and as a query."""
+
+# The two columns by a request's first byte, so that a request costs one lookup.
+_COMMANDS: Final = {bytes((opcode,)): command for opcode, (command, _) in _DISPATCH.items()}
+_QUERIES: Final = {bytes((opcode,)): query for opcode, (_, query) in _DISPATCH.items()}
+
+
+def _label(kind_byte: int) -> str:
+    match ValueKind(kind_byte):
+        case ValueKind.STR | ValueKind.BYTES | ValueKind.LIST as kind:
+            return kind.name.lower()
+        case ValueKind.OTHER:
+            return "a value of another type"
+        case ValueKind.OPAQUE:
+            return "a pickled value"
+        case other:
+            assert_never(other)

@@ -1,0 +1,94 @@
+"""The state of the store in a snapshot: its fields, and how they are read again.
+
+Never:  when a snapshot is made, and what becomes of one (machine.py); files (raft_actors/storage).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from raft_actors.errors import ConfigError, VersionDiffers
+from raft_actors.kv.config import Limits, decode_settings
+from raft_actors.kv.protocol.encoded import ITEM, Rope, is_encoded
+from raft_actors.kv.protocol.leases import PERMITS_MAX
+from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
+from raft_actors.kv.server.queues import is_item
+from raft_actors.kv.server.rate_limits import LIMITERS_MAX
+from raft_actors.protocol.codec import FieldReader, Malformed
+
+SNAPSHOT_FORMAT: Final = "raft-actors kv 2"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SnapshotContent:
+    """The content of a snapshot of the store."""
+
+    limits: Limits
+    write_count: int
+    leases: list[LeaseRow]
+    rates: list[tuple[bytes, int]]
+    """Rows of `RateTable`."""
+    items: Iterator[tuple[bytes, Rope]]
+    """Keys and values, ascending, read lazily; iteration may raise `Malformed`."""
+
+
+def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
+    """The reverse of `KVMachine.snapshot`. Raises `Malformed`, and `VersionDiffers` for another machine version."""
+    reader = FieldReader(chunks)
+    snapshot_format = reader.read(str)
+    if not snapshot_format.startswith("raft-actors kv "):
+        raise Malformed("the header is not one of this store")
+    if snapshot_format != SNAPSHOT_FORMAT:
+        raise VersionDiffers(
+            f"the snapshot has format {snapshot_format!r} and this process knows {SNAPSHOT_FORMAT!r}: "
+            "use the version of raft-actors that wrote it"
+        )
+    try:
+        limits = decode_settings(reader.read(bytes))
+    except ConfigError as broken:
+        raise Malformed("the limits are invalid") from broken
+    write_count = reader.read(int)
+    lease_count, rate_count = reader.read_count(LEASES_MAX), reader.read_count(LIMITERS_MAX)
+    key_count = reader.read_count(write_count)  # every key took at least one write
+    leases = [_read_lease(reader, write_count) for _ in range(lease_count)]
+    return SnapshotContent(
+        limits=limits,
+        write_count=write_count,
+        leases=leases,
+        rates=[(reader.read(bytes), reader.read(int)) for _ in range(rate_count)],
+        items=_read_items(reader, write_count, {lease.lease_id for lease in leases}, key_count),
+    )
+
+
+def _read_lease(reader: FieldReader, write_count: int) -> LeaseRow:
+    lease = LeaseRow(
+        reader.read_count(write_count),
+        *(reader.read(int), reader.read(int), reader.read(bytes)),
+        *(reader.read(bytes), reader.read_count(PERMITS_MAX)),
+        *(reader.read_count(PERMITS_MAX), reader.read_count(write_count)),
+    )
+    has_permits = bool(lease.line) != bool(lease.cohort)
+    if not lease.lease_id or lease.ttl_ms < 1 or lease.deadline_ms < 0 or has_permits != bool(lease.permits):
+        raise Malformed("a lease is invalid")
+    return lease
+
+
+def _read_items(reader: FieldReader, write_count: int, lease_ids: set[int], count: int) -> Iterator[tuple[bytes, Rope]]:
+    before = b""
+    for _ in range(count):
+        key, version, lease_id, value = reader.read(bytes), reader.read(int), reader.read(int), reader.read(bytes)
+        if lease_id and lease_id not in lease_ids:
+            raise Malformed("a key belongs to a lease that is not there")
+        if key <= before:
+            raise Malformed("the keys are not in order")
+        if not 0 < version <= write_count:
+            raise Malformed("a version is beyond the last write")
+        if not is_encoded(value):
+            raise Malformed("a value is of no known kind")
+        if key.startswith(ITEM) and (not is_item(key) or len(value) < 3):
+            raise Malformed("an item that is in no queue")
+        yield key, Rope.of(value, version, lease_id)
+        before = key
+    reader.require_end()

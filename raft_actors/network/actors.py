@@ -1,0 +1,349 @@
+"""This process's connection to Ray: its state, actor lookup by name, calls with timeouts, and the wire.
+
+Never:  the called actor and the purpose (peer/transport.py, client/ray_servers.py), faults (network/faulty_wire.py),
+        how a wait for Ray's head is bounded (head.py).
+
+`Wire` is the seam where a group started with `faults=True` drops, delays and holds calls. All other groups use
+`DIRECT`, which cannot inject faults.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager
+from functools import lru_cache
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
+
+import ray
+import ray.util
+from ray import WORKER_MODE
+from ray._private import worker
+from ray.exceptions import GetTimeoutError, RayError, RayTaskError
+from ray.util.client import ray as ray_client
+
+from raft_actors.core.types import MemberId
+from raft_actors.errors import ForkedProcess, HeadUnreachable, Outcome, RayNotInitialised
+from raft_actors.network.fault_rules import Node
+from raft_actors.network.head import SILENCE_S_MIN, Head, ask_head, scope, slices
+from raft_actors.network.names import NAMESPACE, member_of
+from raft_actors.system import require_linux
+
+K = TypeVar("K")
+
+IN_NO_GROUP: Final = {"scheduling_strategy": "DEFAULT"}
+"""Option for every actor without another scheduling strategy. Otherwise Ray puts the actor into the placement group of
+the creating task, where a pinned actor finds no room, and kills it with that group."""
+
+NICENESS_VARIABLE: Final = "RAY_worker_niceness"
+"""A worker of Ray lowers its own priority by this much as it starts: 15 unless its environment says otherwise."""
+
+CREATE_ATTEMPTS: Final = 10
+CREATE_PAUSE_S: Final = 0.05
+"""Bounded retries for creating an actor: a taken name may be free a moment later, and then taken again."""
+ANSWERED_S: Final = 0.1
+"""Timeout for fetching an answer that has either arrived already or will not come."""
+
+_is_cut_off = False
+"""Whether this process was forked from a connected process. Ray's threads and locks do not survive a fork: Ray still
+reports a connection, but every call would hang, even `ray.init` and `ray.shutdown`."""
+_of_worker: str | None = None
+"""The cached name of a worker's only connection. Ray kills a worker that asks for its own id after shutdown, even if
+exit handlers have yet to run."""
+_has_left_ray = False
+"""Whether this is an exiting worker, whose connection ends before Python's exit handlers run."""
+
+
+def leave_ray() -> None:
+    """Call this at exit, when a worker can no longer use Ray."""
+    global _has_left_ray  # noqa: PLW0603 - what the process is, and stays
+    _has_left_ray = _of_worker is not None
+
+
+def has_left_ray() -> bool:
+    """Whether this worker is exiting and can no longer use Ray, though its connection was good until now."""
+    return _has_left_ray
+
+
+def connection() -> str | None:
+    """Returns the name of the current connection, or None. The name changes after `ray.shutdown()` and `ray.init()`.
+
+    Never use a handle from an ended connection: Ray would kill this process. The name includes the session, because the
+    first driver of every Ray cluster has the same worker id.
+    """
+    global _of_worker  # noqa: PLW0603 - what the process is, and stays
+    if _is_cut_off or _has_left_ray or not ray.is_initialized():
+        return None
+    if _of_worker is not None:
+        return _of_worker
+    context = ray.get_runtime_context()
+    try:
+        name = f"{context.get_session_name()} {context.get_worker_id()}"
+    except AttributeError:  # Ray is shutting down, and its session is gone
+        return None
+    if context.worker.mode == WORKER_MODE:
+        _of_worker = name
+    return name
+
+
+def require_ray() -> None:
+    """Raises `RayNotInitialised` unless this process is itself a connected driver or worker, `ForkedProcess` if it
+    can never connect, and `UnsupportedSystem` outside Linux."""
+    require_linux()
+    refuse_in_a_fork()
+    if ray_client.is_connected():
+        raise RayNotInitialised(
+            "this process is behind Ray Client (ray://), from where no store can be reached: run it on a node of the "
+            "cluster, with ray.init(address='auto')"
+        )
+    if not ray.is_initialized():
+        raise RayNotInitialised("no Ray in this process: call ray.init() or ray.init(address='auto') first")
+
+
+def refuse_in_a_fork() -> None:
+    """Raises `ForkedProcess` in a fork of a connected process, where every call to Ray would hang."""
+    if _is_cut_off:
+        raise ForkedProcess(
+            "this process was forked from one that was connected to Ray, and cannot use that connection; nothing was "
+            "done: start it with multiprocessing.get_context('spawn'), or call ray.init() only after the fork"
+        )
+
+
+@lru_cache(maxsize=1)
+def _head_of(name: str) -> Head:
+    """Each connection has its own: a probe of the last one may hang on."""
+    return Head(ray.util.list_named_actors, lambda: connection() == name)
+
+
+@contextmanager
+def head_timeout(timeout_s: float | None = None, *, silence_s: float | None = None) -> Iterator[None]:
+    """Wraps or decorates a public call. Its waits then raise `HeadUnreachable` if Ray's head is silent (head.py).
+
+    timeout_s: the call's timeout. silence_s: the silence that ends a call which may take any time. With neither, the
+    limits of the enclosing call hold, or else `head.SILENCE_S`.
+    """
+    if (name := connection()) is None:  # the call refuses by itself
+        yield
+        return
+    with scope(_head_of(name), timeout_s, silence_s):
+        yield
+
+
+def head_failure(outcome: Outcome) -> HeadUnreachable | None:
+    """Returns the error to raise if a wait of this process has found the head silent, and it still is. Never blocks."""
+    name = connection()
+    if name is None or _head_of(name).silent_s < SILENCE_S_MIN:
+        return None
+    return _head_of(name).error(outcome)
+
+
+def find_actor(name: str) -> Any:
+    """Returns the handle of our actor with this name, or None if there is none. Raises `RayError` if the lookup fails,
+    and `ForkedProcess`."""
+    refuse_in_a_fork()
+    try:
+        return ask_head(lambda: ray.get_actor(name, namespace=NAMESPACE))
+    except (ValueError, AssertionError):  # Ray asserts if the creator was killed before Ray had the class
+        return None
+
+
+def actor_names() -> list[str]:
+    """Returns the names of all our live or restarting actors. Raises what `find_actor` does."""
+    refuse_in_a_fork()
+    rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
+    return [row["name"] for row in rows if row["namespace"] == NAMESPACE]
+
+
+def members_with(group: str, *parts: str) -> set[MemberId]:
+    """Returns the members that have a live or restarting actor among `parts` ("peer", "server"). Raises `RayError` if
+    the lookup fails, and `ForkedProcess`."""
+    found = {member_of(name, group, part) for name in actor_names() for part in parts}
+    return {member_id for member_id in found if member_id is not None}
+
+
+def create_or_find(name: str, create: Callable[[], Any]) -> tuple[Any, bool]:
+    """Returns the handle of the named actor, and whether `create` made it; another process may win the race.
+
+    Ray raises `ValueError` for a taken name, but also for many other reasons. The name counts as taken only if the
+    actor is then found. Otherwise the exception from `create` propagates.
+    """
+    if (found := find_actor(name)) is not None:  # a head that is lost already gets no request that it could run later
+        return found, False
+    for attempts_left in reversed(range(CREATE_ATTEMPTS)):
+        try:
+            return ask_head(create, once=True), True
+        except ValueError:
+            found = find_actor(name)
+            if found is not None:
+                return found, False
+            if not attempts_left:
+                raise
+        time.sleep(CREATE_PAUSE_S)
+    raise AssertionError("the last attempt returns or raises")
+
+
+def detached(name: str, *, max_restarts: int) -> dict[str, Any]:
+    """Options of every actor that outlives the driver that started its group. A call runs at most once: retries are
+    ours."""
+    named = {"name": name, "namespace": NAMESPACE, "lifetime": "detached", "num_cpus": 0, **IN_NO_GROUP}
+    return named | {"max_restarts": max_restarts, "max_task_retries": 0}
+
+
+def inherited_environment() -> Mapping[str, Any]:
+    """The runtime environment that Ray gives to every actor and task that this process makes; empty: none.
+
+    Raises `ForkedProcess`.
+    """
+    refuse_in_a_fork()
+    if not ray.is_initialized():
+        return {}
+    inherited: Mapping[str, Any] = ray.get_runtime_context().runtime_env
+    return inherited
+
+
+def normal_priority() -> dict[str, str]:
+    """Returns the variables with which a worker keeps the priority of its node; none if this job sets its own.
+
+    Only root can raise a priority again, but any user can ask Ray not to lower it (docs/adr/0023).
+    """
+    return {} if NICENESS_VARIABLE in (inherited_environment().get("env_vars") or {}) else {NICENESS_VARIABLE: "0"}
+
+
+def with_variables(variables: Mapping[str, str]) -> dict[str, Any]:
+    """Returns the options that add these variables to the environment that an actor or a task inherits."""
+    return {"runtime_env": {"env_vars": dict(variables)}} if variables else {}
+
+
+def _forked() -> None:
+    global _is_cut_off  # noqa: PLW0603 - what the process is, and stays
+    _is_cut_off = ray.is_initialized()
+
+
+os.register_at_fork(after_in_child=_forked)
+
+
+# -- calls that may stay unanswered -----------------------------------------------------------------------------------
+
+
+def begin(actor: Any, method: str, *arguments: Any) -> Any:
+    """Begin a call to an actor. Returns None if the actor is None, lacks the method (another version), or is stalled
+    with as many pending calls as Ray allows."""
+    try:
+        return getattr(actor, method).remote(*arguments)
+    except (RayError, AttributeError):
+        return None
+
+
+def get(ref: Any, timeout_s: float) -> Any:
+    """Like `ray.get`. Raises `HeadUnreachable`, too: only the head can report that an actor has started or died."""
+    for slice_s in slices(timeout_s):
+        try:
+            return ray.get(ref, timeout=slice_s)
+        except RayTaskError:  # it also has the class of its cause
+            raise
+        except GetTimeoutError:
+            continue
+    raise GetTimeoutError(f"no answer within {timeout_s:g} s")
+
+
+def wait_for_all(refs: Sequence[Any], timeout_s: float) -> list[Any]:
+    """Waits until these calls have ended or the time is up; returns those that ended. Raises `HeadUnreachable`."""
+    ready: list[Any] = []
+    for slice_s in slices(timeout_s) if refs else ():
+        ready = ray.wait(list(refs), num_returns=len(refs), timeout=slice_s)[0]
+        if len(ready) == len(refs):
+            break
+    return ready
+
+
+def result_of(ref: Any, timeout_s: float) -> Any:
+    """Like `get`, for clients' calls, but without Ray's one-time warning about blocking an async actor's loop.
+    Users that connect in `__init__`, as they should, would get a false warning and miss a later real one. A Ray future
+    would not warn either, but never completes while Ray unpickles a client for a task."""
+    has_warned = getattr(worker, "blocking_get_inside_async_warned", True)  # private to Ray
+    worker.blocking_get_inside_async_warned = True
+    try:
+        return get(ref, timeout_s)
+    finally:
+        worker.blocking_get_inside_async_warned = has_warned
+
+
+def answer_of(ref: Any, timeout_s: float, otherwise: Any = None) -> Any:
+    """Returns the result of a call, or `otherwise` if the call failed, timed out or never began."""
+    if ref is None:
+        return otherwise
+    try:
+        return get(ref, timeout_s)
+    except RayError:
+        return otherwise
+
+
+def answers_of(refs: Mapping[K, Any], timeout_s: float, otherwise: Any = None) -> dict[K, Any]:
+    """Like `answer_of`, for concurrent calls that share one timeout."""
+    wait_for_all([ref for ref in refs.values() if ref is not None], timeout_s)
+    return {key: answer_of(ref, ANSWERED_S, otherwise) for key, ref in refs.items()}
+
+
+def ask(name: str, method: str, *arguments: Any, timeout_s: float) -> Any:
+    """Call the named actor and return its answer; None if the actor is missing, fails or times out."""
+    return answer_of(begin_named(name, method, *arguments), timeout_s)
+
+
+def begin_named(name: str, method: str, *arguments: Any) -> Any:
+    """Like `begin`, for our actor of this name."""
+    try:
+        return begin(find_actor(name), method, *arguments)
+    except RayError:  # the lookup failed
+        return None
+
+
+# -- the wire ---------------------------------------------------------------------------------------------------------
+
+Begin: TypeAlias = Callable[[], Future[Any]]
+"""Makes the call. May raise what Ray raises when it takes no more calls for that actor."""
+Ended: TypeAlias = Callable[[Future[Any]], None]
+"""Called once with the finished future, in any thread. Must only record the result."""
+
+
+PIECE_BYTES: Final = 64 * 1024
+"""Ray puts a longer argument into its object store. If that is full, the caller blocks, and so does every later
+heartbeat. Shorter arguments travel within the call, up to 10 MiB in total."""
+
+
+def in_pieces(data: bytes) -> list[bytes]:
+    """Cuts bytes into arguments of a Ray call; the called method joins them."""
+    return [data[at : at + PIECE_BYTES] for at in range(0, len(data), PIECE_BYTES)] or [data]
+
+
+def call_with_bytes(actor: Any, method: str, data: bytes) -> Future[Any]:
+    """Begin a call that carries `data` in pieces. Raises `RayError` when Ray takes no more calls for the actor."""
+    future: Future[Any] = getattr(actor, method).remote(*in_pieces(data)).future()
+    return future
+
+
+class Wire(Protocol):
+    """How calls leave a process."""
+
+    def send(self, dst: Node, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
+        """Make a call with `size_bytes` of arguments. Exceptions from `begin` propagate if it runs synchronously."""
+        ...
+
+    def close(self) -> None:
+        """Stop sending. The `ended` callbacks of calls in flight may never run."""
+        ...
+
+
+class _Direct:
+    """The wire that passes calls straight to Ray."""
+
+    def send(self, dst: Node, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
+        """Like `Wire.send`."""
+        begin().add_done_callback(ended)
+
+    def close(self) -> None:
+        """Like `Wire.close`: there is nothing to end."""
+
+
+DIRECT: Final[Wire] = _Direct()

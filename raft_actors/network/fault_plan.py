@@ -1,0 +1,324 @@
+"""The fault model: decides each message's fate from the rules and from a random generator that the caller passes in.
+
+Never:  which rules there are (fault_rules.py), carrying a message, clocks, a random generator of its own. The carrier
+        does what a message's fate says: the simulated network, and the wire between real actors.
+
+Precedence: a message is cut if any cut, isolation or partition matches it, and a cut that drops overrides a cut that
+holds. Within each other kind the newest matching rule wins, and the kinds combine: one rule may delay a message and
+another reorder it. A cut comes before a drop, a drop before everything else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, fields
+from random import Random
+from typing import Final, Generic, TypeVar, Unpack
+
+from raft_actors.network.fault_rules import (
+    Cut,
+    Delay,
+    Drop,
+    Duplicate,
+    Fate,
+    Isolate,
+    Message,
+    Node,
+    Part,
+    Partition,
+    Range,
+    Reorder,
+    Rule,
+    Unavailable,
+    Where,
+    check_rule,
+)
+
+Said = TypeVar("Said")
+
+RULES_MAX: Final = 256
+"""Maximum rules in a plan. Rules with the same scope replace each other, so endless growth is the caller's mistake."""
+
+LINKS_MAX: Final = 4096
+"""Maximum rows of `counts()`. Further links and methods are counted together."""
+
+_INTACT: Final = Fate((0,))
+_LOST: Final = Fate(())
+
+
+@dataclass(slots=True)
+class _LinkCounts:
+    """Counts of the messages of one link, method and part."""
+
+    offered: int = 0
+    size_bytes: int = 0
+    untouched: int = 0
+    cut: int = 0
+    dropped: int = 0
+    held: int = 0
+    delayed: int = 0
+    reordered: int = 0
+    duplicated: int = 0
+
+
+@dataclass(slots=True)
+class _LinkRules:
+    """The rules that hold for one link, method and part, so that a message without a fault costs one look-up."""
+
+    counts: _LinkCounts
+    known: bool = False
+    """Whether the fields below reflect the current rules."""
+    healthy: bool = True
+    cut: bool = False
+    held: bool = False
+    drop: Drop | None = None
+    delay: Delay | None = None
+    reorder: Reorder | None = None
+    duplicate: Duplicate | None = None
+    unavailable: Unavailable | None = None
+
+
+class Words(Generic[Said]):
+    """The methods ("words") that add rules, shared by `Plan` and `Faults`. Each returns the result of `add`.
+
+    A new rule replaces an earlier rule of the same kind and scope. Nodes are named as in fault_rules.py.
+    """
+
+    __slots__ = ()
+
+    def add(self, word: str, *rules: Rule) -> Said:
+        """Adds these rules, replacing rules of the same kind and scope and the rules of the profile named `word`."""
+        raise NotImplementedError
+
+    def partition(self, *sides: Sequence[Node], held: bool = False, method: str | None = None) -> Said:
+        """Cuts all links between the sides, e.g. `partition([0, 1, "c1"], [2, "c2"])`. An unlisted node reaches all.
+
+        held: messages wait for the heal, as Ray's calls do, rather than being lost. Raises `ValueError` for a node on
+        two sides.
+        """
+        listed = tuple(tuple(side) for side in sides)
+        named = [node for side in listed for node in side]
+        if len(named) != len(set(named)):
+            raise ValueError(f"{listed}: a node is on two sides; leave it out of all if it is to reach both")
+        return self.add("partition", Partition(sides=listed, held=held, method=method))
+
+    def isolate(self, node: Node, *, held: bool = False, method: str | None = None) -> Said:
+        """Nothing passes between this node and all others."""
+        return self.add("isolate", Isolate(node=node, held=held, method=method))
+
+    def cut(
+        self,
+        src: Node | None,
+        dst: Node | None,
+        *,
+        part: Part | None = None,
+        held: bool = False,
+        method: str | None = None,
+    ) -> Said:
+        """Cuts the link from `src` to `dst`; None means all nodes. `method` and `part` narrow the cut.
+
+        On Ray, `held` messages can be inspected, delivered and dropped one by one (`Faults.held`).
+        """
+        return self.add("cut", Cut(src=src, dst=dst, part=part, held=held, method=method))
+
+    def drop(
+        self,
+        *,
+        request: float | None = None,
+        reply: float | None = None,
+        told_ms: Range | None = None,
+        **where: Unpack[Where],
+    ) -> Said:
+        """Drops the given fractions of requests and of replies. An omitted leg keeps its current rule."""
+        shares = ((Part.REQUEST, request), (Part.REPLY, reply))
+        return self.add(
+            "drop",
+            *(
+                Drop(part=part, probability=share, told_ms=told_ms, **where)
+                for part, share in shares
+                if share is not None
+            ),
+        )
+
+    def delay(self, ms: Range, *, part: Part | None = None, **where: Unpack[Where]) -> Said:
+        """Delays each message by a random number of milliseconds in the range `ms`, which may reorder messages."""
+        return self.add("delay", Delay(part=part, ms=ms, **where))
+
+    def reorder(
+        self, probability: float, *, late_ms: Range = (1, 100), part: Part | None = None, **where: Unpack[Where]
+    ) -> Said:
+        """Delays this fraction of the messages, so that later messages overtake them."""
+        return self.add("reorder", Reorder(part=part, probability=probability, late_ms=late_ms, **where))
+
+    def duplicate(
+        self, probability: float, *, late_ms: Range = (0, 0), part: Part | None = None, **where: Unpack[Where]
+    ) -> Said:
+        """Delivers this fraction of the messages twice."""
+        return self.add("duplicate", Duplicate(part=part, probability=probability, late_ms=late_ms, **where))
+
+    # -- the profiles of labrpc, the network of MIT's labs ------------------------------------------------------------
+
+    def unreliable(self, on: bool = True) -> Said:
+        """Delays requests by up to 26 ms and drops one request and one reply in ten: 81 % of the calls succeed."""
+        rules = (
+            Delay(part=Part.REQUEST, ms=(0, 26), profile="unreliable"),
+            Drop(part=Part.REQUEST, probability=0.1, told_ms=(27, 27), profile="unreliable"),
+            Drop(part=Part.REPLY, probability=0.1, told_ms=(0, 0), profile="unreliable"),
+        )
+        return self.add("unreliable", *(rules if on else ()))
+
+    def long_reordering(self, on: bool = True) -> Said:
+        """Delays two replies in three by 200 to 2,199 ms, 700 on average."""
+        late = Reorder(part=Part.REPLY, probability=2 / 3, late_ms=(200, 2199), profile="long_reordering")
+        return self.add("long_reordering", *((late,) if on else ()))
+
+    def long_delays(self, on: bool = True) -> Said:
+        """Makes calls over a cut link fail after up to 7 s, or with `on=False` after up to 0.1 s. By default, and after
+        a heal, their callers are not notified."""
+        return self.add("long_delays", Unavailable(told_ms=(0, 6999) if on else (0, 99), profile="long_delays"))
+
+
+@dataclass(slots=True)
+class Plan(Words[tuple[Rule, ...]]):
+    """Rules in force, and counts of what they did. A word returns the rules that it adds, for `remove`."""
+
+    rules: tuple[Rule, ...] = ()
+    """The rules, oldest first. They are immutable, and can be sent to another process and passed to `obey` there."""
+    _links: dict[Message, _LinkRules] = field(default_factory=dict)
+    _others: _LinkCounts = field(default_factory=_LinkCounts)
+    """Counts of links beyond LINKS_MAX."""
+
+    def fate(self, message: Message, rng: Random, size_bytes: int = 0) -> Fate:
+        """Decides a message's fate, and counts the message and its size. The same rules, messages and random numbers
+        give the same fates."""
+        link = self._links.get(message)
+        if link is None:
+            link = self._new_link(message)
+        if not link.known:
+            self._look_through(link, message)
+        link.counts.offered += 1
+        link.counts.size_bytes += size_bytes
+        if link.healthy:
+            link.counts.untouched += 1
+            return _INTACT
+        return _draw(link, rng)
+
+    def holds(self, message: Message) -> bool:
+        return any(isinstance(rule, Cut) and rule.held and rule.matches(message) for rule in self.rules)
+
+    # -- rules in and out ---------------------------------------------------------------------------------------------
+
+    def add(self, word: str, *rules: Rule) -> tuple[Rule, ...]:
+        stay = (old for old in self.rules if old.profile != word and not any(new.same_scope(old) for new in rules))
+        self.obey((*stay, *rules))
+        return rules
+
+    def heal(self) -> None:
+        """Removes all rules, so that no message is held any more. Keeps the counts."""
+        self.obey(())
+
+    def remove(self, *rules: Rule) -> None:
+        """Removes these rules, ignoring any that are no longer in force."""
+        self.obey(rule for rule in self.rules if rule not in rules)
+
+    def obey(self, rules: Iterable[Rule]) -> None:
+        """Replaces all rules with these, given oldest first."""
+        rules = tuple(rules)
+        if len(rules) > RULES_MAX:
+            raise ValueError(f"{len(rules)} rules; a plan has at most {RULES_MAX}: heal, or remove some")
+        for rule in rules:
+            check_rule(rule)
+        self.rules = rules
+        for link in self._links.values():
+            link.known = False
+
+    # -- what a reader sees -------------------------------------------------------------------------------------------
+
+    def rows(self) -> list[dict[str, object]]:
+        return [rule.row() for rule in self.rules]
+
+    def counts(self) -> list[dict[str, int | str]]:
+        """The fates of all messages, a row for each link (`src` to `dst`), method and part that had any. `offered`
+        counts all, `size_bytes` their bytes; each was `untouched`, or at least one of the others. `delayed` and
+        `reordered` count copies."""
+        links = self._links.items()
+        rows = [_row(src, dst, method, part.value, link.counts) for (src, dst, method, part), link in links]
+        return [*rows, _row("*", "*", "*", "*", self._others)] if self._others.offered else rows
+
+    # -- which rules hold ---------------------------------------------------------------------------------------------
+
+    def _new_link(self, message: Message) -> _LinkRules:
+        if len(self._links) >= LINKS_MAX:
+            return _LinkRules(counts=self._others)
+        link = _LinkRules(counts=_LinkCounts())
+        self._links[message] = link
+        return link
+
+    def _look_through(self, link: _LinkRules, message: Message) -> None:
+        link.cut = link.held = False
+        link.drop = link.delay = link.reorder = link.duplicate = link.unavailable = None
+        link.known = link.healthy = True
+        for rule in self.rules:
+            if not rule.matches(message):
+                continue
+            match rule:
+                case Cut(held=True):
+                    link.held = True
+                case Cut():
+                    link.cut = True
+                case Drop():
+                    link.drop = rule
+                case Delay():
+                    link.delay = rule
+                case Reorder():
+                    link.reorder = rule
+                case Duplicate():
+                    link.duplicate = rule
+                case Unavailable():
+                    link.unavailable = rule
+                case _:
+                    raise AssertionError(f"{rule}: unknown kind of rule")
+            link.healthy = link.healthy and isinstance(rule, Unavailable)
+
+
+def _row(src: Node, dst: Node, method: str, part: str, counts: _LinkCounts) -> dict[str, int | str]:
+    counted = {item.name: getattr(counts, item.name) for item in fields(counts)}
+    return {"src": src, "dst": dst, "method": method, "part": part} | counted
+
+
+def _draw(link: _LinkRules, rng: Random) -> Fate:
+    """Draw what becomes of a message to which some rule applies."""
+    counts = link.counts
+    if link.cut:
+        counts.cut += 1
+        return _lost(link.unavailable.told_ms if link.unavailable else None, rng)
+    if link.drop and rng.random() < link.drop.probability:
+        counts.dropped += 1
+        return _lost(link.drop.told_ms, rng)
+    delays = [_lateness(link, rng)]
+    if link.duplicate and rng.random() < link.duplicate.probability:
+        counts.duplicated += 1
+        delays.append(_lateness(link, rng) + rng.randint(*link.duplicate.late_ms))
+    if link.held:
+        counts.held += 1
+    elif delays == [0]:
+        counts.untouched += 1
+        return _INTACT
+    return Fate(tuple(delays), held_until_healed=link.held)
+
+
+def _lateness(link: _LinkRules, rng: Random) -> int:
+    late_ms = 0
+    if link.delay:
+        late_ms = rng.randint(*link.delay.ms)
+        link.counts.delayed += late_ms > 0
+    if link.reorder and rng.random() < link.reorder.probability:
+        least, most = link.reorder.late_ms
+        by_ms = least + rng.randint(0, rng.randint(0, most - least))
+        link.counts.reordered += by_ms > 0
+        late_ms += by_ms
+    return late_ms
+
+
+def _lost(told_ms: Range | None, rng: Random) -> Fate:
+    return _LOST if told_ms is None else Fate((), told_after_ms=rng.randint(*told_ms))

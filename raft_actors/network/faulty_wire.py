@@ -1,0 +1,307 @@
+"""The wire of a group that was started with `faults=True`, and the injector that it follows.
+
+Never:  which faults there are (fault_rules.py, fault_plan.py).
+
+These calls keep the guarantees of Ray's calls, so a fault produces only schedules that Ray could produce too. A call
+ends at most once for its caller. A lost answer does not tell whether the call ran. A call to a dead process fails, cut
+off or not, because Ray reports the death. A duplicated request is a second call to the same actor, skipped if the first
+is over. Its answer is dropped: it may come from the actor's next process, which knows nothing of the first copy and
+would report a definite "not done".
+
+Every process polls for its rules and has no method to receive them. So a group without faults has no entry point for
+them, and a client in a driver, which is no actor, subscribes like any other process. Messages wait for the first
+answer, so that a process that starts during a partition does not talk across it. An injector's faults end when it dies
+or when the process reconnects to Ray.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import secrets
+import threading
+from collections.abc import Iterable
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+from typing import Any, Final
+
+import ray
+from ray.exceptions import ActorDiedError, RayError
+
+from raft_actors.clock import monotonic_ms
+from raft_actors.network.actors import Begin, Ended, connection, find_actor, require_ray
+from raft_actors.network.fault_rules import CallLost, Message, Node, Part, Rule
+from raft_actors.network.names import faults_name
+from raft_actors.network.transit import Do, HeldCall, Orders, Report, Transit
+
+# -- the wire ---------------------------------------------------------------------------------------------------------
+
+
+IDLE_S: Final = 1.0
+"""Longest sleep of the thread."""
+CLOSE_S: Final = 1.0
+
+log: Final = logging.getLogger(__name__)
+
+
+@dataclass(slots=True, eq=False)
+class _Call:
+    """One call and what its caller was told."""
+
+    dst: Node
+    method: str
+    begin: Begin
+    ended: Ended
+    begun: bool = False
+    answered: bool = False
+    """Whether a first answer has arrived or is in flight. Ray runs a call once, so no copy may run after that."""
+    over: bool = False
+
+
+class FaultyWire:
+    """Sends one node's calls through the fault plan (wire.Wire). Thread-safe."""
+
+    def __init__(self, node: Node, rng: Random) -> None:
+        self.node = node
+        self._rng = rng
+        self._transit = Transit(rng)
+        self._changed = threading.Condition()
+        self.end: Final[Future[None]] = Future()
+        """Done once the wire is closed."""
+        self._subscriber: threading.Thread | None = None
+        self._thread = threading.Thread(target=self._run, name=f"faulty wire of {node}", daemon=True)
+        self._thread.start()
+
+    def send(self, dst: Node, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
+        call = _Call(dst, method, begin, ended)
+        message = Message(self.node, dst, method, Part.REQUEST)
+        if self._depart(message, size_bytes, partial(self._begin_late, call), partial(self._lose, call)):
+            begin().add_done_callback(partial(self._answered, call))
+
+    def close(self) -> None:
+        with self._changed:
+            if not self.closed:
+                self.end.set_result(None)
+            self._changed.notify_all()
+        for thread in (self._thread, self._subscriber):
+            if thread not in (None, threading.current_thread()):
+                thread.join(CLOSE_S)
+
+    def follow_by(self, thread: threading.Thread) -> None:
+        """Starts the thread that polls for rules. `close` joins this thread too, because Ray kills a thread that calls
+        it after shutdown."""
+        self._subscriber = thread
+        thread.start()
+
+    @property
+    def closed(self) -> bool:
+        return self.end.done()
+
+    # -- what the injector says and asks ------------------------------------------------------------------------------
+
+    def seed(self, seed: str) -> None:
+        with self._changed:
+            self._rng.seed(seed)
+
+    def wait_for_rules(self) -> None:
+        with self._changed:
+            self._transit.wait_for_rules()
+
+    def obey(self, rules: Iterable[Rule]) -> None:
+        with self._changed:
+            self._transit.obey(rules, monotonic_ms())
+            self._changed.notify_all()
+
+    def end_held(self, number: int, arrive: bool) -> None:
+        with self._changed:
+            self._transit.end_held(number, arrive, monotonic_ms())
+            self._changed.notify_all()
+
+    def held(self) -> tuple[HeldCall, ...]:
+        with self._changed:
+            return self._transit.held()
+
+    def counts(self) -> list[dict[str, int | str]]:
+        """Returns the counts of this node's calls and of their answers, as rows of `Plan.counts`."""
+        with self._changed:
+            return self._transit.plan.counts()
+
+    # -- inside -------------------------------------------------------------------------------------------------------
+
+    def _depart(self, message: Message, size_bytes: int, arrive: Do, lost_: Do) -> bool:
+        with self._changed:
+            if self.closed:
+                return False
+            at_once = self._transit.depart(message, size_bytes, monotonic_ms(), arrive, lost_)
+            if not at_once:
+                self._changed.notify_all()
+            return at_once
+
+    def _begin_late(self, call: _Call) -> None:
+        """Delivers a delayed request, or a copy of it."""
+        if call.over or call.answered or self.closed:
+            return
+        first, call.begun = not call.begun, True
+        try:
+            future = call.begin()
+        except Exception as refusal:  # `send` has returned, so its caller cannot catch this
+            future = failed(refusal)
+        if first:
+            future.add_done_callback(partial(self._answered, call))
+
+    def _answered(self, call: _Call, future: Future[Any]) -> None:
+        call.answered = True
+        if future.exception() is not None:
+            self._end(call, future)
+            return
+        message = Message(call.dst, self.node, call.method, Part.REPLY)
+        end = partial(self._end, call, future)
+        if self._depart(message, size_of(future.result()), end, partial(self._lose, call)):
+            end()
+
+    def _end(self, call: _Call, future: Future[Any]) -> None:
+        with self._changed:
+            first, call.over = not (call.over or self.closed), True
+        if first:
+            call.ended(future)
+
+    def _lose(self, call: _Call) -> None:
+        self._end(call, lost())
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                if self.closed:
+                    return
+                due = self._transit.due(monotonic_ms())
+                if not due:
+                    next_ms = self._transit.next_ms
+                    self._changed.wait(
+                        IDLE_S if next_ms is None else min(IDLE_S, max(0, next_ms - monotonic_ms()) / 1000)
+                    )
+            for do in due:
+                try:
+                    do()
+                except Exception:  # raised by one caller's callback; the other calls go on
+                    log.exception("%s: the callback of a call raised", self._thread.name)
+
+
+def size_of(answer: object) -> int:
+    """Returns an answer's size in bytes, without referenced objects, which travel separately."""
+    if isinstance(answer, bytes | memoryview):
+        return memoryview(answer).nbytes
+    return sum(size_of(part) for part in answer) if isinstance(answer, tuple) else 0
+
+
+def failed(failure: BaseException) -> Future[Any]:
+    future: Future[Any] = Future()
+    future.set_exception(failure)
+    return future
+
+
+def lost() -> Future[Any]:
+    return failed(CallLost("the call or its answer was lost by an injected fault"))
+
+
+# -- the injector that it follows -------------------------------------------------------------------------------------
+
+
+LOOK_S: Final = 0.3
+"""Seconds between two lookups while the injector is missing or does not answer."""
+ANSWER_S: Final = 5.0
+"""How long the injector may take; it answers within `injector.NEWS_S`."""
+
+
+def subscribe(group: str, node: Node) -> FaultyWire:
+    """Returns this node's wire. Its messages wait until the rules of the injector, if there is one, are known.
+
+    Raises `RayNotInitialised`.
+    """
+    require_ray()
+    wire = FaultyWire(node, Random(0))
+    wire.wait_for_rules()
+    wire.follow_by(threading.Thread(target=_Subscriber(group, wire).run, name=f"faults for {node}", daemon=True))
+    return wire
+
+
+class _Subscriber:
+    """Polls the injector, on one thread, for as long as the wire is open."""
+
+    def __init__(self, group: str, wire: FaultyWire) -> None:
+        self._name = faults_name(group)
+        self._wire = wire
+        self._process = secrets.token_hex(8)
+        self._connection: str | None = None
+        """The Ray connection last seen."""
+        self._version = 0
+        self._injector: Any = None
+
+    def run(self) -> None:
+        waits = True
+        while not self._wire.closed:
+            answered = False
+            try:
+                answered = self._is_connected() and self._look()
+            except Exception as failure:  # survive any error of Ray: the node's messages may wait for this thread
+                log.debug("%s: asking the injector failed: %r", self._wire.node, failure)
+            if waits and not answered:  # the injector is missing or stalled
+                self._wire.obey(())
+            waits = False
+            if not answered:
+                wait((self._wire.end,), LOOK_S)
+        with contextlib.suppress(RayError, RuntimeError, OSError):
+            if self._is_connected() and self._injector is not None:  # a new connection clears the injector
+                self._injector.leave.remote(self._process)
+
+    def _is_connected(self) -> bool:
+        """Whether Ray is connected. Forgets an injector that was found over an earlier connection."""
+        present = connection()
+        if present is not None and self._connection not in (None, present):
+            self._forget()
+        self._connection = present or self._connection
+        return present is not None
+
+    def _forget(self) -> None:
+        """Forgets the injector, and ends its faults."""
+        self._injector, self._version = None, 0
+        self._wire.obey(())
+
+    def _look(self) -> bool:
+        """Polls the injector once. Returns whether it answered."""
+        if self._injector is None:
+            self._injector = find_actor(self._name)
+            if self._injector is None:
+                return False
+            self._version = 0
+        report = Report(
+            node=self._wire.node,
+            process=self._process,
+            pid=os.getpid(),
+            node_id=ray.get_runtime_context().get_node_id(),
+            version=self._version,
+            counts=tuple(self._wire.counts()),
+            held=self._wire.held(),
+        )
+        answer = self._injector.subscribe.remote(report).future()
+        wait((answer, self._wire.end), ANSWER_S, FIRST_COMPLETED)
+        if not answer.done():
+            return False  # the injector is stalled and its last orders stay in force, or the wire is closed
+        try:
+            orders = answer.result()
+        except ActorDiedError:
+            self._forget()
+            return False
+        self._obey(orders)
+        return True
+
+    def _obey(self, orders: Orders) -> None:
+        if not self._version:
+            self._wire.seed(orders.seed)
+        if orders.version != self._version:
+            self._wire.obey(orders.rules)
+        for number, arrive in orders.ended.items():
+            self._wire.end_held(number, arrive)
+        self._version = orders.version

@@ -1,0 +1,218 @@
+"""Deadlines for calls that need Ray's head (the GCS), which Ray lets hang for a minute while the head is lost.
+
+Never:  Ray itself, and which of its calls need the head (actors.py; tests/architecture has the list).
+
+A public call opens a *scope* with its timeout. In a scope, a request to the head runs in a thread, and the caller waits
+for it, and for actors, in short slices. Between slices it sends a *probe*, the cheapest request there is. It gives up
+only while that probe is unanswered, so a slow request is never taken for a lost head (docs/adr/0024).
+
+Outside a scope, a request runs in the calling thread. Members and the keeper have no caller, and wait for the head.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar
+
+from raft_actors.errors import HeadUnreachable, Outcome, RayNotInitialised
+
+T = TypeVar("T")
+
+LOG: Final = logging.getLogger(__name__)
+
+SILENCE_S_MIN: Final = 2.0
+"""A head that is silent for less than this is only busy, however short the caller's timeout."""
+SILENCE_S: Final = 5.0
+"""The silence that ends a call without a timeout."""
+SILENCE_S_MAX: Final = 30.0
+"""The silence that ends every call: after 60 s Ray ends the process, which then cannot handle an error."""
+POLL_S: Final = 0.1
+PROBE_INTERVAL_S: Final = 0.25
+STALLED_S: Final = 0.3
+"""A request that is pending for this long, while the head answers probes, waits for something else."""
+REQUESTS_MAX: Final = 16
+"""Requests in flight, and so threads, of one process. Ray cannot cancel a request: an abandoned one keeps its slot."""
+
+
+class Head:
+    """The head of one Ray connection, as this process sees it. Thread-safe."""
+
+    def __init__(self, probe: Callable[[], object], is_connected: Callable[[], bool]) -> None:
+        """`probe` returns when the head has answered. `is_connected`: whether the connection still exists."""
+        self._request_probe = probe
+        self._is_connected = is_connected
+        self._slots = threading.BoundedSemaphore(REQUESTS_MAX)
+        self._lock = threading.RLock()  # reentrant: a signal handler or a `__del__` may make a public call
+        self._probe: tuple[float, Future[Any]] = -math.inf, Future()
+        """The latest probe, and when it was sent. At most one is in flight."""
+        self._probe[1].set_result(None)
+        self._warned_of: Future[Any] | None = None
+
+    @property
+    def silent_s(self) -> float:
+        """Seconds for which the latest probe has been unanswered. Never blocks."""
+        sent_s, answer = self._probe
+        return 0.0 if answer.done() else time.monotonic() - sent_s
+
+    def has_answered_since(self, since_s: float) -> bool:
+        """Whether the latest probe was sent after this monotonic time, and is answered."""
+        sent_s, answer = self._probe
+        return sent_s >= since_s and answer.done()
+
+    def probe(self) -> None:
+        """Sends a probe, unless one is in flight or was sent just now. Raises `RayNotInitialised`."""
+        self._require_connection()
+        with self._lock:
+            sent_s, answer = self._probe
+            if answer.done() and time.monotonic() - sent_s >= PROBE_INTERVAL_S:
+                self._probe = time.monotonic(), _in_thread("raft-head-probe", self._request_probe)
+
+    def notice_silence(self, seconds: float) -> bool:
+        """Returns whether the probe has been unanswered for this long, and then logs one warning: without its head, Ray
+        keeps Python from printing an exception that ends the program."""
+        answer = self._probe[1]
+        # The extra wait is for a process that was stopped or starved itself: the answer may be there, and unread.
+        if self.silent_s < seconds or wait([answer], POLL_S).done:
+            return False
+        if self._warned_of is not answer:
+            self._warned_of = answer
+            LOG.warning("Ray's head has not answered for %.0f s", self.silent_s)
+        return True
+
+    def begin(self, request: Callable[[], T]) -> Future[T] | None:
+        """Runs the request in a thread; None if no slot is free within `POLL_S`. Raises `RayNotInitialised`."""
+        if not self._slots.acquire(timeout=POLL_S):
+            return None
+        try:
+            self._require_connection()
+            answer = _in_thread("raft-head-request", request)
+        except BaseException:
+            self._slots.release()
+            raise
+        answer.add_done_callback(lambda _: self._slots.release())
+        return answer
+
+    def error(self, outcome: Outcome, silent_s: float = 0.0) -> HeadUnreachable:
+        """Returns the error for the present silence, or for `silent_s` if that is longer."""
+        effect = "nothing happened" if outcome == "not_done" else "so the call may have taken effect, or may yet"
+        return HeadUnreachable(
+            f"Ray's head has not answered for {max(silent_s, self.silent_s):.0f} s, {effect}: check the head node and "
+            "the network to it, and call again when `ray status` answers",
+            outcome=outcome,
+        )
+
+    def _require_connection(self) -> None:
+        if not self._is_connected():  # a request would make Ray start a new cluster on this machine
+            raise RayNotInitialised("this process left Ray during the call: call ray.init() and try again")
+
+
+def _in_thread(name: str, request: Callable[[], T]) -> Future[T]:
+    """A thread pool will not do: Python joins its threads at exit."""
+    answer: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            answer.set_result(request())
+        except BaseException as failure:  # the caller gets it
+            answer.set_exception(failure)
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return answer
+
+
+# -- scopes -----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class _Scope:
+    head: Head
+    deadline_s: float
+    silence_s: float
+    changed: threading.Event = field(default_factory=threading.Event)
+    """Set once the public call has begun to change something. Nested scopes share it."""
+
+    @property
+    def outcome(self) -> Outcome:
+        return "unknown" if self.changed.is_set() else "not_done"
+
+
+_scope: ContextVar[_Scope | None] = ContextVar("head scope", default=None)
+
+
+@contextmanager
+def scope(head: Head, timeout_s: float | None, silence_s: float | None) -> Iterator[None]:
+    """Opens a scope; `connection.head_timeout` explains the arguments."""
+    outer = _scope.get() or _Scope(head, math.inf, SILENCE_S)
+    deadline_s = outer.deadline_s if timeout_s is None else min(outer.deadline_s, time.monotonic() + timeout_s)
+    if silence_s is None:
+        silence_s = outer.silence_s if timeout_s is None else SILENCE_S_MAX
+    token = _scope.set(_Scope(head, deadline_s, min(max(silence_s, SILENCE_S_MIN), SILENCE_S_MAX), outer.changed))
+    try:
+        yield
+    finally:
+        _scope.reset(token)
+
+
+def note_change() -> None:
+    """Call this before a step that changes something. From then on `HeadUnreachable` has the outcome "unknown"."""
+    if (present := _scope.get()) is not None:
+        present.changed.set()
+
+
+def check_head() -> None:
+    """Call this in every round of a wait. Raises `HeadUnreachable` if the head is silent and the scope's time is up."""
+    if (present := _scope.get()) is not None:
+        present.head.probe()
+        limit_s = SILENCE_S_MIN if time.monotonic() >= present.deadline_s else present.silence_s
+        if present.head.notice_silence(min(limit_s, SILENCE_S)) and present.head.silent_s >= limit_s:
+            raise present.head.error(present.outcome)
+
+
+def slices(timeout_s: float) -> Iterator[float]:
+    """Splits a wait into the timeouts of shorter ones, and runs `check_head` after each of them."""
+    if _scope.get() is None:
+        yield timeout_s
+        return
+    until_s = time.monotonic() + timeout_s
+    while True:
+        yield max(0.0, min(POLL_S, until_s - time.monotonic()))
+        check_head()
+        if time.monotonic() >= until_s:
+            return
+
+
+def ask_head(request: Callable[[], T], *, once: bool = False) -> T:
+    """Returns the result of a call to Ray that may need its head. Raises what it raises, and `HeadUnreachable`.
+
+    once: the request changes something, so it must not run twice. An abandoned request runs on when the head is back.
+    """
+    present = _scope.get()
+    if present is None:
+        return request()
+    began_s = time.monotonic()
+    answer: Future[T] | None = None
+    while True:
+        if answer is None and (answer := present.head.begin(request)) is not None and once:
+            note_change()
+        if answer is not None:
+            with suppress(TimeoutError):
+                answer.exception(POLL_S)
+            if answer.done():
+                return answer.result()
+        # Ray holds a lock while it unpickles a task's arguments or imports its module, and a look-up needs that lock.
+        # If this thread is the holder, no other thread can complete the request.
+        if present.head.has_answered_since(began_s + STALLED_S) and (answer is None or not once):
+            if once:
+                note_change()
+            return request()
+        check_head()
+        if once and (waited_s := time.monotonic() - began_s) > 2 * SILENCE_S_MAX:  # Ray's own limit for a request
+            raise present.head.error(present.outcome, waited_s)

@@ -1,0 +1,156 @@
+"""Messages in flight: each is delivered at once, delayed, held until a heal, or lost.
+
+Never:  clocks and threads (faulty_wire.py tells the time and does what is due).
+
+A held message waits in the caller's process until the plan no longer holds it or a test releases it. A test can thus
+hold back one reply, watch what the group does without it, and then deliver it.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from random import Random
+from typing import Final, TypeAlias
+
+from raft_actors.network.fault_plan import Plan
+from raft_actors.network.fault_rules import UNTOLD_MS, Message, Node, Rule
+
+Do: TypeAlias = Callable[[], None]
+
+UNDER_WAY_MAX: Final = 10_000
+"""Maximum number of delayed or held messages, far above the callers' own limits. Further messages fail at once."""
+
+
+@dataclass(frozen=True, slots=True)
+class HeldCall:
+    """One leg of a call that is held until the heal, or until a test delivers or drops it."""
+
+    number: int
+    """Identifies the message within its process."""
+    message: Message
+    since_ms: int
+    process: str = ""
+    """The process that holds the message, named as in `Report`. The injector fills this in."""
+
+
+@dataclass(slots=True)
+class _Held:
+    """A message that waits for a heal, with its callbacks."""
+
+    seen: HeldCall
+    delays_ms: tuple[int, ...]
+    arrive: Do
+    lost: Do
+
+
+class Transit:
+    """The messages that left one process. Not thread-safe."""
+
+    def __init__(self, rng: Random) -> None:
+        self.plan = Plan()
+        self._rng = rng
+        self._numbers = itertools.count(1)
+        self._late: list[tuple[int, int, Do]] = []
+        """A heap of (due time, sequence number to keep ties in order, callback)."""
+        self._held: dict[int, _Held] = {}
+        self._undecided: list[tuple[Message, int, Do, Do]] | None = None
+        """Messages that departed before the rules were known; None: they are known."""
+
+    def wait_for_rules(self) -> None:
+        """Queues all messages from now on, until the next `obey` supplies the rules."""
+        self._undecided = []
+
+    def depart(self, message: Message, size_bytes: int, now_ms: int, arrive: Do, lost: Do) -> bool:
+        """Sends one leg of a call. Returns True if the caller must deliver it right away. Otherwise `due` later returns
+        `arrive` once for each copy, or `lost`."""
+        if self._undecided is not None:
+            if len(self._undecided) >= UNDER_WAY_MAX:
+                self._later(now_ms, lost)
+            else:
+                self._undecided.append((message, size_bytes, arrive, lost))
+            return False
+        fate = self.plan.fate(message, self._rng, size_bytes)
+        if fate.held_until_healed or fate.delays_ms != (0,):
+            if len(self._late) + len(self._held) >= UNDER_WAY_MAX:
+                self._later(now_ms, lost)
+            elif fate.held_until_healed:
+                seen = HeldCall(next(self._numbers), message, now_ms)
+                self._held[seen.number] = _Held(seen, fate.delays_ms, arrive, lost)
+            elif fate.delays_ms:
+                for delay_ms in fate.delays_ms:
+                    self._later(now_ms + delay_ms, arrive)
+            else:
+                told_ms = self._rng.randint(*UNTOLD_MS) if fate.told_after_ms is None else fate.told_after_ms
+                self._later(now_ms + told_ms, lost)
+            return False
+        return True
+
+    def obey(self, rules: Iterable[Rule], now_ms: int) -> None:
+        """Replaces all rules with these, and releases the messages that they do not hold."""
+        self.plan.obey(rules)
+        undecided, self._undecided = self._undecided or (), None
+        for message, size_bytes, arrive, lost in undecided:
+            if self.depart(message, size_bytes, now_ms, arrive, lost):
+                self._later(now_ms, arrive)
+        for number, held in list(self._held.items()):
+            if not self.plan.holds(held.seen.message):
+                self.end_held(number, True, now_ms)
+
+    def end_held(self, number: int, arrive: bool, now_ms: int) -> bool:
+        """Delivers a held message, or drops it and notifies its caller. Returns False if it is not held here."""
+        held = self._held.pop(number, None)
+        if held is not None:
+            for delay_ms in held.delays_ms if arrive else (0,):
+                self._later(now_ms + delay_ms, held.arrive if arrive else held.lost)
+        return held is not None
+
+    def held(self) -> tuple[HeldCall, ...]:
+        """Messages that wait, in the order in which they were sent."""
+        return tuple(held.seen for held in self._held.values())
+
+    def due(self, now_ms: int) -> list[Do]:
+        """Removes and returns the actions that are due by now, in order."""
+        found = []
+        while self._late and self._late[0][0] <= now_ms:
+            found.append(heapq.heappop(self._late)[2])
+        return found
+
+    @property
+    def next_ms(self) -> int | None:
+        """When the next action is due; None if none is scheduled."""
+        return self._late[0][0] if self._late else None
+
+    def _later(self, at_ms: int, do: Do) -> None:
+        heapq.heappush(self._late, (at_ms, next(self._numbers), do))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Report:
+    """The state of one node, as its process sees it."""
+
+    node: Node
+    process: str
+    """A random id of the process. Counts and the numbers of held messages restart with each new id."""
+    pid: int
+    node_id: str
+    """Ray's id of the node where the process runs."""
+    version: int
+    """Version of the orders in force; 0 before the first orders."""
+    counts: tuple[Mapping[str, int | str], ...] = ()
+    """The rows of `Plan.counts`."""
+    held: tuple[HeldCall, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Orders:
+    """The rules from now on, and the fates of single messages."""
+
+    version: int
+    seed: str = ""
+    """Seed of this node's random generator."""
+    rules: tuple[Rule, ...] = ()
+    ended: Mapping[int, bool] = field(default_factory=dict)
+    """This process's held messages to deliver (True) or drop (False), by number."""

@@ -1,0 +1,311 @@
+"""What a peer and its co-located application say to each other. They are two processes and die separately.
+
+Never:  frames (frames.py), what follows from them (application/host.py on the application's side, raft_actors/peer on
+        the other).
+
+The application attaches with an epoch that it drew; from then on the peer sends it committed entries, at most two
+calls at a time. Either side may retry a call: entries are numbered, so nothing is applied twice.
+
+Every write crosses between the two processes twice. A call through Ray costs nearly a millisecond of processor time in
+all, a frame on a Unix socket some tens of microseconds (docs/adr/0008); and a socket ends the moment its process does,
+where Ray takes more than a second to report a crash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from itertools import chain
+from struct import Struct
+from typing import Final, NewType, TypeAlias
+
+from raft_actors.core.entries import Entry
+from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
+from raft_actors.protocol.codec import Codec, Malformed
+from raft_actors.protocol.entries import CodecError, entry_parts, read_entries
+from raft_actors.protocol.slices import SLICE, Slice
+
+Epoch = NewType("Epoch", bytes)
+"""16 random bytes, drawn by the application for one attachment to a peer."""
+
+ClusterId = NewType("ClusterId", bytes)
+"""16 bytes of the group's genesis record: an application's state belongs to one cluster only."""
+
+EXCHANGE_VERSION: Final = 3
+
+
+# -- attach -----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Checkpoint:
+    """The state chain at one of the indexes at which members compare."""
+
+    index: LogIndex
+    chain: bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Provenance:
+    """Origin of a state (schedule 8): a copy of a state is no evidence that it was computed correctly."""
+
+    computed_by: DirectoryId
+    """The member whose application computed the state, up to the snapshot that it was restored from."""
+    agreed: Checkpoint | None
+    """The last checkpoint on which a majority agreed, as far as that member knew."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Attach:
+    """Application to peer: from now on send entries to me, under this epoch. Every earlier epoch is over."""
+
+    epoch: Epoch
+    cluster_id: ClusterId | None
+    """The cluster whose state the application has; None: an application without state."""
+    applied_index: LogIndex
+    """The last index that the application has applied; 0 without state."""
+    checkpoints: tuple[Checkpoint, ...]
+    """The checkpoints that the application still has; a restarted peer has lost its own copy."""
+    provenance: Provenance | None
+    """Provenance of the snapshot that the application restored; None: it has applied every entry itself."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Attached:
+    """The peer will send entries from `first_index` on."""
+
+    cluster_id: ClusterId
+    settings: bytes
+    """Core's `Genesis.settings`; see application/settings.py."""
+    first_index: LogIndex
+    """`applied_index + 1` if the application can keep its state; otherwise 1, and it starts over."""
+    directory_id: DirectoryId
+    start_count: int
+    """This and `directory_id` form the peer's incarnation. Answers owed by an earlier incarnation are lost."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Restore:
+    """Not attached: the log does not reach back to your state. Restore this snapshot (slices.py), then attach again."""
+
+    cluster_id: ClusterId
+    settings: bytes
+    """Settings of the cluster, as in `Attached`."""
+    term: Term
+    index: LogIndex
+    """This and `term` identify the last entry that the snapshot covers."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NotReady:
+    """The peer has no group yet, or is not running; ask again."""
+
+    why: str
+    has_failed: bool = False
+    """Whether the peer has stopped for good. This state may be the cause, so clients must not read it."""
+
+
+# -- apply ------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Apply:
+    """Peer to application: these entries are committed. Answered by `Applied`, `Gap`, `WrongEpoch` or `Stopped`."""
+
+    epoch: Epoch
+    first_index: LogIndex
+    entries: tuple[Entry, ...]
+    proposals: Mapping[LogIndex, int] = field(default_factory=dict)
+    """Proposal numbers by index, for entries that this application proposed to a peer that led until they committed.
+    Other entries are not known to be this application's."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Applied:
+    """Everything up to `applied_index` is applied."""
+
+    applied_index: LogIndex
+    chain: bytes
+    checkpoints: tuple[Checkpoint, ...]
+    """The checkpoints within the request's entries, reported again if the request is a retry."""
+    next_due_ms: int | None = None
+    """The log time at which the state machine next needs an entry of any kind, or None."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Gap:
+    """Nothing applied: entries are missing. Send from `applied_index + 1`, or end the epoch if you cannot."""
+
+    applied_index: LogIndex
+
+
+@dataclass(frozen=True, slots=True)
+class WrongEpoch:
+    """Nothing applied: the application is attached under another epoch, or not at all."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stopped:
+    """The machine raised at this entry; this application applies nothing any more and the member must fail."""
+
+    index: LogIndex
+    why: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TermLost:
+    """Peer to application: I no longer lead. These proposals are in my log, and may still be committed, or not."""
+
+    epoch: Epoch
+    proposals: tuple[int, ...]
+    """The proposals' numbers. Later apply calls no longer name them."""
+
+
+# -- snapshots --------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AskSlice:
+    """Peer to application: send your state from `offset` on (slices.py). Offset 0 snapshots the current state.
+
+    Answered by a slice or by `SliceRefused`, each with this `job`. A slice's data comes through the object store or, if
+    that is full, in the slice's own frame.
+    """
+
+    job: int
+    offset: int
+    bytes_max: int
+    by_reference: bool
+    """False: bypass the object store, which has lost a slice."""
+    provenance: Provenance
+    """To be written into the snapshot."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SliceRefused:
+    """Application to peer: there will be no snapshot of this job."""
+
+    job: int
+    why: str
+
+
+# -- propose and read -------------------------------------------------------------------------------------------------
+#
+# What the application proposes is the payload of one entry, and goes to the peer as it is, under a number. The peer
+# answers only to refuse it. For an entry that was appended `Apply` names the number.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Started:
+    """The proposal is in the leader's log at (index, term). Only the committed entries show whether it stays there.
+
+    The peer's direct callers get this answer (Ruaft's `start`); its application does not.
+    """
+
+    index: LogIndex
+    term: Term
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NotLeader:
+    """Definite, nothing was appended or read: ask `leader`, or anyone if it is None."""
+
+    leader: MemberId | None
+
+
+@dataclass(frozen=True, slots=True)
+class Overloaded:
+    """Definite, nothing was appended or read: too many requests are already waiting."""
+
+
+@dataclass(frozen=True, slots=True)
+class LogFull:
+    """Definite, nothing was appended: the log reached its limit."""
+
+
+@dataclass(frozen=True, slots=True)
+class Read:
+    """Application to peer: at which index is a state new enough for a read that begins now (dissertation §6.4)?"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReadAt:
+    """A state that has applied `index` is new enough."""
+
+    index: LogIndex
+
+
+AttachAnswer: TypeAlias = Attached | NotReady | Restore
+ApplyAnswer: TypeAlias = Applied | Gap | WrongEpoch | Stopped
+ProposeRefusal: TypeAlias = NotLeader | Overloaded | LogFull
+ProposeAnswer: TypeAlias = Started | ProposeRefusal
+ReadAnswer: TypeAlias = ReadAt | NotLeader | Overloaded
+
+ATTACH: Final[Codec[Attach]] = Codec(Attach, version=EXCHANGE_VERSION)
+ATTACH_ANSWER: Final[Codec[AttachAnswer]] = Codec(AttachAnswer, version=EXCHANGE_VERSION)
+APPLY_ANSWER: Final[Codec[ApplyAnswer]] = Codec(ApplyAnswer, version=EXCHANGE_VERSION)
+TERM_LOST: Final[Codec[TermLost]] = Codec(TermLost, version=EXCHANGE_VERSION)
+ASK_SLICE: Final[Codec[AskSlice]] = Codec(AskSlice, version=EXCHANGE_VERSION)
+SLICE_REFUSED: Final[Codec[SliceRefused]] = Codec(SliceRefused, version=EXCHANGE_VERSION)
+PROPOSE_ANSWER: Final[Codec[ProposeRefusal]] = Codec(ProposeRefusal, version=EXCHANGE_VERSION)
+READ: Final[Codec[Read]] = Codec(Read, version=EXCHANGE_VERSION)
+READ_ANSWER: Final[Codec[ReadAnswer]] = Codec(ReadAnswer, version=EXCHANGE_VERSION)
+
+_APPLY_HEAD: Final = Struct("<B16sQII")  # version, epoch, first index, count of entries, count of proposals
+_PROPOSAL: Final = Struct("<QQ")  # index, number; one for each proposal, before the entries
+
+
+def encode_apply(
+    epoch: Epoch, first_index: LogIndex, entries: Sequence[Entry], proposals: Mapping[LogIndex, int]
+) -> list[bytes]:
+    """Encode an apply call as pieces for one frame. Entries have the same encoding as on disk and between peers.
+
+    `proposals`: proposal numbers by index, for the entries that this application proposed.
+    """
+    head = _APPLY_HEAD.pack(EXCHANGE_VERSION, epoch, first_index, len(entries), len(proposals))
+    numbers = [_PROPOSAL.pack(index, number) for index, number in proposals.items()]
+    return [head, *numbers, *chain.from_iterable(map(entry_parts, entries))]
+
+
+def decode_apply(data: bytes) -> Apply:
+    """Decode the joined pieces from `encode_apply`. Raises `Malformed`."""
+    if len(data) < _APPLY_HEAD.size or data[0] != EXCHANGE_VERSION:
+        raise Malformed(f"{len(data)} bytes are not an apply call of version {EXCHANGE_VERSION}")
+    _, epoch, first_index, entry_count, proposal_count = _APPLY_HEAD.unpack_from(data)
+    entries_at = _APPLY_HEAD.size + proposal_count * _PROPOSAL.size
+    if entries_at > len(data):
+        raise Malformed(f"an apply call of {len(data)} bytes, cut off before its entries")
+    proposals: dict[LogIndex, int] = dict(_PROPOSAL.iter_unpack(data[_APPLY_HEAD.size : entries_at]))
+    try:
+        entries = read_entries(data, entries_at, entry_count)
+    except CodecError as refusal:
+        raise Malformed(f"an apply call with broken entries: {refusal}") from refusal
+    return Apply(epoch=Epoch(epoch), first_index=LogIndex(first_index), entries=entries, proposals=proposals)
+
+
+_LENGTH: Final = Struct("<I")
+
+
+def encode_slice(slice_: Slice, data: bytes) -> bytes:
+    """Payload of a SLICE frame."""
+    head = SLICE.encode(slice_)
+    return _LENGTH.pack(len(head)) + head + data
+
+
+def decode_slice(payload: bytes) -> tuple[Slice, memoryview]:
+    """The reverse of `encode_slice`. Raises `Malformed`."""
+    if len(payload) < _LENGTH.size:
+        raise Malformed("a slice without a head")
+    behind = _LENGTH.size + _LENGTH.unpack_from(payload)[0]
+    return SLICE.decode(payload[_LENGTH.size : behind]), memoryview(payload)[behind:]
+
+
+def listener_address(session: str, group: str, member_id: MemberId) -> str:
+    """Name of the peer's socket, in Linux' abstract namespace: it is gone with its process, and leaves no file.
+
+    `session` distinguishes the Ray clusters on one machine. Any local process can connect, so each side asks the kernel
+    for the other's identity (`SO_PEERCRED`).
+    """
+    name = blake2b(f"{session}/{group}/{member_id}".encode(), digest_size=16).hexdigest()
+    return f"\0raft-actors-{name}"

@@ -1,0 +1,191 @@
+"""A client's batch of commands, the log entry that holds the batches of many clients, and what becomes of each.
+
+Never:  deciding the outcome (application/sessions.py), waiting callers (application/proposals.py), retries (the
+        client's business).
+
+A client cuts a batch once. After the first copy is sent, its bytes and its sequence stay together for ever (schedule
+14): a retry is the same bytes. So server, log and disk pass it on unchanged, and `apply` decodes it once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from struct import Struct
+from typing import Final, NamedTuple, NewType, TypeAlias
+from zlib import crc32
+
+from raft_actors.protocol.codec import Malformed, count_pieces, join_pieces, split_pieces
+
+ClientId = NewType("ClientId", bytes)
+"""16 random bytes, drawn by a client for one session and never used for another."""
+
+CLIENT_ID_BYTES: Final = 16
+NO_SESSION: Final = ClientId(bytes(CLIENT_ID_BYTES))
+"""Marks a batch without a session: every copy of it in the log is applied (Ruaft's `start(command)`)."""
+
+BATCH_VERSION: Final = 2
+"""First byte of a batch. It is part of what is replicated: what one member can read, all must be able to read."""
+
+_HEAD: Final = Struct("<B16sqqq")
+"""Version, client id, sequence, acked_below, opens (-1: none). The commands follow, as pieces."""
+_FRAME: Final = Struct("<II")
+"""The prefix of each batch in an entry: its length and its CRC32."""
+FRAME_BYTES: Final = _FRAME.size
+
+BATCH_OVERHEAD_BYTES: Final = FRAME_BYTES + _HEAD.size + 5
+"""Fixed overhead of a batch in an entry. Each command adds up to `PIECE_OVERHEAD_BYTES` more."""
+
+
+class Batch(NamedTuple):
+    """Commands of one session, applied together and in order, once, or not at all."""
+
+    client_id: ClientId
+    sequence: int
+    """The batch's number in its session. Numbers rise, but batches may arrive in any order."""
+    acked_below: int
+    """All sequences below this were answered, or given up as unknown, when the batch was cut."""
+    opens: int | None
+    """An applied index that the client learned at first contact; in each batch that is cut before the first answer."""
+    commands: list[bytes]
+    """Empty if the batch only carries `acked_below`."""
+
+
+def encode_batch(batch: Batch) -> bytes:
+    assert len(batch.client_id) == CLIENT_ID_BYTES, f"client id of {len(batch.client_id)} bytes"
+    opens = -1 if batch.opens is None else batch.opens
+    head = _HEAD.pack(BATCH_VERSION, batch.client_id, batch.sequence, batch.acked_below, opens)
+    return head + join_pieces(batch.commands)
+
+
+def raw_batch(commands: Sequence[bytes]) -> bytes:
+    """A batch without a session."""
+    return encode_batch(Batch(client_id=NO_SESSION, sequence=0, acked_below=0, opens=None, commands=list(commands)))
+
+
+def read_head(data: bytes) -> tuple[ClientId, int, int]:
+    """Returns a batch's client, sequence and command count, without decoding the commands: all that a server needs to
+    pass it on. Raises `Malformed` for a wrong head or length."""
+    client_id, sequence, _, _ = _read_numbers(data)
+    return client_id, sequence, count_pieces(data, _HEAD.size)
+
+
+def decode_batch(data: bytes) -> Batch:
+    """The reverse of `encode_batch`. Raises `Malformed`; anyone may have proposed these bytes."""
+    client_id, sequence, acked_below, opens = _read_numbers(data)
+    return Batch(client_id, sequence, acked_below, None if opens < 0 else opens, split_pieces(data, _HEAD.size))
+
+
+def _read_numbers(data: bytes) -> tuple[ClientId, int, int, int]:
+    if len(data) < _HEAD.size or data[0] != BATCH_VERSION:
+        raise Malformed(f"expected a batch of version {BATCH_VERSION}, got {data[:1]!r} in front of {len(data)} bytes")
+    _, client_id, sequence, acked_below, opens = _HEAD.unpack_from(data)
+    if sequence < 0 or acked_below < 0 or opens < -1:
+        raise Malformed("a batch has a negative number in its header")
+    return client_id, sequence, acked_below, opens
+
+
+# -- the payload of a log entry ---------------------------------------------------------------------------------------
+
+
+def join_batches(batches: Iterable[bytes]) -> bytes:
+    """Returns the payload of one log entry (core's `Command.data`). Each batch is framed here, so that no batch can
+    dictate where the next begins (schedule 17)."""
+    parts: list[bytes] = []
+    for batch in batches:
+        parts += (_FRAME.pack(len(batch), crc32(batch)), batch)
+    return b"".join(parts)
+
+
+def split_batches(payload: bytes) -> list[Batch | None]:
+    """Returns the batches of one log entry, with None for an unreadable batch. Every member gets the same result.
+
+    A broken frame hides everything after it; the last element is then None.
+    """
+    batches: list[Batch | None] = []
+    at = 0
+    while at < len(payload):
+        if len(payload) - at < _FRAME.size:
+            return [*batches, None]
+        length, checksum = _FRAME.unpack_from(payload, at)
+        at += _FRAME.size
+        if length > len(payload) - at:
+            return [*batches, None]
+        batches.append(_read_framed(payload[at : at + length], checksum))
+        at += length
+    return batches
+
+
+def _read_framed(data: bytes, checksum: int) -> Batch | None:
+    if len(data) < _HEAD.size:  # an entry of zeros has a million such frames; raising for each would be slow
+        return None
+    try:
+        return decode_batch(data) if crc32(data) == checksum else None
+    except Malformed:
+        return None
+
+
+# -- what becomes of a batch ------------------------------------------------------------------------------------------
+
+
+class Computed(NamedTuple):
+    """The machine applied the commands, now or at an earlier copy of the batch."""
+
+    results: bytes
+    """One result for each command, as pieces."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SessionExpired:
+    """Not applied: the session is unknown and this batch may not open it. A new session may open above this index."""
+
+    applied_index: int
+
+
+@dataclass(frozen=True, slots=True)
+class Fenced:
+    """Not applied this time: the client no longer waits for this sequence. An earlier copy may have been applied."""
+
+
+@dataclass(frozen=True, slots=True)
+class WindowExceeded:
+    """Not applied this time: the session keeps too many results. Acknowledge first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Unreadable:
+    """Not applied: the bytes are not a batch of this version."""
+
+
+@dataclass(frozen=True, slots=True)
+class SequenceTaken:
+    """Not applied: other commands were applied under this sequence. This means a bug in the client."""
+
+
+Outcome: TypeAlias = Computed | SessionExpired | Fenced | WindowExceeded | Unreadable | SequenceTaken
+
+_OUTCOME: Final = Struct("<BQ")
+"""Which outcome, then the length of the results or the applied index."""
+_NUMBER_OF: Final = {
+    Computed: 0,
+    SessionExpired: 1,
+    Fenced: 2,
+    WindowExceeded: 3,
+    Unreadable: 4,
+    SequenceTaken: 5,
+}
+
+
+def encode_outcomes(outcomes: Iterable[Outcome]) -> bytes:
+    """The outcomes of one entry as the state chain hashes them."""
+    parts: list[bytes] = []
+    for outcome in outcomes:
+        number = _NUMBER_OF[type(outcome)]
+        match outcome:
+            case Computed(results=results):
+                parts += (_OUTCOME.pack(number, len(results)), results)
+            case SessionExpired(applied_index=applied_index):
+                parts.append(_OUTCOME.pack(number, applied_index))
+            case _:
+                parts.append(_OUTCOME.pack(number, 0))
+    return b"".join(parts)

@@ -1,0 +1,165 @@
+"""What a client and a server say to each other: one batch of commands, or some queries, in each call.
+
+Never:  when a client tries again (the client's business), what a command means (the machine's).
+
+An answer speaks of one attempt at a batch, for all of its commands. `Done` is definite. `NotLeader`, `Overloaded`,
+`LogFull`, `TooLarge`, `SessionExpired`, `WindowExceeded`, `Unreadable` and `SequenceTaken` say for certain that *this
+attempt* changed nothing: the batch was not applied only if the same is known of every other attempt at it.
+`Fenced` and `Unknown` leave open whether it was.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from struct import Struct
+from typing import Final, TypeAlias
+
+from raft_actors.core.types import LogIndex, Term
+from raft_actors.protocol.application_messages import LogFull, NotLeader, Overloaded
+from raft_actors.protocol.batches import (
+    FRAME_BYTES,
+    ClientId,
+    Fenced,
+    SequenceTaken,
+    SessionExpired,
+    Unreadable,
+    WindowExceeded,
+)
+from raft_actors.protocol.batches import read_head as read_batch_head
+from raft_actors.protocol.codec import Codec, Malformed, join_pieces, split_pieces
+
+PROTOCOL_VERSION: Final = 3
+_SUBMIT: Final = Struct("<BIQB")
+"""Version, timeout in ms, number of the attempt, 1 if it is urgent. The batch follows."""
+_QUERY: Final = Struct("<BI?")
+"""Version, timeout in ms, linearizable. The requests follow, as pieces."""
+
+AttemptKey: TypeAlias = tuple[ClientId, int, int]
+"""Client, sequence and attempt number: identifies an attempt. No retry reuses it, at any server."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Attempt:
+    """Client to server: apply this batch, once. Answered by one `Answer`."""
+
+    key: AttemptKey
+    """The attempt number rises with every retry, and travels outside the batch, whose bytes never change. A second copy
+    with the same number is a network duplicate, which a server does not propose (schedules 2 and 14)."""
+    batch: bytes
+    """The commands, encoded by `batches.encode_batch`."""
+    command_count: int
+    is_urgent: bool = False
+    """Whether the attempt goes ahead of others and may use reserved capacity (schedule 25)."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The batch's size in a log entry."""
+        return FRAME_BYTES + len(self.batch)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Done:
+    """The batch was applied once. `index` and `term` name the entry that gave this answer, which may be a retry's."""
+
+    results: bytes
+    """One result per command, as pieces."""
+    index: LogIndex
+    term: Term
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TooLarge:
+    """Definite, nothing was appended: the batch is above this server's largest proposal."""
+
+    bytes_max: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Unknown:
+    """The batch may have been applied, or may still be. For queries: no answer came in time."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Query:
+    """Client to server: answer these from the state. Answered by one `QueryAnswer`."""
+
+    timeout_ms: int
+    linearizable: bool
+    """False: read this member's state, however stale."""
+    requests: list[bytes]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QueryFailed:
+    """The machine raised for the request at this position; a retry will not help. `why` holds no user values."""
+
+    place: int
+    why: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QueryDone:
+    """The machine's answers, in order. If they are large, they may cover only the first requests, and the client sends
+    the rest again."""
+
+    results: bytes
+    """Answers as pieces; an empty one where the machine raised."""
+    failed: tuple[QueryFailed, ...]
+    applied_index: LogIndex
+    """The applied index of the state that answered. A client may open a session with it."""
+
+
+Answer: TypeAlias = (
+    Done
+    | SessionExpired
+    | Fenced
+    | WindowExceeded
+    | Unreadable
+    | NotLeader
+    | Overloaded
+    | LogFull
+    | TooLarge
+    | Unknown
+    | SequenceTaken
+)
+QueryAnswer: TypeAlias = QueryDone | NotLeader | Overloaded | Unknown
+
+ANSWER: Final[Codec[Answer]] = Codec(Answer, version=PROTOCOL_VERSION)
+QUERY_ANSWER: Final[Codec[QueryAnswer]] = Codec(QueryAnswer, version=PROTOCOL_VERSION)
+
+
+def encode_submit(batch: bytes, *, timeout_ms: int, attempt: int, is_urgent: bool = False) -> bytes:
+    """Encode the argument of a server's `submit`. `timeout_ms`: how long the client waits for the answer. `attempt`:
+    the attempt number in the `AttemptKey`."""
+    return _SUBMIT.pack(PROTOCOL_VERSION, timeout_ms, attempt, is_urgent) + batch
+
+
+def decode_submit(data: bytes) -> tuple[Attempt, int]:
+    """Returns the attempt and its timeout in ms. Raises `Malformed`, also for a batch with a wrong head or length."""
+    _check(data, _SUBMIT)
+    _, timeout_ms, attempt, is_urgent = _SUBMIT.unpack_from(data)
+    batch = data[_SUBMIT.size :]
+    if is_urgent > 1:
+        raise Malformed("the urgent flag of an attempt must be 0 or 1")
+    client_id, sequence, command_count = read_batch_head(batch)
+    key = client_id, sequence, attempt
+    return Attempt(key=key, batch=batch, command_count=command_count, is_urgent=bool(is_urgent)), timeout_ms
+
+
+def encode_query(query: Query) -> bytes:
+    """The one argument of a server's `query`."""
+    return _QUERY.pack(PROTOCOL_VERSION, query.timeout_ms, query.linearizable) + join_pieces(query.requests)
+
+
+def decode_query(data: bytes) -> Query:
+    """The reverse of `encode_query`. Raises `Malformed`."""
+    _check(data, _QUERY)
+    _, timeout_ms, linearizable = _QUERY.unpack_from(data)
+    return Query(timeout_ms=timeout_ms, linearizable=linearizable, requests=split_pieces(data, _QUERY.size))
+
+
+def _check(data: bytes, form: Struct) -> None:
+    if type(data) is not bytes or data[:1] != bytes((PROTOCOL_VERSION,)) or len(data) < form.size:
+        raise Malformed(f"expected a request of version {PROTOCOL_VERSION}: use the version that the group runs")

@@ -1,0 +1,374 @@
+"""Encoding and decoding, with a check of every field. Never pickle.
+
+Never:  which messages exist (application_messages.py, client_messages.py), what a state's fields mean
+        (application/sessions.py, application/host.py, kv/server/machine.py), files and checksums (raft_actors/storage).
+
+A field's annotation says how it travels and what is accepted: `int` from 0 to 2**63 - 1, `bytes`, `str`, `bool`,
+a `NewType` of bytes (16 bytes: an id that was drawn), an `Enum` of ints, `X | None`, `tuple[X, ...]`, a dataclass (its
+fields in order), a union of dataclasses (their place in the union, then the fields). Order of fields and of unions is
+the format: a change of it raises the version; golden bytes in the tests say so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import fields, is_dataclass
+from enum import Enum
+from types import NoneType, UnionType
+from typing import (
+    Any,
+    Final,
+    Generic,
+    NewType,
+    NoReturn,
+    TypeAlias,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+import msgpack
+
+from raft_actors.errors import RefusedError
+
+T = TypeVar("T")
+
+ID_BYTES: Final = 16
+"""Length of every id that is drawn at random: clients, epochs, directories, clusters."""
+COUNT_MAX: Final = 2**63 - 1
+"""Largest number that travels."""
+ITEMS_MAX: Final = 65_536
+"""Most items of one list."""
+TEXT_CHARS_MAX: Final = 4_096
+"""Longest text (reasons, hints) that travels."""
+
+
+SHORT_BYTES_MAX: Final = 1_024
+"""A message this short can announce only a few megabytes, however it nests its lists."""
+
+
+class Malformed(RefusedError, ValueError):
+    """The bytes are not a message of this version: drop and count them, and check that both sides run the same code."""
+
+
+_Pack: TypeAlias = Callable[[Any], Any]
+_Unpack: TypeAlias = Callable[[Any], Any]
+_Pair: TypeAlias = tuple[_Pack, _Unpack]
+
+
+def require_whole(data: bytes, start: int = 0) -> None:
+    """Raise ValueError unless `data` holds, from `start` on, every element that its msgpack announces.
+
+    msgpack allocates a list as soon as it reads the length. A few kilobytes of nested lists, 5 bytes each, can thus
+    demand a hundred megabytes. This check scans all the data first without building objects.
+    """
+    if len(data) <= SHORT_BYTES_MAX or (b"\xdd" not in data and b"\xdc" not in data):
+        return  # a list of more than 15 elements begins with one of these
+    unpacker = msgpack.Unpacker(max_buffer_size=len(data))
+    unpacker.feed(memoryview(data)[start:])
+    try:
+        while unpacker.tell() < len(data) - start:
+            unpacker.skip()
+    except msgpack.UnpackException as failure:
+        raise ValueError("msgpack that announces more than it holds, or nests too deeply") from failure
+
+
+class Codec(Generic[T]):
+    """Encodes and decodes one kind of message, `kind`, or one of a union of kinds."""
+
+    def __init__(self, kind: Any, *, version: int) -> None:
+        assert 0 < version < 256, f"a version is one byte above 0, got {version}"
+        self._version = bytes([version])
+        self._pack, self._unpack = _pair_for(kind)
+
+    def encode(self, message: T) -> bytes:
+        """The bytes of `message`, which is ours and therefore not checked again."""
+        packed: bytes = msgpack.packb(self._pack(message))
+        return self._version + packed
+
+    def decode(self, data: bytes) -> T:
+        """The message in `data`, every field checked. Raises `Malformed`, whatever the bytes are."""
+        if type(data) is not bytes or data[:1] != self._version:
+            raise Malformed(f"expected bytes of version {self._version[0]}, got {data[:1]!r} in front")
+        try:
+            require_whole(data, 1)
+            raw = msgpack.unpackb(
+                memoryview(data)[1:],
+                raw=False,
+                max_array_len=min(ITEMS_MAX, len(data)),
+                max_map_len=0,
+                max_ext_len=0,
+            )
+        except (ValueError, msgpack.UnpackException) as failure:
+            raise Malformed(f"{len(data)} bytes are not msgpack: {type(failure).__name__}") from failure
+        message: T = self._unpack(raw)
+        return message
+
+
+def _pair_for(hint: Any) -> _Pair:
+    """How values of this annotation are packed, and unpacked with a check."""
+    if isinstance(hint, NewType):
+        return (_as_is, _unpack_id) if hint.__supertype__ is bytes else _pair_for(hint.__supertype__)
+    if hint in _PLAIN:
+        return _as_is, _PLAIN[hint]
+    if get_origin(hint) is tuple:
+        item, ellipsis = get_args(hint)
+        assert ellipsis is Ellipsis, f"only tuples of any length travel, not {hint}"
+        return _pair_for_tuple(*_pair_for(item))
+    if get_origin(hint) in (Union, UnionType):
+        kinds = [kind for kind in get_args(hint) if kind is not NoneType]
+        if len(kinds) == len(get_args(hint)):
+            return _pair_for_union(kinds)
+        assert len(kinds) == 1, f"only one kind or None travels, not {hint}"
+        return _pair_for_optional(*_pair_for(kinds[0]))
+    if isinstance(hint, type) and issubclass(hint, Enum):
+        return _pair_for_enum(hint)
+    assert isinstance(hint, type), f"{hint} cannot travel"
+    assert is_dataclass(hint), f"{hint} cannot travel"
+    return _pair_for_dataclass(hint)
+
+
+def _as_is(value: Any) -> Any:
+    return value
+
+
+def _plain(kind: type, expected: str, fits: Callable[[Any], bool] | None = None) -> _Unpack:
+    """Returns an unpacker that accepts only values of exactly this type that satisfy `fits`."""
+
+    def unpack(value: Any) -> Any:
+        if type(value) is not kind or (fits is not None and not fits(value)):
+            raise Malformed(f"expected {expected}, got {_shape(value)}")
+        return value
+
+    return unpack
+
+
+_unpack_id: Final = _plain(bytes, f"an id of {ID_BYTES} bytes", lambda value: len(value) == ID_BYTES)
+_PLAIN: Final[dict[Any, _Unpack]] = {
+    int: _plain(int, f"a whole number from 0 to {COUNT_MAX}", lambda value: 0 <= value <= COUNT_MAX),
+    bool: _plain(bool, "true or false"),
+    bytes: _plain(bytes, "bytes"),
+    str: _plain(str, f"at most {TEXT_CHARS_MAX} characters", lambda value: len(value) <= TEXT_CHARS_MAX),
+}
+
+
+def _pair_for_tuple(pack: _Pack, unpack: _Unpack) -> _Pair:
+    def unpack_tuple(value: Any) -> tuple[Any, ...]:
+        if type(value) is not list:
+            raise Malformed(f"expected a list, got {_shape(value)}")
+        return tuple([unpack(item) for item in value])
+
+    def pack_tuple(items: Any) -> list[Any]:
+        assert len(items) <= ITEMS_MAX, f"{len(items)} items in one list; a reader accepts at most {ITEMS_MAX}"
+        return list(items) if pack is _as_is else [pack(item) for item in items]
+
+    return pack_tuple, unpack_tuple
+
+
+def _pair_for_optional(pack: _Pack, unpack: _Unpack) -> _Pair:
+    return (
+        _as_is if pack is _as_is else (lambda value: None if value is None else pack(value)),
+        lambda value: None if value is None else unpack(value),
+    )
+
+
+def _pair_for_enum(kind: type[Enum]) -> _Pair:
+    by_value = {member.value: member for member in kind}
+
+    def unpack_enum(value: Any) -> Enum:
+        if type(value) is not int or value not in by_value:
+            raise Malformed(f"expected a {kind.__name__}, got {_shape(value)}")
+        return by_value[value]
+
+    return (lambda member: member.value), unpack_enum
+
+
+def _pair_for_dataclass(kind: type[Any]) -> _Pair:
+    hints = get_type_hints(kind)
+    names = [field.name for field in fields(kind)]
+    pairs = [_pair_for(hints[name]) for name in names]
+    packs = [pack for pack, _ in pairs]
+    unpacks = [unpack for _, unpack in pairs]
+    is_plain = all(pack is _as_is for pack in packs)
+
+    def pack_dataclass(message: Any) -> list[Any]:
+        values = [getattr(message, name) for name in names]
+        return values if is_plain else [pack(value) for pack, value in zip(packs, values, strict=False)]
+
+    def unpack_dataclass(value: Any) -> Any:
+        if type(value) is not list or len(value) != len(unpacks):
+            raise Malformed(f"expected the {len(unpacks)} fields of {kind.__name__}, got {_shape(value)}")
+        made = [unpack(item) for unpack, item in zip(unpacks, value, strict=False)]
+        return kind(**dict(zip(names, made, strict=False)))
+
+    return pack_dataclass, unpack_dataclass
+
+
+def _pair_for_union(kinds: Sequence[Any]) -> _Pair:
+    pairs = [_pair_for_dataclass(kind) for kind in kinds]
+    packs = {kind: (tag, pack) for tag, (kind, (pack, _)) in enumerate(zip(kinds, pairs, strict=True))}
+    unpacks = [unpack for _, unpack in pairs]
+
+    def pack_union(message: Any) -> list[Any]:
+        tag, pack = packs[type(message)]
+        return [tag, *pack(message)]
+
+    def unpack_union(value: Any) -> Any:
+        if type(value) is not list or not value or type(value[0]) is not int or not 0 <= value[0] < len(unpacks):
+            raise Malformed(f"expected one of {[kind.__name__ for kind in kinds]}, got {_shape(value)}")
+        return unpacks[value[0]](value[1:])
+
+    return pack_union, unpack_union
+
+
+def _shape(value: Any) -> str:
+    """Describe a value's type and length, but not its content: user values do not belong in error messages."""
+    return f"{type(value).__name__} of {len(value)}" if isinstance(value, bytes | str | list) else type(value).__name__
+
+
+# -- many byte strings as one -----------------------------------------------------------------------------------------
+
+
+PIECE_OVERHEAD_BYTES: Final = 5
+"""Largest encoding overhead of one piece."""
+_ONLY_BYTES: Final = frozenset({bytes})
+
+
+def join_pieces(pieces: Sequence[bytes]) -> bytes:
+    """One string of 0 to `ITEMS_MAX` pieces."""
+    assert len(pieces) <= ITEMS_MAX, f"{len(pieces)} pieces at once; at most {ITEMS_MAX}"
+    return bytes(msgpack.packb(pieces))
+
+
+def count_pieces(data: bytes, start: int = 0) -> int:
+    """Count the pieces that fill `data` from `start` to its end. The pieces are skipped, not decoded, so their type is
+    not checked. Raises `Malformed`."""
+    unpacker = msgpack.Unpacker(max_buffer_size=len(data) + PIECE_OVERHEAD_BYTES)
+    try:
+        unpacker.feed(memoryview(data)[start:])
+        unpacker.skip()
+        if unpacker.tell() != len(data) - start:
+            raise msgpack.ExtraData(None, None)
+        unpacker.feed(data[start : start + PIECE_OVERHEAD_BYTES])  # reread the head: `skip` returns no count
+        count: int = unpacker.read_array_header()
+    except (ValueError, msgpack.UnpackException) as failure:
+        raise Malformed(f"{len(data) - start} bytes are no pieces: {type(failure).__name__}") from failure
+    if count > ITEMS_MAX:
+        raise Malformed(f"{count} pieces at once; at most {ITEMS_MAX}")
+    return count
+
+
+def split_pieces(data: bytes, start: int = 0) -> list[bytes]:
+    """Returns copies of the pieces that fill `data` from `start` to its end. Raises `Malformed`.
+
+    Decoding stops at a second list, or at the first map or extension. Every member decodes each batch in the log, and
+    again at each restart, so malformed data must not cost much more than valid data.
+    """
+    lists: list[list[Any]] = []
+
+    def only_list(found: list[Any]) -> list[Any]:
+        lists.append(found)
+        return found if len(lists) == 1 else _no_piece()
+
+    try:
+        require_whole(data, start)
+        pieces: list[bytes] = msgpack.unpackb(
+            memoryview(data)[start:],
+            max_array_len=min(ITEMS_MAX, len(data)),
+            max_map_len=0,
+            max_ext_len=0,
+            max_str_len=0,
+            list_hook=only_list,
+            object_hook=_no_piece,
+            ext_hook=_no_piece,
+        )
+    except (ValueError, msgpack.UnpackException) as failure:
+        raise Malformed(f"{len(data) - start} bytes are no pieces: {type(failure).__name__}") from failure
+    if type(pieces) is not list or not _ONLY_BYTES.issuperset(map(type, pieces)):
+        raise Malformed("pieces that are no byte strings")
+    return pieces
+
+
+def _no_piece(*_: object) -> NoReturn:
+    raise ValueError("no byte string")
+
+
+# -- a state as a stream of fields ------------------------------------------------------------------------------------
+
+
+F = TypeVar("F", int, bytes, str)
+
+
+PIECE_FIELDS: Final = 64
+"""Fields per piece. With one piece per field, producing a snapshot's slices would take three times as long."""
+LONG_BYTES: Final = 4_096
+"""A field at least this long ends its piece, which keeps pieces short."""
+
+
+def pack_fields(fields: Iterable[int | bytes | str]) -> Iterator[bytes]:
+    """Pack the fields, several per piece. There are no containers, so a reader allocates only what the bytes hold."""
+    packer = msgpack.Packer(autoreset=False)
+    count = 0
+    for field in fields:
+        packer.pack(field)
+        count += 1
+        if count == PIECE_FIELDS or (type(field) is bytes and len(field) >= LONG_BYTES):
+            yield packer.bytes()
+            packer.reset()
+            count = 0
+    yield packer.bytes()
+
+
+class FieldReader:
+    """The fields at the beginning of a stream, then whatever follows them."""
+
+    def __init__(self, chunks: Iterable[memoryview]) -> None:
+        """Takes chunks as it needs them."""
+        self._chunks = iter(chunks)
+        self._chunk = memoryview(b"")
+        self._begin = 0
+        """Where in the stream the present chunk begins."""
+        self._unpacker = msgpack.Unpacker(max_array_len=0, max_map_len=0, max_ext_len=0)
+
+    def read(self, kind: type[F]) -> F:
+        """Returns the next field. Raises `Malformed` if it has another type, or if the stream has ended."""
+        value = self._next()
+        if type(value) is not kind:
+            raise Malformed(f"a {type(value).__name__} where a {kind.__name__} belongs")
+        return value
+
+    def read_count(self, most: int) -> int:
+        """A number from 0 to `most`. Raises `Malformed`."""
+        count = self.read(int)
+        if not 0 <= count <= most:
+            raise Malformed(f"{count} where at most {most} belong")
+        return count
+
+    def require_end(self) -> None:
+        """Raises `Malformed` if any bytes remain."""
+        if any(map(len, self.rest())):
+            raise Malformed("bytes behind its end")
+
+    def rest(self) -> Iterator[memoryview]:
+        """Yields the rest of the stream. No more fields may be read afterwards."""
+        behind = self._chunk[self._unpacker.tell() - self._begin :]
+        if behind:
+            yield behind
+        yield from self._chunks
+
+    def _next(self) -> Any:
+        while True:
+            try:
+                return next(self._unpacker)
+            except StopIteration:
+                pass
+            except (ValueError, msgpack.UnpackException) as broken:
+                raise Malformed("a field cannot be decoded") from broken
+            self._begin += len(self._chunk)
+            chunk = next(self._chunks, None)
+            if chunk is None:
+                raise Malformed("it is cut off")
+            self._chunk = chunk
+            self._unpacker.feed(chunk)

@@ -1,0 +1,89 @@
+"""Frames on the Unix sockets of one node: between a peer and its application, and between clients and a server.
+
+Never:  what their payloads mean (application_messages.py, client_messages.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from enum import IntEnum
+from struct import Struct
+from typing import Final, NamedTuple
+
+from raft_actors.protocol.codec import Malformed
+
+PAYLOAD_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Longest payload that is read; the largest apply call and proposal are far below."""
+ANSWER_BYTES_MAX: Final = 2**32 - 1
+"""Longest answer to a client, which may hold a thousand large values: the most that the length field allows."""
+
+_HEAD: Final = Struct("<IBQ")
+"""Length of the payload, kind, number."""
+
+
+class IpcKind(IntEnum):
+    """What a frame holds. An answer carries the number of its request, and no payload where there is no answer."""
+
+    ATTACH = 1
+    ATTACH_ANSWER = 2
+    APPLY = 3
+    APPLY_ANSWER = 4
+    PROPOSE = 5
+    PROPOSE_ANSWER = 6
+    READ = 7
+    READ_ANSWER = 8
+    TERM_LOST = 9
+    ASK_SLICE = 10
+    SLICE = 11
+    """Number: the job. Payload: the length of the encoded `Slice`, the `Slice`, and its data."""
+    SLICE_REFUSED = 12
+    PROPOSE_URGENTLY = 13
+    SUBMIT = 14
+    """This and the following kinds pass between client and server, with the payloads of the server's methods."""
+    QUERY = 15
+    WATCH = 16
+    ANSWER = 17
+    NO_ANSWER = 18
+    """The method failed, and may have done something."""
+
+
+_KINDS: Final = {kind.value: kind for kind in IpcKind}
+_BYTES_MAX: Final = {kind: ANSWER_BYTES_MAX if kind is IpcKind.ANSWER else PAYLOAD_BYTES_MAX for kind in IpcKind}
+
+
+class IpcFrame(NamedTuple):
+    """One frame."""
+
+    kind: IpcKind
+    number: int
+    payload: bytes
+
+
+def encode_frame(kind: IpcKind, number: int, *payload: bytes) -> bytes:
+    """The bytes of one frame. The payload may come in pieces."""
+    length = sum(map(len, payload))
+    assert length <= _BYTES_MAX[kind], f"{length} bytes in one frame; at most {_BYTES_MAX[kind]}"
+    return b"".join((_HEAD.pack(length, kind, number), *payload))
+
+
+class FrameReader:
+    """Finds frames in a stream that arrives in pieces."""
+
+    def __init__(self) -> None:
+        self._held = bytearray()
+
+    def feed(self, data: bytes) -> Iterator[IpcFrame]:
+        """Yields the frames that are now complete. Raises `Malformed`, after which the stream is unusable."""
+        self._held += data
+        at = 0
+        while len(self._held) - at >= _HEAD.size:
+            length, kind, number = _HEAD.unpack_from(self._held, at)
+            if kind not in _KINDS or length > _BYTES_MAX[kind]:
+                raise Malformed(f"no frame: kind {kind}, length {length}")
+            end = at + _HEAD.size + length
+            if end > len(self._held):
+                break
+            payload = bytes(memoryview(self._held)[at + _HEAD.size : end])
+            at = end
+            yield IpcFrame(_KINDS[kind], number, payload)
+        del self._held[:at]

@@ -1,0 +1,318 @@
+"""Encodes and decodes messages between peers: envelopes, `Hello`, `PeerEnded` and `Join`.
+
+Never:  entries and the head of a frame (entries.py, whose rules for what is decoded hold here too).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import chain
+from struct import Struct
+from typing import Any, Final
+
+from raft_actors.core.entries import Genesis, SnapshotMeta
+from raft_actors.core.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    Envelope,
+    InstallSnapshot,
+    InstallSnapshotReply,
+    Message,
+    PreVote,
+    PreVoteReply,
+    RequestVote,
+    RequestVoteReply,
+    TimeoutNow,
+    TimeoutNowReply,
+)
+from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Term
+from raft_actors.protocol.entries import (
+    CLUSTER_ID_BYTES,
+    CODEC_VERSION,
+    FRAME_BYTES_MAX,
+    MAGIC,
+    CodecError,
+    FrameKind,
+    boolean_of,
+    decode_configuration,
+    decode_genesis,
+    encode_configuration,
+    encode_genesis,
+    entry_parts,
+    read_entries,
+    read_head,
+)
+
+_ENVELOPE: Final = Struct("<2sBB16sI16sQI")  # head, cluster id, sender, directory id, start count, addressee
+_KIND_AT: Final = 3
+_TERM: Final = Struct("<Q")  # the first field of every message
+_NOTICE_FORM: Final = Struct("<2sBB16sI16sQ")  # head, cluster id, member id, directory id, start count
+_JOIN_FORM: Final = Struct("<2sBB16s")  # head, directory id; a genesis follows
+_PRE_VOTE_FORM: Final = Struct("<QQQQ")  # term, last term, last index, campaign
+_PRE_VOTE_REPLY_FORM: Final = Struct("<QBQ")  # term, granted, campaign
+_REQUEST_VOTE_FORM: Final = Struct("<QQQ")  # term, last term, last index
+_REQUEST_VOTE_REPLY_FORM: Final = Struct("<QB")  # term, granted
+_APPEND_FORM: Final = Struct("<QQQQQqI")  # term, previous term, its index, leader commit, beat, log time, entry count
+_APPEND_REPLY_FORM: Final = Struct("<QBQQQBQQQ")  # term, success, request term, prev, match, conflict?, its id, beat
+
+_INSTALL_FORM: Final = Struct("<QQQqQQQq")  # term, last term, index, stamp, configuration's term, index, beat, log time
+_INSTALL_REPLY_FORM: Final = Struct("<QQQQ")  # term, request term, match, beat
+_TIMEOUT_NOW_FORM: Final = Struct("<QQQ")  # term, last term, last index
+_TIMEOUT_NOW_REPLY_FORM: Final = Struct("<QB")  # term, campaigns
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hello:
+    """A peer sends it to all members after it (re)started; it needs no answer."""
+
+    cluster_id: bytes
+    sender: MemberId
+    incarnation: Incarnation
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeerEnded:
+    """The server beside a peer sends it to the other peers when that peer's process is gone; it needs no answer."""
+
+    cluster_id: bytes
+    member_id: MemberId
+    incarnation: Incarnation
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Join:
+    """A leader sends it to a member that has no log yet (schedule 10 a); it needs no answer."""
+
+    directory_id: DirectoryId
+    """The addressee. Any other directory in that member's place ignores the join."""
+    genesis: Genesis
+
+
+def encode_envelope(envelope: Envelope) -> bytes:
+    """Encode a message and its sender as the single bytes argument of a call between peers."""
+    kind, body = _encode_message(envelope.message)
+    assert len(envelope.cluster_id) == CLUSTER_ID_BYTES, f"cluster id of {len(envelope.cluster_id)} bytes"
+    speaker = envelope.incarnation
+    assert len(speaker.directory_id) == DIRECTORY_ID_BYTES, f"directory id of {len(speaker.directory_id)} bytes"
+    head = _ENVELOPE.pack(
+        MAGIC,
+        CODEC_VERSION,
+        kind,
+        envelope.cluster_id,
+        envelope.sender,
+        speaker.directory_id,
+        speaker.start_count,
+        envelope.to,
+    )
+    parts = [head, body]
+    if isinstance(envelope.message, AppendEntries):
+        parts += chain.from_iterable(map(entry_parts, envelope.message.entries))
+    frame = b"".join(parts)
+    assert len(frame) <= FRAME_BYTES_MAX, f"envelope of {len(frame)} bytes, no peer would take it"
+    return frame
+
+
+def headline(data: bytes) -> tuple[int | None, int | None]:
+    """Returns an encoded envelope's term and entry count, for records. The count is None except for AppendEntries."""
+    term: int = _TERM.unpack_from(data, _ENVELOPE.size)[0]
+    if data[_KIND_AT] != FrameKind.APPEND_ENTRIES:
+        return term, None
+    return term, _APPEND_FORM.unpack_from(data, _ENVELOPE.size)[-1]
+
+
+def decode_envelope(data: bytes) -> Envelope:
+    """The reverse of `encode_envelope`. Raises `CodecError`."""
+    kind = read_head(data)
+    if len(data) < _ENVELOPE.size:
+        raise CodecError(f"envelope cut off: {len(data)} bytes")
+    _, _, _, cluster_id, sender, directory_id, start_count, to = _ENVELOPE.unpack_from(data)
+    return Envelope(
+        cluster_id=cluster_id,
+        sender=MemberId(sender),
+        incarnation=Incarnation(directory_id=DirectoryId(directory_id), start_count=start_count),
+        to=MemberId(to),
+        message=_decode_message(kind, data, _ENVELOPE.size),
+    )
+
+
+def encode_hello(hello: Hello) -> bytes:
+    return _encode_notice(FrameKind.HELLO, hello.cluster_id, hello.sender, hello.incarnation)
+
+
+def decode_hello(data: bytes) -> Hello:
+    """The reverse of `encode_hello`. Raises `CodecError`."""
+    cluster_id, sender, incarnation = _decode_notice(FrameKind.HELLO, data)
+    return Hello(cluster_id=cluster_id, sender=sender, incarnation=incarnation)
+
+
+def encode_ended(ended: PeerEnded) -> bytes:
+    return _encode_notice(FrameKind.ENDED, ended.cluster_id, ended.member_id, ended.incarnation)
+
+
+def decode_ended(data: bytes) -> PeerEnded:
+    """The reverse of `encode_ended`. Raises `CodecError`."""
+    cluster_id, member_id, incarnation = _decode_notice(FrameKind.ENDED, data)
+    return PeerEnded(cluster_id=cluster_id, member_id=member_id, incarnation=incarnation)
+
+
+def _encode_notice(kind: FrameKind, cluster_id: bytes, member_id: MemberId, incarnation: Incarnation) -> bytes:
+    assert len(cluster_id) == CLUSTER_ID_BYTES, f"cluster id of {len(cluster_id)} bytes"
+    directory_id = incarnation.directory_id
+    assert len(directory_id) == DIRECTORY_ID_BYTES, f"directory id of {len(directory_id)} bytes"
+    return _NOTICE_FORM.pack(MAGIC, CODEC_VERSION, kind, cluster_id, member_id, directory_id, incarnation.start_count)
+
+
+def _decode_notice(expected: FrameKind, data: bytes) -> tuple[bytes, MemberId, Incarnation]:
+    kind = read_head(data)
+    if kind != expected:
+        raise CodecError(f"kind {kind} is not {expected.name}")
+    _, _, _, cluster_id, member_id, directory_id, start_count = _unpack_last(_NOTICE_FORM, data, 0)
+    return cluster_id, MemberId(member_id), Incarnation(directory_id=DirectoryId(directory_id), start_count=start_count)
+
+
+def encode_join(join: Join) -> bytes:
+    assert len(join.directory_id) == DIRECTORY_ID_BYTES, f"directory id of {len(join.directory_id)} bytes"
+    return _JOIN_FORM.pack(MAGIC, CODEC_VERSION, FrameKind.JOIN, join.directory_id) + encode_genesis(join.genesis)
+
+
+def decode_join(data: bytes) -> Join:
+    """The reverse of `encode_join`. Raises `CodecError`."""
+    kind = read_head(data)
+    if kind != FrameKind.JOIN:
+        raise CodecError(f"kind {kind} is not a join")
+    if len(data) < _JOIN_FORM.size:
+        raise CodecError(f"join cut off: {len(data)} bytes")
+    _, _, _, directory_id = _JOIN_FORM.unpack_from(data)
+    return Join(directory_id=DirectoryId(directory_id), genesis=decode_genesis(data[_JOIN_FORM.size :]))
+
+
+def _encode_message(message: Message) -> tuple[FrameKind, bytes]:
+    """The kind of the message, and its bytes up to the entries."""
+    match message:
+        case AppendEntries(term=term, prev_entry=prev, entries=entries, leader_commit=commit, beat=beat):
+            return FrameKind.APPEND_ENTRIES, _APPEND_FORM.pack(
+                term, prev.term, prev.index, commit, beat, message.log_time_ms, len(entries)
+            )
+        case AppendEntriesReply(conflict=conflict):
+            return FrameKind.APPEND_ENTRIES_REPLY, _APPEND_REPLY_FORM.pack(
+                message.term,
+                message.success,
+                message.request_term,
+                message.prev_index,
+                message.match_index,
+                conflict is not None,
+                conflict.term if conflict else 0,
+                conflict.index if conflict else 0,
+                message.beat,
+            )
+        case InstallSnapshot(term=term, snapshot=meta, beat=beat):
+            last, at = meta.last, meta.configuration_id
+            head = _INSTALL_FORM.pack(
+                term, last.term, last.index, meta.stamp_ms, at.term, at.index, beat, message.log_time_ms
+            )
+            return FrameKind.INSTALL_SNAPSHOT, head + encode_configuration(meta.configuration)
+        case InstallSnapshotReply():
+            return FrameKind.INSTALL_SNAPSHOT_REPLY, _INSTALL_REPLY_FORM.pack(
+                message.term, message.request_term, message.match_index, message.beat
+            )
+        case PreVote(term=term, last_entry=last, campaign=campaign):
+            return FrameKind.PRE_VOTE, _PRE_VOTE_FORM.pack(term, last.term, last.index, campaign)
+        case PreVoteReply(term=term, vote_granted=granted, campaign=campaign):
+            return FrameKind.PRE_VOTE_REPLY, _PRE_VOTE_REPLY_FORM.pack(term, granted, campaign)
+        case RequestVote(term=term, last_entry=last):
+            return FrameKind.REQUEST_VOTE, _REQUEST_VOTE_FORM.pack(term, last.term, last.index)
+        case RequestVoteReply(term=term, vote_granted=granted):
+            return FrameKind.REQUEST_VOTE_REPLY, _REQUEST_VOTE_REPLY_FORM.pack(term, granted)
+        case TimeoutNow(term=term, last_entry=last):
+            return FrameKind.TIMEOUT_NOW, _TIMEOUT_NOW_FORM.pack(term, last.term, last.index)
+        case TimeoutNowReply(term=term, campaigns=campaigns):
+            return FrameKind.TIMEOUT_NOW_REPLY, _TIMEOUT_NOW_REPLY_FORM.pack(term, campaigns)
+
+
+def _decode_message(kind: int, data: bytes, at: int) -> Message:
+    match kind:
+        case FrameKind.APPEND_ENTRIES:
+            return _decode_append_entries(data, at)
+        case FrameKind.APPEND_ENTRIES_REPLY:
+            return _decode_append_entries_reply(data, at)
+        case FrameKind.INSTALL_SNAPSHOT:
+            return _decode_install_snapshot(data, at)
+        case FrameKind.INSTALL_SNAPSHOT_REPLY:
+            term, request_term, match_index, beat = _unpack_last(_INSTALL_REPLY_FORM, data, at)
+            return InstallSnapshotReply(
+                term=Term(term), request_term=Term(request_term), match_index=LogIndex(match_index), beat=beat
+            )
+        case FrameKind.PRE_VOTE:
+            term, last_term, last_index, campaign = _unpack_last(_PRE_VOTE_FORM, data, at)
+            return PreVote(term=Term(term), last_entry=EntryId(last_term, last_index), campaign=campaign)
+        case FrameKind.PRE_VOTE_REPLY:
+            term, granted, campaign = _unpack_last(_PRE_VOTE_REPLY_FORM, data, at)
+            return PreVoteReply(term=Term(term), vote_granted=boolean_of(granted), campaign=campaign)
+        case FrameKind.REQUEST_VOTE:
+            term, last_term, last_index = _unpack_last(_REQUEST_VOTE_FORM, data, at)
+            return RequestVote(term=Term(term), last_entry=EntryId(last_term, last_index))
+        case FrameKind.REQUEST_VOTE_REPLY:
+            term, granted = _unpack_last(_REQUEST_VOTE_REPLY_FORM, data, at)
+            return RequestVoteReply(term=Term(term), vote_granted=boolean_of(granted))
+        case FrameKind.TIMEOUT_NOW:
+            term, last_term, last_index = _unpack_last(_TIMEOUT_NOW_FORM, data, at)
+            return TimeoutNow(term=Term(term), last_entry=EntryId(last_term, last_index))
+        case FrameKind.TIMEOUT_NOW_REPLY:
+            term, campaigns = _unpack_last(_TIMEOUT_NOW_REPLY_FORM, data, at)
+            return TimeoutNowReply(term=Term(term), campaigns=boolean_of(campaigns))
+        case _:
+            raise CodecError(f"unknown kind of message {kind}")
+
+
+def _decode_append_entries(data: bytes, at: int) -> AppendEntries:
+    if len(data) - at < _APPEND_FORM.size:
+        raise CodecError(f"AppendEntries cut off: {len(data) - at} bytes")
+    term, prev_term, prev_index, commit, beat, log_time_ms, count = _APPEND_FORM.unpack_from(data, at)
+    return AppendEntries(
+        term=Term(term),
+        prev_entry=EntryId(prev_term, prev_index),
+        entries=read_entries(data, at + _APPEND_FORM.size, count),
+        leader_commit=LogIndex(commit),
+        beat=beat,
+        log_time_ms=log_time_ms,
+    )
+
+
+def _decode_append_entries_reply(data: bytes, at: int) -> AppendEntriesReply:
+    fields = _unpack_last(_APPEND_REPLY_FORM, data, at)
+    term, success, request_term, prev_index, match_index, conflicts, conflict_term, conflict_index, beat = fields
+    if not conflicts and (conflict_term or conflict_index):
+        raise CodecError("conflict fields are set in a reply without a conflict")
+    return AppendEntriesReply(
+        term=Term(term),
+        success=boolean_of(success),
+        request_term=Term(request_term),
+        prev_index=LogIndex(prev_index),
+        match_index=LogIndex(match_index),
+        conflict=EntryId(conflict_term, conflict_index) if boolean_of(conflicts) else None,
+        beat=beat,
+    )
+
+
+def _decode_install_snapshot(data: bytes, at: int) -> InstallSnapshot:
+    if len(data) - at < _INSTALL_FORM.size:
+        raise CodecError(f"InstallSnapshot cut off: {len(data) - at} bytes")
+    term, last_term, last_index, stamp_ms, *place, beat, log_time_ms = _INSTALL_FORM.unpack_from(data, at)
+    configuration = decode_configuration(data[at + _INSTALL_FORM.size :])
+    try:
+        snapshot = SnapshotMeta(
+            last=EntryId(last_term, last_index),
+            stamp_ms=stamp_ms,
+            configuration_id=EntryId(*place),
+            configuration=configuration,
+        )
+    except ValueError as refusal:
+        raise CodecError(f"impossible snapshot: {refusal}") from refusal
+    return InstallSnapshot(term=Term(term), snapshot=snapshot, beat=beat, log_time_ms=log_time_ms)
+
+
+def _unpack_last(form: Struct, data: bytes, at: int) -> tuple[Any, ...]:
+    """The fields of `form`, which must be all that follows `at`."""
+    if len(data) - at != form.size:
+        raise CodecError(f"{len(data) - at} bytes where {form.size} belong")
+    return form.unpack_from(data, at)
