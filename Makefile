@@ -55,14 +55,14 @@ test: $(STAMP) ## all tests, those on a real Ray cluster too
 # The parts of `make test`. Each waits now and then, those on Ray much of the time, so they run side by side. Worlds have a
 # time of their own: they take what the others leave of all cores, and give way to everybody.
 test-without-ray: $(STAMP)
-	$(BIN)/python -m pytest -m 'not cluster' --ignore=tests/cluster --ignore=tests/sim
+	$(BIN)/python -m pytest -m 'not cluster' --ignore=tests/integration/cluster --ignore=tests/simulation/sim
 
 test-worlds: $(STAMP)
-	nice -n 19 $(BIN)/python -m tests.sim run --first 101 --seeds 120 --workers 2 --anew --no-record
-	nice -n 19 $(BIN)/python -m pytest -n 2 --dist worksteal -o timeout=1800 -m 'not catalogue' tests/sim
+	nice -n 19 $(BIN)/python -m tests.simulation.sim run --first 101 --seeds 120 --workers 2 --anew --no-record
+	nice -n 19 $(BIN)/python -m pytest -n 2 --dist worksteal -o timeout=1800 -m 'not catalogue' tests/simulation/sim
 
 test-on-ray: $(STAMP)
-	$(BIN)/python -m pytest -m 'cluster and not catalogue' --durations=30 tests/cluster tests/architecture
+	$(BIN)/python -m pytest -m 'cluster and not catalogue' --durations=30 tests/integration/cluster tests/repository
 
 test-floor: build/floor.txt ## all tests, with the oldest Ray that pyproject.toml permits
 	$(MAKE) test VENV=build/floor CONSTRAINTS=$<
@@ -72,108 +72,108 @@ build/floor.txt: pyproject.toml constraints.txt
 	sed "s/^ray==.*/ray==$$(sed -n 's/.*"ray>=\([0-9.]*\),.*/\1/p' pyproject.toml).*/" constraints.txt > $@
 
 test-libraries: build/libraries/.extras ## a store used and started in Ray Data, Serve, Tune, Train, a submitted job, a notebook
-	build/libraries/bin/python -m pytest tests/libraries
+	build/libraries/bin/python -m pytest tests/integration/libraries
 
-build/libraries/.extras: pyproject.toml constraints.txt tests/libraries/constraints.txt
+build/libraries/.extras: pyproject.toml constraints.txt tests/integration/libraries/constraints.txt
 	$(MAKE) --no-print-directory VENV=build/libraries build/libraries/.installed
 	build/libraries/bin/python -m pip --disable-pip-version-check --quiet install --constraint constraints.txt \
-		--constraint tests/libraries/constraints.txt 'ray[data,default,serve,train,tune]' ipykernel nbclient
+		--constraint tests/integration/libraries/constraints.txt 'ray[data,default,serve,train,tune]' ipykernel nbclient
 	touch $@
 
 verify: $(STAMP) ## lint, format, types, and all tests that need no Ray; writes nothing
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
-	$(BIN)/python -m pytest -q -n 2 -m 'not cluster and not long' --ignore=tests/cluster
+	$(BIN)/python -m pytest -q -n 2 -m 'not cluster and not long' --ignore=tests/integration/cluster
 
 fix: $(STAMP) ## what verify complains about and a tool can mend
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
 
 bench: $(STAMP) ## TURNS=5: beside etcd, redis, PySyncObj and a plain Ray actor, in turns; about 10 minutes
-	$(BIN)/python -m tests.bench rivals --rounds $(TURNS)
+	$(BIN)/python -m tests.benchmarks rivals --rounds $(TURNS)
 
 bench-full: $(STAMP) ## TURNS=5: the same with more callers, reads beside writes, larger values; goes on where it was
-	$(BIN)/python -m tests.bench rivals --full --rounds $(TURNS)
+	$(BIN)/python -m tests.benchmarks rivals --full --rounds $(TURNS)
 
 quick-bench: $(STAMP) ## puts against one plain Ray actor, in turns
-	$(BIN)/python -m tests.bench quick
+	$(BIN)/python -m tests.benchmarks quick
 
 bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5: puts of another commit and of the present files, in turns
-	$(BIN)/python -m tests.bench against $(BASE) --turns $(TURNS)
+	$(BIN)/python -m tests.benchmarks against $(BASE) --turns $(TURNS)
 
 bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what they are compared with
-	$(BIN)/python -m tests.bench coordination
+	$(BIN)/python -m tests.benchmarks coordination
 
 gallery: $(STAMP) ## the README's pictures anew, of a store that is hurt four times; a minute
 	$(BIN)/python docs/images/gallery.py
 
 failover: $(STAMP) ## KILLS=10: from the leader's SIGKILL to the next acknowledged put
-	$(BIN)/python -m tests.bench failover --kills $(KILLS)
+	$(BIN)/python -m tests.benchmarks failover --kills $(KILLS)
 
 idle: $(STAMP) ## CPU time of a store that nobody uses, beside six empty Ray actors
-	$(BIN)/python -m tests.bench idle
+	$(BIN)/python -m tests.benchmarks idle
 
 soak: $(STAMP) ## LOAD=full|idle MINUTES=5: no new leader and no growth while nothing fails
-	$(BIN)/python -m tests.bench soak --load $(LOAD) --minutes $(MINUTES)
+	$(BIN)/python -m tests.benchmarks soak --load $(LOAD) --minutes $(MINUTES)
 
 sim: $(STAMP) ## SEEDS=200000 or MINUTES=30, FIRST=1, EVENTS=400: worlds from seeds; goes on where it was interrupted
-	$(BIN)/python -m tests.sim run --workers $$(nproc) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(EVENTS),--events $(EVENTS)) \
+	$(BIN)/python -m tests.simulation.sim run --workers $$(nproc) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(EVENTS),--events $(EVENTS)) \
 		$(if $(FIRST),--first $(FIRST)) $(if $(filter-out file default,$(origin MINUTES)),--minutes $(MINUTES))
 
 sim-speed: $(STAMP) ## events per second and core with all checks on, and where the time goes
-	$(BIN)/python -m tests.sim speed --rounds 3
+	$(BIN)/python -m tests.simulation.sim speed --rounds 3
 
 catalogue: $(STAMP) ## REPEAT=1 ROWS=all|real-time: the rows of Ruaft's and of MIT's suites, on many worlds and on real actors
-	$(BIN)/python -m pytest -n 2 --dist worksteal -o timeout=1800 -m catalogue tests/sim
-	$(BIN)/python -m tests.catalogue --repeat $(REPEAT) --rows $(ROWS)
+	$(BIN)/python -m pytest -n 2 --dist worksteal -o timeout=1800 -m catalogue tests/simulation/sim
+	$(BIN)/python -m tests.campaigns.catalogue --repeat $(REPEAT) --rows $(ROWS)
 
 endings: $(STAMP) ## a group ends whatever is done to it, and twenty lives of one leave nothing
-	$(BIN)/python -m pytest tests/cluster/test_endings.py
+	$(BIN)/python -m pytest tests/integration/cluster/test_endings.py
 
 chaos: $(STAMP) ## MINUTES=60: one fault after the other on real actors, each history judged; goes on where it was
-	$(BIN)/python -m tests.chaos $(if $(filter-out file default,$(origin MINUTES)),--chaos $(MINUTES))
+	$(BIN)/python -m tests.campaigns.chaos $(if $(filter-out file default,$(origin MINUTES)),--chaos $(MINUTES))
 
 netns-chaos: $(STAMP) ## MINUTES=20: partitions between hosts that are network namespaces (root, iproute2, nftables)
-	$(BIN)/python -m tests.netns chaos $(if $(filter-out file default,$(origin MINUTES)),--chaos $(MINUTES))
+	$(BIN)/python -m tests.campaigns.netns chaos $(if $(filter-out file default,$(origin MINUTES)),--chaos $(MINUTES))
 
 netns-head: $(STAMP) ## Ray's head is killed, frozen and cut off, on such hosts; about 16 minutes
-	$(BIN)/python -m tests.netns head
+	$(BIN)/python -m tests.campaigns.netns head
 
 mutants: $(STAMP) ## ONLY='a* f16*' SEEDS=20000: bugs put into copies of the code; each has to be caught
-	$(BIN)/python -m tests.mutants run --workers $$(nproc) $(if $(SEEDS),--seeds $(SEEDS)) $(foreach name,$(ONLY),'$(name)')
+	$(BIN)/python -m tests.campaigns.mutants run --workers $$(nproc) $(if $(SEEDS),--seeds $(SEEDS)) $(foreach name,$(ONLY),'$(name)')
 
-# Units: 2,000 images of K5, a 211th of all changes of one 16 KiB log of K6, one workload of K8, 2,000 lies of K16.
-K5  ?= 100
-K6  ?= 211
-K8  ?= 40
-K16 ?= 500
+# Units: 2,000 images of crashes, a 211th of all damage to one 16 KiB log, one workload of I/O errors, 2,000 lies.
+CRASHES ?= 100
+DAMAGE ?= 211
+IO_ERRORS ?= 40
+FUZZ ?= 500
 CUTS ?= 2000
 WORKERS ?= 1
 
-storage-campaign: $(STAMP) ## K5=100 K6=211 K8=40 K16=500: crashes, damage, failures and lies against the storage
-	$(BIN)/python -m tests.storage.campaigns k5 --count $(K5) --workers $(WORKERS)
-	$(BIN)/python -m tests.storage.campaigns k6 --count $(K6) --workers $(WORKERS)
-	$(BIN)/python -m tests.storage.campaigns k8 --count $(K8) --workers $(WORKERS)
-	$(BIN)/python -m tests.storage.campaigns k16 --count $(K16) --workers $(WORKERS)
+storage-campaign: $(STAMP) ## CRASHES=100 DAMAGE=211 IO_ERRORS=40 FUZZ=500: crashes, damage, failures and lies against the storage
+	$(BIN)/python -m tests.campaigns.storage crashes --count $(CRASHES) --workers $(WORKERS)
+	$(BIN)/python -m tests.campaigns.storage damage --count $(DAMAGE) --workers $(WORKERS)
+	$(BIN)/python -m tests.campaigns.storage io-errors --count $(IO_ERRORS) --workers $(WORKERS)
+	$(BIN)/python -m tests.campaigns.storage fuzz --count $(FUZZ) --workers $(WORKERS)
 
 power-cuts: $(STAMP) ## CUTS=2000: real power cuts of ext4 on a loop device, as root; says why where it cannot
-	$(BIN)/python -m tests.power_cuts --cuts $(CUTS) --workers $(WORKERS)
+	$(BIN)/python -m tests.campaigns.power_cuts --cuts $(CUTS) --workers $(WORKERS)
 
 snapshot-pause: $(STAMP) ## KEYS=1000000,4000000: stalls and gaps while every member takes a snapshot
-	$(BIN)/python -m tests.bench snapshot-pause --keys $(KEYS)
+	$(BIN)/python -m tests.benchmarks snapshot-pause --keys $(KEYS)
 
 snapshot-bench: $(STAMP) ## GIB=1: a state sent from node to node beside the service, against a plain actor; a restart
-	$(BIN)/python -m tests.bench snapshot-bench --gib $(GIB)
+	$(BIN)/python -m tests.benchmarks snapshot-bench --gib $(GIB)
 
 replace: $(STAMP) ## a member killed with its disk removed, on three nodes, replaced unasked under load
-	$(BIN)/python -m tests.bench replace
+	$(BIN)/python -m tests.benchmarks replace
 
 test-platforms: $(STAMP) ## ONLY=conda-3.14-zip: a first day on several Pythons, from zip, wheel and sdist, not as root
-	$(BIN)/python -m tests.platforms $(ONLY)
+	$(BIN)/python -m tests.integration.platforms $(ONLY)
 
 dist-check: $(STAMP) ## of those, the zip, the wheel and the sdist: each runs a store beside a user's kv.py
-	$(BIN)/python -m tests.platforms conda-3.14-zip conda-3.13-wheel conda-3.11-sdist
+	$(BIN)/python -m tests.integration.platforms conda-3.14-zip conda-3.13-wheel conda-3.11-sdist
 
 clean: ## what was built and cached; the virtual environment too
 	test ! -e $(VENV)/pyvenv.cfg || rm -rf $(VENV)

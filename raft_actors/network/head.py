@@ -1,6 +1,6 @@
 """Deadlines for calls that need Ray's head (the GCS), which Ray lets hang for a minute while the head is lost.
 
-Never:  Ray itself, and which of its calls need the head (actors.py; tests/architecture has the list).
+Never:  Ray itself, and which of its calls need the head (actors.py; tests/repository has the list).
 
 A public call opens a *scope* with its timeout. In a scope, a request to the head runs in a thread, and the caller waits
 for it, and for actors, in short slices. Between slices it sends a *probe*, the cheapest request there is. It gives up

@@ -2,7 +2,7 @@
 
 Never:  how the promises are kept (wal.py), who leads and why (core).
 
-The promises (tests/storage/contract.py holds every implementation to them):
+The promises (tests/unit/storage/contract.py holds every implementation to them):
 
 1. `open` locks the directory, recovers, makes the start counter durable, and leaves nothing of what it returns
    dependent on the page cache: whatever recovery kept after the last synced mark is written anew and synced first.

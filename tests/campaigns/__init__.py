@@ -25,7 +25,7 @@ Never:  a campaign. Each lives with what it tests: a file of its own for the uni
             run_unit=partial(run_unit, seeds_per_unit=100),
             parameters={"seeds_per_unit": 100},                      # all that changes what unit n does, not how many
             unit_deadline_s=120,
-            code=("raft_actors", "kv", "tests/sim"),                 # a change below these starts a run anew
+            code=("raft_actors", "kv", "tests/simulation/sim"),      # a change below these starts a run anew
             must_be_seen=("split vote", ...),                        # counters that a complete run must not leave at 0
             options=Options.of(parsed),
         ).run()

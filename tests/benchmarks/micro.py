@@ -1,0 +1,118 @@
+"""What the store's own code costs for each put and get, without Ray, network and disk.
+
+Here:   `python -m tests.benchmarks.micro`: microseconds of CPU for each step. Folders named behind it are other
+        checkouts, which take turns with this one, because a shared machine changes its speed from one minute to the
+        next.
+Never:  whole puts (`make bench-against`); a limit that a test would hold.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+
+from raft_actors.kv.config import Limits
+from raft_actors.kv.protocol.requests import Requests
+from raft_actors.kv.server.machine import KVMachine
+
+COUNT: Final = 1_000
+"""Operations in one round; the commands of a batch."""
+ROUNDS: Final = 15
+TURNS: Final = 9
+VALUE: Final = "x" * 100
+
+
+def measure() -> dict[str, float]:
+    """Microseconds of CPU by step. Runs with the packages of any commit that has these three classes."""
+    requests = Requests(group="default", allow_pickle=True, limits=Limits())
+    machine = KVMachine(Limits())
+    keys = [f"user:{number:06d}" for number in range(COUNT)]
+    puts = [requests.put(key, VALUE, None) for key in keys]
+    gets = [requests.get(key, None, "linearizable") for key in keys]
+    commands = [put.data for put in puts]
+    written = _apply(machine, commands)
+    found = [machine.query(get.data) for get in gets]
+    steps: dict[str, Callable[[], object]] = {
+        "put: make the command": lambda: [requests.put(key, VALUE, None) for key in keys],
+        "put: apply it, the key is there": lambda: _apply(machine, commands),
+        "put: apply it, the key is new": lambda: _apply(KVMachine(Limits()), commands),
+        "put: read its result": lambda: [put.decode(result) for put, result in zip(puts, written, strict=True)],
+        "get: make the query": lambda: [requests.get(key, None, "linearizable") for key in keys],
+        "get: answer it": lambda: [machine.query(get.data) for get in gets],
+        "get: read its result": lambda: [get.decode(result) for get, result in zip(gets, found, strict=True)],
+    }
+    if find_spec("raft_actors.recording.columns") is not None:  # in a checkout of before rows went one by one
+        steps["put: record it, up to the run's file"] = _recording(puts, written)
+    return {name: min(_cost_us(step) for _ in range(ROUNDS)) for name, step in steps.items()}
+
+
+def _recording(puts: Sequence[Any], results: Sequence[bytes]) -> Callable[[], object]:
+    """All that a recorded run costs, in the process of the client and in that of the recorder."""
+    from raft_actors.client.operation import OperationReport
+    from raft_actors.client.records import Records
+    from raft_actors.recording.recorder import FetchedRecorder, RunClock
+
+    recorder, clock = FetchedRecorder(), RunClock.start()
+    number, _, _ = recorder.fetch(clock, 0)
+    records, report = Records(recorder, "client"), OperationReport(attempts=1, server=0, leader=0, term=1)
+
+    def record() -> None:
+        nonlocal number
+        for put, result in zip(puts, results, strict=True):
+            operation = records.begin(put.op, put.asked, put.measure)
+            assert operation is not None, "nothing is recorded"
+            operation(result, report)
+        number, written, _ = recorder.fetch(clock, number)
+        pickle.loads(pickle.dumps(written))
+
+    return record
+
+
+def _apply(machine: Any, commands: Sequence[bytes]) -> list[bytes]:
+    if hasattr(machine, "apply_batch"):
+        return list(machine.apply_batch(commands))
+    return [machine.apply(1, command) for command in commands]  # a checkout of before
+
+
+def _cost_us(step: Callable[[], object]) -> float:
+    began_ns = time.thread_time_ns()
+    step()
+    return (time.thread_time_ns() - began_ns) / 1_000 / COUNT
+
+
+def _turn(tree: Path) -> dict[str, float]:
+    done = subprocess.run(
+        [sys.executable, "-P", __file__, "--json"],
+        env={**os.environ, "PYTHONPATH": str(tree)},
+        stdout=subprocess.PIPE,
+        check=True,
+    )
+    measured: dict[str, float] = json.loads(done.stdout)
+    return measured
+
+
+def main(words: Sequence[str]) -> None:
+    """Print one line for each step, one column for each checkout, this one last.
+
+    It is the least of all turns: what else the machine does can only add to it.
+    """
+    if words == ["--json"]:
+        print(json.dumps(measure()))
+        return
+    trees = [*(Path(word).resolve() for word in words), Path(__file__).resolve().parents[2]]
+    turns = [[_turn(tree) for tree in trees] for _ in range(TURNS)]
+    for step in turns[0][0]:
+        costs_us = [min(turn[at][step] for turn in turns) for at in range(len(trees))]
+        print(f"{step:32}", *(f"{cost_us:8.2f} µs" for cost_us in costs_us))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,115 @@
+"""PySyncObj, tuned: three processes with a journal each; this one leads, which saves each call a hop.
+
+Here:   `operations`; run as a program, a member that follows.
+Never:  measuring (turn.py).
+
+As it is shipped it sends every 100 ms, and a put takes as long. The periods here are the shortest that helped. Its
+journal is mapped memory that is never synced: it outlives the process, not the machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any, Final
+
+from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
+
+from tests.benchmarks.rivals.interface import START_TIMEOUT_S, Operations, free_ports, servers
+
+MEMBERS: Final = 3
+SEND_PERIOD_S: Final = 0.002
+TICK_PERIOD_S: Final = 0.001
+LEADER_ELECTION_S: Final = (0.4, 0.6)
+FOLLOWER_ELECTION_S: Final = (5.0, 8.0)
+"""So long that only the driver's process stands for election."""
+LOOK_S: Final = 0.05
+
+
+class ReplicatedDict(SyncObj):  # type: ignore[misc]
+    """A dict whose reads go through the log, too: its own reads are local and may be old."""
+
+    def __init__(self, address: str, others: Sequence[str], journal: str, election_s: tuple[float, float]) -> None:
+        config = SyncObjConf(
+            appendEntriesPeriod=SEND_PERIOD_S,
+            autoTickPeriod=TICK_PERIOD_S,
+            journalFile=journal,
+            raftMinTimeout=election_s[0],
+            raftMaxTimeout=election_s[1],
+            connectionTimeout=2 * FOLLOWER_ELECTION_S[1],
+            connectionRetryTime=LOOK_S,
+        )
+        super().__init__(address, others, config)
+        self._values: dict[str, str] = {}
+
+    @replicated  # type: ignore[untyped-decorator]
+    def put(self, key: str, value: str) -> None:
+        """Set one key."""
+        self._values[key] = value
+
+    @replicated  # type: ignore[untyped-decorator]
+    def read(self, key: str) -> str | None:
+        """Its value at this place of the log."""
+        return self._values.get(key)
+
+
+@asynccontextmanager
+async def operations(directory: Path) -> AsyncIterator[Operations]:
+    """Start it with its data in `directory`."""
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(MEMBERS)]
+    followers = [
+        [sys.executable, "-m", __name__, str(directory / f"journal-{member}"), address, *addresses]
+        for member, address in enumerate(addresses[1:], start=1)
+    ]
+    with servers(followers, directory / "log"):
+        member = ReplicatedDict(addresses[0], addresses[1:], str(directory / "journal-0"), LEADER_ELECTION_S)
+        try:
+            await _until_it_leads(member)
+            yield Operations(
+                put=lambda key, value: _awaited(member.put, key, value),
+                get=lambda key: _awaited(member.read, key),
+                versions=f"PySyncObj {version('pysyncobj')}",
+            )
+        finally:
+            member.destroy()
+
+
+async def _until_it_leads(member: ReplicatedDict) -> None:
+    until_s = time.monotonic() + START_TIMEOUT_S
+    while not (member._isLeader() and member.isReady()):
+        if time.monotonic() > until_s:
+            raise TimeoutError(f"the driver's process does not lead after {START_TIMEOUT_S:.0f} s")
+        await asyncio.sleep(LOOK_S)
+
+
+def _awaited(call: Callable[..., Any], *arguments: str) -> asyncio.Future[Any]:
+    """A replicated call, whose callback comes in PySyncObj's own thread."""
+    loop = asyncio.get_running_loop()
+    answer: asyncio.Future[Any] = loop.create_future()
+
+    def ended(result: Any, failure: int) -> None:
+        if answer.done():
+            return  # its caller has left
+        if failure == FAIL_REASON.SUCCESS:
+            answer.set_result(result)
+        else:
+            answer.set_exception(RuntimeError(f"PySyncObj refused, reason {failure}"))
+
+    call(*arguments, callback=lambda result, failure: loop.call_soon_threadsafe(ended, result, failure))
+    return answer
+
+
+def follow(journal: str, address: str, addresses: Sequence[str]) -> None:
+    """Be a member until the process is ended."""
+    ReplicatedDict(address, [each for each in addresses if each != address], journal, FOLLOWER_ELECTION_S)
+    while True:
+        time.sleep(START_TIMEOUT_S)
+
+
+if __name__ == "__main__":
+    follow(sys.argv[1], sys.argv[2], sys.argv[3:])

@@ -1,0 +1,109 @@
+"""Some tests of the catalogue on real actors, once more: the unit of `python -m tests.campaigns.catalogue`.
+
+Here:   which tests there are, how they are put together, and how they are run: by pytest, on a Ray of their own.
+Never:  rows; the command line (__main__.py).
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from pathlib import Path
+from typing import Final
+from xml.etree import ElementTree
+
+from tests.campaigns import Finding, UnitResult
+from tests.campaigns.outcome import ROOT
+
+MODULES: Final = (
+    "tests/integration/cluster/test_catalogue.py",
+    "tests/integration/cluster/test_state_machine_rows.py",
+    "tests/integration/cluster/test_service_rows.py",
+    "tests/integration/cluster/test_interception.py",
+    "tests/integration/cluster/test_faults.py",
+)
+BATCH: Final = 30
+"""Tests that share a Ray and their module's group, whose start takes as long as several of them.
+
+So much is played again after an interruption."""
+TEST_DEADLINE_S: Final = 870
+"""The longest row is a thousand rounds of figure 8, each with a process killed."""
+BATCH_DEADLINE_S: Final = 3 * TEST_DEADLINE_S
+TAIL_CHARS: Final = 6_000
+"""Of what a test said that failed."""
+
+
+def tests(marked: str) -> tuple[str, ...]:
+    """Ids of the tests that this expression of markers selects, in their order."""
+    found = subprocess.run(
+        [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", marked, *MODULES],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    return tuple(line for line in found.stdout.splitlines() if "::" in line)
+
+
+def batches(ids: Iterable[str]) -> tuple[tuple[str, ...], ...]:
+    """All of them, in their order; those of a batch are of one module, and may share what a module's tests share."""
+    found = []
+    for _, each in groupby(ids, key=lambda test: test.partition("::")[0]):
+        module = tuple(each)
+        found += [module[at : at + BATCH] for at in range(0, len(module), BATCH)]
+    return tuple(found)
+
+
+def run_batch(unit: int, *, of: Sequence[Sequence[str]]) -> UnitResult:
+    """One batch of these: all in turn, then all again."""
+    chosen = of[unit % len(of)]
+    with tempfile.TemporaryDirectory(prefix="catalogue-") as scratch:
+        report = Path(scratch, "report.xml")
+        options = ["-q", "-o", f"timeout={TEST_DEADLINE_S}", f"--junitxml={report}"]
+        done = subprocess.run(
+            [sys.executable, "-m", "pytest", *options, *chosen],
+            cwd=ROOT,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
+        if not report.exists():
+            text = f"pytest ended with {done.returncode}\n{done.stdout[-TAIL_CHARS:]}"
+            return UnitResult(done=0, findings=(Finding(rule="no report", text=text, replay=again(*chosen)),))
+        return outcome_of(report.read_text(), chosen)
+
+
+def outcome_of(report: str, ids: Sequence[str]) -> UnitResult:
+    """What pytest's report in JUnit's form says of these tests. One that it does not name did not run: a finding."""
+    ran, findings = Counter[str](), []
+    by_name = {name_of(test): test for test in ids}
+    assert len(by_name) == len(ids), f"two tests of a module have one name: {ids}"
+    for case in ElementTree.fromstring(report).iter("testcase"):
+        name = case.attrib["name"]
+        ran[name] = 1  # a test whose teardown fails, too, is there twice
+        findings += [
+            Finding(rule=name, text=(each.text or each.get("message", ""))[-TAIL_CHARS:], replay=again(by_name[name]))
+            for each in case
+            if each.tag in ("failure", "error", "skipped")
+        ]
+    findings += [
+        Finding(rule=name, text="it did not run", replay=again(test))
+        for name, test in by_name.items()
+        if name not in ran
+    ]
+    return UnitResult(done=len(ran), counters=ran, findings=tuple(findings))
+
+
+def name_of(test: str) -> str:
+    """Of a test, as a report has it: without its module and class."""
+    return test.rpartition("::")[2]
+
+
+def again(*ids: str) -> str:
+    """The command that runs these."""
+    return " ".join(["python -m pytest", *(f"'{test}'" for test in ids)])

@@ -1,0 +1,178 @@
+"""A group of Ray actors as a lab: real processes, real disks, the fault injector between them.
+
+Here:   `RayLab`, and `RayLabs`, which gives a row the group of the one before it where it can.
+Never:  rows.
+
+`start`, `state_of` and `applied_by` go to the member itself, past every cut link, as the labs' do: they stand for a
+process beside it. What passes between members meets the injector.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from operator import ge
+from random import Random
+from typing import Any, Final
+
+import ray
+from ray.exceptions import RayError
+
+import raft_actors
+from raft_actors import faults
+from raft_actors.core.types import MemberId
+from raft_actors.errors import RaftActorsError
+from raft_actors.network.fault_rules import Rule
+from raft_actors.network.names import NAMESPACE, peer_name
+from tests.campaigns.catalogue.lab import Lab
+from tests.campaigns.catalogue.ledger import Ledger, read_commands
+from tests.campaigns.catalogue.row import Row
+from tests.support.cluster.world import asked_at, eventually, nothing_left_of
+
+ANSWER_S: Final = 5.0
+"""How long a member may take to say something of itself."""
+COMMANDS_MAX: Final = 500
+"""A group that has applied more is not given to another row: each look at a member brings all of them."""
+
+
+class RayLab(Lab):
+    """One group, started by this and shut down by whoever owns its name."""
+
+    first_number = 0
+    rpc_limits = (30, 42, 60)
+    hop_s = 0.5  # processes wait for a core
+
+    def __init__(self, name: str, row: Row, data_dir: str) -> None:
+        """Of the size and with the limits that this row wants."""
+        super().__init__(row.size, unreliable=False)
+        self._name = name
+        self._config = row.config
+        self._group = raft_actors.start(
+            name, Ledger, members=row.size, data_dir=data_dir, config=self._config, faults=True, start_timeout_s=60.0
+        )
+        self.faults = faults.connect(name)
+        self._rng = Random()
+        eventually(lambda: all(self.state_of(member) for member in self.members))
+
+    def suits(self, row: Row) -> bool:
+        """Whether this row may go on where others were."""
+        if row.from_the_start or len(self._applied) > COMMANDS_MAX:
+            return False
+        return (self.size, self._config) == (row.size, row.config)
+
+    def play(self, row: Row) -> None:
+        """The row; its faults have to take effect. Then all is healed, and the group has to agree once more."""
+        self._rng = Random(row.name)
+        self.set_network(unreliable=row.unreliable, long_reordering=False)
+        row.play(self)
+        self.check_logs_agree()
+        self.faults.check()
+        self.set_network(unreliable=False, long_reordering=False)
+        self.restart(*sorted(self.down))
+        self.heal()
+
+    def now_s(self) -> float:
+        return time.monotonic()
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    def random(self) -> float:
+        return self._rng.random()
+
+    def start_all(self, member: int, commands: Sequence[bytes]) -> list[int | None]:
+        if member in self.down:
+            return [None] * len(commands)
+        try:
+            peer = self._peer(member)
+        except ValueError:
+            return [None] * len(commands)
+        return [_index(answer) for answer in [peer.start.remote(command) for command in commands]]
+
+    def state_of(self, member: int) -> tuple[int, bool] | None:
+        if member in self.down:
+            return None
+        try:
+            state: tuple[int, bool] = ray.get(self._peer(member).get_state.remote(), timeout=ANSWER_S)
+        except (RayError, ValueError):
+            return None
+        return state
+
+    def applied_by(self, member: int) -> dict[int, bytes]:
+        if member in self.down:
+            return {}
+        answer = asked_at(self._name, member, b"")
+        return {} if answer is None else read_commands(answer)
+
+    def obey(self, rules: Sequence[Rule]) -> None:
+        self.faults.obey(*rules)
+
+    def message_counts(self) -> list[dict[str, Any]]:
+        return self.faults.counts()
+
+    def crash(self, *members: int) -> None:
+        self.down |= set(members)
+        self.faults.kill(*members, stay_down=True)
+
+    def restart(self, *members: int) -> None:
+        self.faults.restart(*members)
+        self.down -= set(members)
+        eventually(lambda: all(self._runs(member) for member in members))
+
+    def _runs(self, member: int) -> bool:
+        said = ray.get(self._peer(member).status.remote(), timeout=ANSWER_S)
+        return bool(said["state"] == "running")
+
+    def log_bytes(self) -> int:
+        return max(status.log_bytes or 0 for status in self._group.status())
+
+    def save_snapshots(self) -> None:
+        wanted = {member: max(self.applied_by(member), default=0) for member in self.connected}
+
+        def save() -> list[int]:
+            saved = [self._peer(member).save_snapshot.remote(ANSWER_S) for member in wanted]
+            return list(ray.get(saved, timeout=2 * ANSWER_S))
+
+        saved = eventually(save, ANSWER_S)  # after a restart an application may still be on its way
+        assert all(map(ge, saved, wanted.values()))
+
+    def snapshot_index(self, member: int) -> int:
+        return next(status.snapshot_index or 0 for status in self._group.status() if status.id == member)
+
+    def _peer(self, member: int) -> Any:
+        return ray.get_actor(peer_name(self._name, MemberId(member)), namespace=NAMESPACE)
+
+
+class RayLabs:
+    """The groups of several rows, one at a time: to start one takes longer than most rows do."""
+
+    def __init__(self, data_dir: str) -> None:
+        self._data_dir = data_dir
+        self._lab: RayLab | None = None
+        """In which all is well."""
+        self._group = ExitStack()
+
+    def play(self, row: Row) -> None:
+        """The row, with the group that is there if it suits. One with which a row failed is not used again."""
+        lab, self._lab = self._lab, None
+        if lab is None or not lab.suits(row):
+            self.close()
+            name = self._group.enter_context(nothing_left_of(f"row-{secrets.token_hex(4)}"))
+            lab = RayLab(name, row, self._data_dir)
+        lab.play(row)
+        self._lab = lab
+
+    def close(self) -> None:
+        """Shut the group down that is there, if any."""
+        self._group.close()
+
+
+def _index(answer: Any) -> int | None:
+    """Of the command that somebody was offered, if he took it."""
+    try:
+        started = ray.get(answer, timeout=ANSWER_S)
+    except (RayError, RaftActorsError):
+        return None
+    return int(started.index) if isinstance(started, raft_actors.Started) else None

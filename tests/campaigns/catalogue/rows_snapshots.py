@@ -1,0 +1,155 @@
+"""Rows about snapshots at the level of Raft (2.4, 3D). The labs' service takes one each ten entries; here the
+rows ask for them, after four at most.
+
+Here:   one function for each row; its docstring says what it means, and what differs from the labs' text.
+Never:  kinds of groups; snapshots that members take by themselves (snapshot_4c in rows_state_machine.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from tests.campaigns.catalogue.lab import COMMIT_S, Lab
+from tests.campaigns.catalogue.row import Row, rows
+
+LOG_BYTES: Final = 2_000
+"""No log is larger once a snapshot was taken: the labs' limit."""
+BETWEEN: Final = 4
+"""Commands from one snapshot to the next. A log begins at the one before the newest, and four commands that are written
+one by one, with the marks of an idle log and two elections in between, take 1,600 bytes; seven would take 2,600."""
+
+
+def snapshot_basic(lab: Lab) -> None:
+    """Thirty times some commands and a snapshot: logs stay small."""
+    for _ in range(lab.rounds(30)):
+        _some(lab, by=3)
+        _is_small(lab)
+
+
+def snapshot_install(lab: Lab) -> None:
+    """Thirty times somebody is cut off, each third time the leader, while the others go on and forget what it lacks: it
+    catches up from a snapshot."""
+    _go_on_without(lab, lab.disconnect, lab.connect)
+
+
+def snapshot_install_unreliable(lab: Lab) -> None:
+    """The same, on a network that loses and delays."""
+    snapshot_install(lab)
+
+
+def snapshot_install_crash(lab: Lab) -> None:
+    """The same, with the victim killed and started again."""
+    _go_on_without(lab, lab.crash, lab.restart)
+
+
+def snapshot_install_uncrash(lab: Lab) -> None:
+    """The same, on a network that loses and delays."""
+    snapshot_install_crash(lab)
+
+
+def snapshot_all_crash(lab: Lab) -> None:
+    """Five times everybody is killed and started again: the log goes on behind where it was."""
+    for _ in range(5):
+        lab.agree(lab.next_commands(lab.draw(5, 14)), by=3)
+        lab.save_snapshots()
+        index = lab.one(by=3)
+        _restart_all(lab)
+        assert lab.one(by=3) > index, "the log began anew"
+
+
+def snapshot_init(lab: Lab) -> None:
+    """A snapshot, everybody killed, one command, everybody killed: the snapshot is in use each time."""
+    _some(lab, by=3)
+    for _ in range(2):
+        _restart_all(lab)
+        assert all(lab.snapshot_index(member) for member in lab.members), "it began without its snapshot"
+        lab.one(by=3)
+
+
+def no_ping_pong(lab: Lab) -> None:
+    """A follower has taken a snapshot of all that it has, and lacks what was committed since; the leader has taken
+    none. It is sent what it lacks, and then nothing but heartbeats (RF4)."""
+    lab.agree(lab.next_commands(5), by=3)
+    leader = lab.check_one_leader()
+    behind, other = lab.others(leader)
+    lab.disconnect(leader, other)
+    lab.save_snapshots()  # of who is connected
+    lab.disconnect(behind)
+    lab.connect(leader, other)
+    lab.agree(lab.next_commands(5), by=2)
+    fetched = lab.fetch_count()
+    lab.heal()
+    before = lab.rpc_count()
+    lab.sleep(1.0)
+    calls = lab.rpc_count() - before
+    assert calls < lab.rpc_limits[2], f"{calls} calls in a second without commands"
+    assert lab.fetch_count() == fetched, "it needed no snapshot"
+
+
+def restart_behind_an_installed_snapshot(lab: Lab) -> None:
+    """A leader that was cut off has entries that nobody else has; a snapshot takes their place. They are gone, and are
+    not there again when it is started anew (RF5)."""
+    _some(lab, by=3)
+    old = lab.check_one_leader()
+    lab.disconnect(old)
+    lost = lab.next_commands(5)
+    assert None not in lab.start_all(old, lost), "it had given up already"
+    for _ in range(3):
+        _some(lab, by=2)
+    _is_small(lab)
+    fetched = lab.fetch_count()
+    lab.heal()
+    assert lab.fetch_count() > fetched, "it was sent entries"
+    lab.crash(old)
+    lab.restart(old)
+    lab.heal()
+    found = {command for member in lab.members for command in lab.look_at(member).values()}
+    assert not found.intersection(lost), "what nobody had agreed on was executed"
+
+
+def _restart_all(lab: Lab) -> None:
+    lab.crash(*lab.members)
+    lab.restart(*lab.members)
+
+
+def _some(lab: Lab, *, by: int) -> None:
+    """Five to fourteen commands, with snapshots on the way and in the end."""
+    commands = lab.next_commands(lab.draw(5, 14))
+    for first in range(0, len(commands), BETWEEN):
+        lab.agree(commands[first : first + BETWEEN], by=by)
+        lab.save_snapshots()
+
+
+def _go_on_without(lab: Lab, take: Callable[[int], None], bring_back: Callable[[int], None]) -> None:
+    total = lab.rounds(30)
+    fetched = 0
+    for number in range(total):
+        leader = lab.check_one_leader()
+        victim = leader if number % 3 == 2 else lab.others(leader)[0]
+        take(victim)
+        _some(lab, by=2)
+        _is_small(lab)
+        before = lab.fetch_count()
+        bring_back(victim)
+        lab.heal()
+        fetched += lab.fetch_count() > before
+    # Not always: calls to a process that is down may wait for its successor, and bring it what it lacks.
+    assert fetched >= total // 4, f"in {fetched} of {total} rounds a snapshot was fetched"
+
+
+def _is_small(lab: Lab) -> None:
+    lab.until(lambda: lab.log_bytes() <= LOG_BYTES, COMMIT_S, f"no log is larger than {LOG_BYTES} bytes")
+
+
+ROWS: Final[tuple[Row, ...]] = rows(
+    Row(snapshot_basic, size=3, snapshot_log_bytes=LOG_BYTES),
+    Row(snapshot_install, size=3, snapshot_log_bytes=LOG_BYTES),
+    Row(snapshot_install_unreliable, size=3, unreliable=True, snapshot_log_bytes=LOG_BYTES),
+    Row(snapshot_install_crash, size=3, snapshot_log_bytes=LOG_BYTES),
+    Row(snapshot_install_uncrash, size=3, unreliable=True, snapshot_log_bytes=LOG_BYTES),
+    Row(snapshot_all_crash, size=3, unreliable=True, snapshot_log_bytes=LOG_BYTES),
+    Row(snapshot_init, size=3, unreliable=True, snapshot_log_bytes=LOG_BYTES),
+    Row(no_ping_pong, size=3),
+    Row(restart_behind_an_installed_snapshot, size=3, snapshot_log_bytes=LOG_BYTES),
+)

@@ -1,0 +1,94 @@
+"""The command line that chaos and partitions between hosts share, and what makes a whole run void.
+
+Here:   `add_options`, `play`, the table of a run's segments.
+Never:  one segment (segment.py, tests/campaigns/netns/segment.py).
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import pandas as pd
+
+from tests.campaigns import Campaign, Options, UnitResult
+from tests.campaigns.chaos.disturbance import Begun, name_of
+from tests.campaigns.state import RunState
+
+SEGMENT_MINUTES: Final = 5.0
+BITES_PER_HOUR: Final = 5
+ANSWERED_PER_S: Final = 50
+
+
+def add_options(parser: argparse.ArgumentParser, minutes: float) -> None:
+    """`minutes`: of faults, unless it is said."""
+    parser.add_argument(
+        "--chaos", type=float, default=minutes, metavar="M", help=f"minutes of faults (default {minutes:g})"
+    )
+    parser.add_argument("--segment-minutes", type=float, default=SEGMENT_MINUTES, metavar="M", help="default 5")
+    parser.add_argument("--seed", type=int, default=1, metavar="N", help="of what is done, and when (default 1)")
+    parser.add_argument("--only", type=int, metavar="SEGMENT", help="play one segment again; nothing is recorded")
+    Options.add_to(parser)
+
+
+def play(
+    name: str,
+    parsed: argparse.Namespace,
+    run_segment: Callable[..., UnitResult],
+    kinds: Sequence[Callable[..., Begun]],
+    *,
+    afterwards_s: float,
+    code: Sequence[str],
+) -> int:
+    """One segment, or as many as the minutes need. 0: nothing was found, and the run is not void; 1: else; 130:
+    interrupted. `afterwards_s`: for the beginning, the healing and the judges of a segment."""
+    minutes = parsed.segment_minutes
+    if parsed.only is not None:
+        outcome = run_segment(parsed.only, minutes=minutes, seed=parsed.seed)
+        print(*outcome.rows, dict(outcome.counters), *outcome.findings, sep="\n")
+        return 1 if outcome.findings else 0
+    segments = math.ceil(parsed.chaos / minutes)
+    options = Options.of(parsed)
+    report = Campaign(
+        name,
+        units=segments,
+        items=segments,
+        run_unit=partial(run_segment, minutes=minutes, seed=parsed.seed),
+        noun="segments",
+        parameters={"segment_minutes": minutes, "seed": parsed.seed},
+        unit_deadline_s=minutes * 60 + afterwards_s,
+        code=("raft_actors", "kv", "analysis", "tests/campaigns/chaos", *code),
+        why_void=partial(why_void, [name_of(kind) for kind in kinds]),
+        options=options,
+    ).run()
+    segments_of(report.state, None if options.results is None else options.results / f"{name}-segments.csv")
+    return report.exit_code
+
+
+def why_void(kinds: Sequence[str], run: RunState) -> list[str]:
+    """Each kind has to take effect as often as is due; none is in a run too short for one of each."""
+    counters, seconds = run.counters, run.counters["seconds"]
+    due = BITES_PER_HOUR * seconds / 3600
+    why = [f"{kind} took effect {counters[kind]} times" for kind in kinds if due >= 1 and counters[kind] < due]
+    if counters["answered"] < ANSWERED_PER_S * seconds:
+        why.append(f"{counters['answered'] / seconds:.1f} operations a second were answered")
+    return why
+
+
+def segments_of(state: RunState, path: Path | None) -> None:
+    """A line for each, on stdout; in the file, too, in the place of what the same run wrote there before."""
+    rows = pd.DataFrame([row for _, row in sorted(state.rows, key=lambda each: each[0])])
+    if rows.empty:
+        return
+    print(f"\n{rows.to_string(index=False)}", flush=True)
+    if path is None:
+        return
+    rows.insert(0, "run", state.started)
+    if path.exists():
+        before = pd.read_csv(path)
+        rows = pd.concat([before[before["run"] != state.started], rows])
+    rows.to_csv(path, index=False)

@@ -1,0 +1,221 @@
+"""`python -m tests.campaigns.chaos.driver`: one of the drivers of a segment, with clients that go on whatever happens.
+
+Here:   `ChaosClient`, which asks one thing after the other; `Follower`, which hears of every change; `keys_since`, all
+        that can have been written; the program, which ends when its input does.
+Never:  faults, verdicts: what clients were told is in the run that the group records.
+
+Each client does everything that a store is for, on few keys that all clients share, so that many operations on a key
+are under way at a time. The keys change with the clock: a judge that searches for an order has a history of one window
+for each, however long the run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import threading
+import time
+from random import Random
+from typing import Final
+
+import ray
+
+from raft_actors import kv
+from raft_actors.errors import OperationError
+
+WINDOW_S: Final = 20
+KEYS: Final = 8
+"""In each window."""
+TIMEOUT_S: Final = 3.0
+PAUSE_S: Final = 0.03
+"""The longest, between two operations of a client."""
+LARGE_BYTES: Final = 4096
+PAGE: Final = 50
+END_S: Final = 30.0
+FAREWELL: Final = "farewell"
+"""A key that nobody writes, and each client asks for last: a run that tells it lacks none of the client's last rows."""
+BALLAST: Final = "ballast"
+"""A key that no client touches: with its value snapshots are so large that they pass Ray's object store."""
+
+
+EXCLUSIVE: Final = "exclusive"
+"""A number that only the holder of the one lock writes."""
+TTL_S: Final = 5.0
+
+
+def keys_since(began_s: float) -> list[str]:
+    """Of every window from then (UTC, seconds) to now, and the ballast: nobody has ever written another one."""
+    windows = range(_window_at(began_s), _window_at(time.time()) + 1)
+    return [BALLAST, EXCLUSIVE, *(_key(window, number) for window in windows for number in range(KEYS))]
+
+
+def _window_at(utc_s: float) -> int:
+    return int(utc_s // WINDOW_S)
+
+
+def _key(window: int, number: int) -> str:
+    return f"{window}/{number}"
+
+
+class ChaosClient:
+    """Of one label."""
+
+    def __init__(self, store: kv.Client, label: str, seed: int) -> None:
+        self._store = store
+        self._label = label
+        self._rng = Random(f"{seed} {label}")
+        self._count = 0
+        self._acts = (
+            *(6 * [self._get]),
+            *(5 * [self._append]),
+            *(3 * [self._put]),
+            *(2 * [self._race]),
+            self._delete,
+            self._put_many,
+            self._transact,
+            self._get_many,
+            self._scan,
+            self._lock,
+            self._work,
+        )
+
+    def go_on_until(self, over: threading.Event) -> None:
+        """One operation after the other, and a farewell. Whatever is no answer of the store is raised."""
+        while not over.wait(self._rng.uniform(0, PAUSE_S)):
+            with contextlib.suppress(OperationError):  # the run says how it ended
+                self._rng.choice(self._acts)()
+        with contextlib.suppress(OperationError):
+            self._store.get(FAREWELL)
+
+    def _keys(self, count: int = 1) -> list[str]:
+        window = _window_at(time.time())
+        return [_key(window, number) for number in self._rng.sample(range(KEYS), count)]
+
+    def _value(self) -> str:
+        """No two are equal."""
+        self._count += 1
+        value = f"({self._label} {self._count})"
+        return value if self._rng.random() < 0.9 else value + "." * self._rng.randrange(LARGE_BYTES)
+
+    def _get(self) -> None:
+        self._store.get(*self._keys())
+
+    def _append(self) -> None:
+        self._store.append(*self._keys(), self._value())
+
+    def _put(self) -> None:
+        self._store.put(*self._keys(), self._value())
+
+    def _race(self) -> None:
+        (key,) = self._keys()
+        found = self._store.get_versioned(key)
+        self._store.put(key, self._value(), if_version=0 if found is None else found.version)
+
+    def _delete(self) -> None:
+        self._store.delete(*self._keys())
+
+    def _put_many(self) -> None:
+        self._store.put_many({key: self._value() for key in self._keys(3)})
+
+    def _transact(self) -> None:
+        """Swap two keys, if a third one is as it was."""
+        one, other, third = self._keys(3)
+
+        def swap(t: kv.Transaction) -> None:
+            t.get(third)
+            found = t.get(one, ""), t.get(other, "")
+            t.put(one, found[1] + self._value())
+            t.put(other, found[0] + self._value())
+
+        self._store.transact(swap)
+
+    def _lock(self) -> None:
+        """Count one up under the lock: nobody else can have done so since this one got in."""
+        with self._store.lock("lock", ttl_s=TTL_S) as held:
+            found = self._store.get_versioned(EXCLUSIVE)
+            before, version = (0, 0) if found is None else (found.value, found.version)
+            try:
+                self._store.put(EXCLUSIVE, before + 1, if_version=version, fence=held)
+            except kv.VersionMismatch as other:
+                raise RuntimeError(f"two were in: {EXCLUSIVE!r} changed from {version} to {other.current}") from other
+
+    def _work(self) -> None:
+        """A job of its own, and whichever comes next."""
+        jobs = self._store.queue("jobs")
+        jobs.put_nowait_batch([self._value()])
+        if (job := jobs.claim(ttl_s=TTL_S)) is not None:
+            with job:
+                self._store.append(*self._keys(), job.value, fence=job)
+
+    def _get_many(self) -> None:
+        self._store.get_many(self._keys(3))
+
+    def _scan(self) -> None:
+        self._store.scan(f"{_window_at(time.time())}/", limit=PAGE)
+
+
+class Follower(threading.Thread):
+    """Keeps what a watch tells, and knows nothing of gaps, leaders and members."""
+
+    def __init__(self, store: kv.Client) -> None:
+        super().__init__(name="follower", daemon=True)
+        self._store = store
+        self._told: dict[str, object] = {}
+
+    def run(self) -> None:
+        """Until the process ends."""
+        for change in self._store.watch(silence_s=3600):
+            if change.kind == "put":
+                self._told[change.key] = change.value
+            else:
+                del self._told[change.key]
+
+    def differences(self) -> set[str]:
+        """Keys of which it was told otherwise than the store says, when nobody writes any more; in the end none."""
+        until_s = time.monotonic() + END_S
+        while True:
+            there = dict(self._store.scan_iter(timeout_s=END_S))
+            told = dict(self._told)
+            keys = {key for key in there.keys() | told.keys() if there.get(key) != told.get(key)}
+            if not keys or time.monotonic() > until_s or not self.is_alive():
+                return keys
+            time.sleep(0.1)
+
+
+def main(address: str, group: str, seed: int, labels: list[str]) -> int:
+    """Connect; go on from the first line of the input until its end. 0 unless a client failed otherwise than a store
+    may."""
+    ray.init(address=address, log_to_driver=False, logging_level="ERROR")
+    print("connected", flush=True)
+    if not sys.stdin.readline():
+        return 0
+    over = threading.Event()
+    failures: list[tuple[str, object]] = []
+
+    def run(label: str) -> None:
+        try:
+            with kv.connect(group, label=label, timeout_s=TIMEOUT_S, connect_timeout_s=END_S) as store:
+                ChaosClient(store, label, seed).go_on_until(over)
+        except BaseException as failure:
+            failures.append((label, failure))
+            raise
+
+    threads = [threading.Thread(target=run, args=(label,), name=label) for label in labels]
+    for thread in threads:
+        thread.start()
+    follower = Follower(kv.connect(group, timeout_s=END_S, connect_timeout_s=END_S))
+    follower.start()
+    sys.stdin.read()
+    over.set()
+    for thread in threads:
+        thread.join(END_S)
+    if wrong := follower.differences():
+        failures.append(("follower", f"it was told otherwise of {sorted(wrong)[:10]}"))
+    hanging = [thread.name for thread in threads if thread.is_alive()]
+    if hanging or failures:
+        print(f"hanging: {hanging}; failed: {failures}", file=sys.stderr, flush=True)
+    return 1 if hanging or failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1], sys.argv[2], int(sys.argv[3]), sys.argv[4:]))

@@ -1,0 +1,143 @@
+"""Kinds of chaos: what they say to the injector can take effect, and what did is known from what did not."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import permutations
+from random import Random
+from typing import Any, cast
+
+import pytest
+
+from raft_actors.cluster.group import MemberStatus
+from raft_actors.faults import Faults
+from raft_actors.network.fault_plan import Plan
+from raft_actors.network.fault_rules import Message, Node, Part, Unavailable
+from tests.campaigns.chaos import kinds
+from tests.campaigns.chaos.disturbance import Kind
+from tests.campaigns.chaos.members import NotNow
+from tests.campaigns.chaos.scene import Scene
+from tests.support.cluster.three_nodes import Nodes
+
+CLIENTS = ("c0", "c1")
+CALLS: list[tuple[Node, Node]] = [
+    *permutations(range(3), 2),
+    *((client, f"s{member}") for client in CLIENTS for member in range(3)),
+]
+MESSAGES = [
+    message
+    for src, dst in CALLS
+    for message in (Message(src, dst, "called", Part.REQUEST), Message(dst, src, "called", Part.REPLY))
+]
+"""Both legs of every call that passes a network."""
+
+CUTS: list[Kind[Scene]] = [
+    *(kinds.partition, kinds.partition_held, kinds.isolate_leader, kinds.isolate_follower, kinds.one_way),
+    *(kinds.clients_cut_off, kinds.answers_lost, kinds.long_delays),
+]
+OTHERS: list[Kind[Scene]] = [
+    *(kinds.drop, kinds.delay, kinds.reorder, kinds.duplicate, kinds.unreliable, kinds.long_reordering),
+]
+
+
+class Injector:
+    """Its words, on a plan of this process; what is done to a disk does nothing."""
+
+    def __init__(self) -> None:
+        self.plan = Plan()
+        self._said: list[tuple[str, Any]] = []
+
+    def __getattr__(self, word: str) -> Callable[..., str]:
+        def say(*arguments: Any, **options: Any) -> str:
+            self._said.append((word, getattr(self.plan, word)(*arguments, **options)))
+            return f"f{len(self._said) - 1}"
+
+        return say
+
+    def remove(self, fault: str) -> None:
+        self.plan.remove(*self._said[int(fault[1:])][1])
+
+    def faults(self) -> list[dict[str, Any]]:
+        in_force = set(self.plan.rules)
+        return [{"kind": word, "t_end": None if in_force & {*rules} else 1} for word, rules in self._said]
+
+    def fail_disk(self, member: int) -> None: ...
+
+    def mend_disk(self, member: int) -> None: ...
+
+    def fill_object_store(self, member: int) -> None: ...
+
+    def free_object_store(self, member: int) -> None: ...
+
+
+class Calm(Scene):
+    """Three members, of which the first leads."""
+
+    def __init__(self) -> None:
+        self.injector = Injector()
+        self.pids: list[int | None] = [10, 11, 12]
+        self.snapshots: list[int | None] = [5, 5, 5]
+        faults, nodes = cast(Faults, self.injector), cast(Nodes, None)
+        super().__init__("nobody", 3, Random(1), clients=CLIENTS, faults=faults, nodes=nodes)
+
+    def _statuses(self) -> tuple[MemberStatus, ...]:
+        roles = ("leader", "follower", "follower")
+        return tuple(
+            MemberStatus(
+                id=member,
+                state="running",
+                role=role,
+                pid=self.pids[member],
+                server_pid=1,
+                snapshot_index=self.snapshots[member],
+            )
+            for member, role in enumerate(roles)
+        )
+
+
+@pytest.mark.parametrize("kind", [*CUTS, *OTHERS])
+def test_every_rule_of_a_kind_is_for_some_message(kind: Kind[Scene]) -> None:
+    scene = Calm()
+    kind(scene)
+    rules = [rule for rule in scene.injector.plan.rules if not isinstance(rule, Unavailable)]
+    assert rules
+    assert [rule for rule in rules if not any(map(rule.matches, MESSAGES))] == []
+
+
+@pytest.mark.parametrize("kind", CUTS)
+def test_a_cut_waits_for_the_end_of_another_one(kind: Kind[Scene]) -> None:
+    """What the first one loses would count as its own."""
+    scene = Calm()
+    lasting = kinds.partition(scene)
+    with pytest.raises(NotNow, match="cut already"):
+        kind(scene)
+    assert lasting.end is not None
+    lasting.end()
+    kind(scene)
+
+
+@pytest.mark.parametrize(
+    ("afterwards", "took_effect"),
+    [(10, False), (None, False), (99, True)],
+    ids=["never wrote", "does not say", "ended"],
+)
+def test_a_failing_disk_bit_when_the_peer_is_another_process(afterwards: int | None, took_effect: bool) -> None:
+    scene = Calm()
+    begun = kinds.fail_disk(scene)
+    (member,) = begun.hits
+    scene.pids = [10 + member if afterwards == 10 else afterwards] * 3
+    assert begun.end is not None
+    begun.end()
+    assert begun.took_effect() is took_effect
+
+
+@pytest.mark.parametrize(
+    ("afterwards", "took_effect"), [(5, False), (None, False), (6, True)], ids=["took none", "does not say", "took one"]
+)
+def test_a_full_object_store_bit_when_a_snapshot_was_taken_meanwhile(afterwards: int | None, took_effect: bool) -> None:
+    scene = Calm()
+    begun = kinds.fill_object_store(scene)
+    scene.snapshots = [afterwards] * 3
+    assert begun.end is not None
+    begun.end()
+    assert begun.took_effect() is took_effect

@@ -1,0 +1,107 @@
+"""What a segment is judged by when all is healed: the members' states, and the history.
+
+Here:   `last_look`, `judged`, `wait_until`.
+Never:  faults, clients.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import ray
+
+from raft_actors import kv
+from raft_actors.analysis import check_run, load_run
+from raft_actors.analysis.checker.search import Judgement
+from raft_actors.network.names import NAMESPACE, recorder_name
+from raft_actors.recording.recorder import RunClock
+from tests.campaigns.chaos.driver import FAREWELL, keys_since
+from tests.support.cluster.world import eventually
+
+HEAL_S: Final = 180.0
+"""All members are voters in step by then, whatever was done to them."""
+READ_S: Final = 30.0
+PAGE_KEYS: Final = 100
+JUDGE_S: Final = 120.0
+
+Row = dict[str, str | int | float]
+Found = list[tuple[str, str]]
+"""Rules that were broken, and how."""
+
+
+def wait_until(look: Callable[[], bool]) -> float | None:
+    """Seconds until it is so; None: it was not."""
+    began_s = time.monotonic()
+    try:
+        eventually(look, HEAL_S)
+    except AssertionError:
+        return None
+    return time.monotonic() - began_s
+
+
+def last_look(store: kv.Client) -> Iterator[str]:
+    """Whether all members have the same state, and every key that clients ever wrote is there as they were told.
+
+    The first is asked of the members: their chains, and each key as each of them reads it itself. The second the judges
+    say: each key is read once more, linearizably, and that is the history's last word on it. So what was acknowledged
+    and is lost at all members alike makes the history illegal.
+    """
+    members: list[Any] = []
+
+    def is_equal() -> bool:
+        members[:] = kv.status(store.group).members
+        return len({(row.last_applied, row.chain) for row in members}) == 1
+
+    if wait_until(is_equal) is None:
+        yield f"states differ: {[(row.id, row.last_applied, row.chain) for row in members]}"
+    keys = keys_since(_began_s(store.group))
+    found = {key: store.get_versioned(key, timeout_s=READ_S) for key in keys}
+    if not any(found.values()):
+        yield "the store is empty"
+    servers = store.servers
+    if len(servers) != len(members):
+        yield f"only {len(servers)} of {len(members)} members could be asked"
+    for key, answer in found.items():
+        told = ray.get([server.get_versioned.remote(key, "stale") for server in servers], timeout=READ_S)
+        if any(each != answer for each in told):
+            yield f"{key!r} was read as {answer!r:.500}, and by the members themselves as {told!r:.2000}"
+    if strangers := {key for key, _ in store.scan_iter(limit=PAGE_KEYS, timeout_s=READ_S)} - found.keys():
+        yield f"keys that no client wrote: {sorted(strangers)}"
+
+
+def _began_s(group: str) -> float:
+    """UTC at the start of the run that is being recorded."""
+    recorder: Any = ray.get_actor(recorder_name(group), namespace=NAMESPACE)
+    clock: RunClock = ray.get(recorder.clock.remote(), timeout=READ_S)
+    return clock.utc_start_ns / 1e9
+
+
+def judged(runs: Path, clients: Sequence[str], seconds: float, failures: list[str]) -> tuple[Found, Row]:
+    """The verdict on the run that was recorded there, and how these clients fared, who were at it for so long.
+
+    `failures`: what else may explain a run that is void.
+    """
+    (path,) = runs.iterdir()
+    run = load_run(path)
+    verdict = check_run(run, time_budget_s=JUDGE_S)
+    found = []
+    if verdict.judgement is not Judgement.OK:
+        why = [*verdict.reasons, *failures, verdict.failing_rows().to_string()]
+        found.append((f"the history is {verdict.judgement.value}", "\n".join(why)))
+    theirs = run.ops[run.ops["client"].isin(clients)]
+    if cut_off := set(clients) - set(theirs.loc[theirs["key"] == FAREWELL, "client"]):
+        found.append(("last rows are missing", f"of {sorted(cut_off)}: what they were told in the end nobody judged"))
+    answered = theirs[theirs["status"] == "ok"]
+    return found, {
+        "answered": len(answered),
+        "per_s": round(len(answered) / seconds, 1),
+        "not_done": int((theirs["status"] == "not_done").sum()),
+        "unknown": int((theirs["status"] == "unknown").sum()),
+        "longest_gap_s": round(float(answered["t_return"].sort_values().diff().max()) / 1e9, 1),
+        "calls_judged": verdict.call_count,
+        "verdict": verdict.judgement.value,
+        "keys_judged_alone": len(verdict.judged_alone),
+    }

@@ -1,0 +1,57 @@
+"""`python -m tests.campaigns.netns`: partitions between real hosts of one machine, each segment judged; how long Ray
+takes.
+
+Here:   the command line.
+Never:  one segment (segment.py), what makes a run void (tests/campaigns/chaos/command.py).
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from typing import Final
+
+import pandas as pd
+
+from tests.campaigns.chaos.command import add_options, play
+from tests.campaigns.netns.head import LOSSES, lose_heads
+from tests.campaigns.netns.kinds import KINDS
+from tests.campaigns.netns.network import missing
+from tests.campaigns.netns.segment import AFTERWARDS_S, on_hosts, run_segment
+
+MINUTES: Final = 20.0
+RECONNECT_S: Final = 300.0
+"""What the outages and the waits between them take, about."""
+
+
+def main() -> int:
+    """0: nothing was found, or no such hosts can be had here, which is said; 1: something; 130: interrupted."""
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.campaigns.netns", description=(__doc__ or "").splitlines()[0]
+    )
+    parser.add_argument("what", choices=("chaos", "reconnect", "head"))
+    parser.add_argument("--loss", choices=LOSSES, action="append", help="for `head`: only this way of losing it")
+    add_options(parser, MINUTES)
+    parsed = parser.parse_args()
+    if why := missing():
+        print(f"skipped: {why}", file=sys.stderr)
+        return 0
+    if parsed.what == "head":
+        return lose_heads(parsed.loss or LOSSES)
+    if parsed.what == "reconnect":
+        _print_reconnects(pd.DataFrame(on_hosts("tests.campaigns.netns.reconnect", RECONNECT_S, parsed.seed)["rows"]))
+        return 0
+    return play(
+        "netns-chaos", parsed, run_segment, KINDS, afterwards_s=2 * AFTERWARDS_S, code=("tests/campaigns/netns",)
+    )
+
+
+def _print_reconnects(rows: pd.DataFrame) -> None:
+    table = rows.groupby("outage_s").agg(["median", "max"])
+    table.columns = [f"{column} {which}" for column, which in table.columns]
+    print("Seconds from the healing on: the first host's actor answers, the last one's, a write is acknowledged.")
+    print(table.to_string())
+
+
+if __name__ == "__main__":
+    sys.exit(main())

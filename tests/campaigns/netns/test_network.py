@@ -1,0 +1,79 @@
+"""Hosts that are network namespaces: a cut has a direction, takes effect, and ends with as many mendings as cuts."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from tests.campaigns.netns.network import Network, missing
+
+SENT = "import socket, sys; socket.socket(type=socket.SOCK_DGRAM).sendto(b'x', (sys.argv[1], 4711))"
+
+
+@pytest.fixture(scope="module")
+def network() -> Iterator[Network]:
+    """Two hosts."""
+    if why := missing():
+        pytest.skip(why)
+    with Network(2, prefix=f"test{os.getpid()}") as network:
+        yield network
+
+
+def reaches(network: Network, src: int, dst: int) -> bool:
+    """Whether a datagram does. It has half a second from when it was sent, however long a process takes to send it."""
+    listen = (
+        "import socket, sys; s = socket.socket(type=socket.SOCK_DGRAM); s.bind(('', 4711)); print('ready', flush=True);"
+        "sys.stdin.read(); s.settimeout(0.5); print(s.recv(9))"
+    )
+    listening = subprocess.Popen(
+        network.on(dst, sys.executable, "-c", listen),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
+    )
+    with listening:
+        assert listening.stdin is not None
+        assert listening.stdout is not None
+        assert listening.stdout.readline() == "ready\n"
+        subprocess.run(network.on(src, sys.executable, "-c", SENT, network.address(dst)), check=True)
+        listening.stdin.close()
+        return listening.wait() == 0
+
+
+@pytest.mark.slow
+def test_a_cut_has_a_direction_and_bites(network: Network) -> None:
+    assert reaches(network, 0, 1)
+    assert reaches(network, 1, 0)
+    assert network.cut(0, 1)
+    assert not network.cut(0, 1), "it was cut already"
+    assert network.lost_packets(0, 1) == 0
+    assert not reaches(network, 0, 1)
+    assert network.lost_packets(0, 1) > 0
+    network.mend(0, 1)
+    assert not reaches(network, 0, 1), "it was cut twice"
+    network.mend(0, 1)
+    assert reaches(network, 0, 1)
+    assert network.lost_packets(0, 1) == 0
+
+
+@pytest.mark.slow
+def test_what_runs_on_a_host_can_be_ended(network: Network) -> None:
+    with subprocess.Popen(network.on(0, "sleep", "60")) as sleeping:
+        while network.kill_all(0) == 0:  # it is on its way there
+            assert sleeping.poll() is None
+        assert sleeping.wait() == -signal.SIGKILL
+    assert network.kill_all(0) == 0
+
+
+@pytest.mark.slow
+def test_nothing_is_left_of_hosts(network: Network) -> None:
+    prefix = f"gone{os.getpid()}"
+    with Network(1, prefix=prefix):
+        assert prefix in subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True).stdout
+    assert prefix not in subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True).stdout

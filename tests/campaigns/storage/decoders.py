@@ -1,0 +1,482 @@
+"""Everything in the product that makes values of bytes, each with good bytes, its declared errors and its way back.
+
+Here:   `DECODERS`: those of the wire, of the log's content, of the store and of the recorder.
+Never:  what is on a disk (on_disk.py), how bytes are changed and what is judged (fuzz.py). No pickle is opened: that
+        runs its writer's code, by design, and is the caller's explicit choice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from raft_actors.core.entries import Genesis
+from raft_actors.core.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    Envelope,
+    InstallSnapshot,
+    InstallSnapshotReply,
+    Message,
+    PreVote,
+    PreVoteReply,
+    RequestVote,
+    RequestVoteReply,
+    TimeoutNow,
+    TimeoutNowReply,
+)
+from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Term
+from raft_actors.errors import ConfigError, VersionDiffers
+from raft_actors.kv import config
+from raft_actors.kv.errors import (
+    AnswerMalformed,
+    CommandMalformed,
+    KVError,
+    SnapshotMalformed,
+    StoreRefusal,
+    ValueNotNative,
+    ValueOpaque,
+    ValueTooLarge,
+    ValueUnreadable,
+)
+from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.protocol import leases as lease_commands
+from raft_actors.kv.protocol import queues as queue_commands
+from raft_actors.kv.protocol import watch as watch_messages
+from raft_actors.kv.protocol.commands import ConditionKind, Scanned
+from raft_actors.kv.protocol.encoded import Encoded, Rope, pack, pack_many, unpack, unpack_many
+from raft_actors.kv.protocol.values import decode as decode_value
+from raft_actors.kv.protocol.values import encode as encode_value
+from raft_actors.kv.server import change_log
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.protocol import entries as codec
+from raft_actors.protocol import peer_messages
+from tests.campaigns.storage.decoders_of_messages import APPLICATION
+from tests.campaigns.storage.on_disk import ON_DISK
+from tests.campaigns.storage.target import Decoder
+from tests.support.core.builders import without_heads
+from tests.support.storage.logs import CONFIGURATION, GENESIS, command, entry, meta
+
+_AT: Final = EntryId(Term(4), LogIndex(9))
+_SPEAKER: Final = Incarnation(directory_id=DirectoryId(bytes(range(16))), start_count=3)
+
+
+# -- between peers, and in the log ------------------------------------------------------------------------------------
+
+
+def _envelope(message: Message) -> bytes:
+    return peer_messages.encode_envelope(
+        Envelope(cluster_id=b"C" * 16, sender=MemberId(1), incarnation=_SPEAKER, to=MemberId(2), message=message)
+    )
+
+
+def _reply(conflict: EntryId | None) -> AppendEntriesReply:
+    return AppendEntriesReply(
+        term=Term(5),
+        success=conflict is None,
+        request_term=Term(5),
+        prev_index=LogIndex(8),
+        match_index=LogIndex(9),
+        conflict=conflict,
+        beat=3,
+    )
+
+
+def _append_entries(*entries: Any) -> AppendEntries:
+    return AppendEntries(
+        term=Term(5), prev_entry=_AT, entries=entries, leader_commit=LogIndex(7), beat=3, log_time_ms=90
+    )
+
+
+_MESSAGES: Final[tuple[Message, ...]] = (
+    PreVote(term=Term(5), last_entry=_AT, campaign=7),
+    PreVoteReply(term=Term(5), vote_granted=True, campaign=7),
+    RequestVote(term=Term(5), last_entry=_AT),
+    RequestVote(term=Term(5), last_entry=_AT),
+    TimeoutNow(term=Term(5), last_entry=_AT),
+    TimeoutNowReply(term=Term(6), campaigns=True),
+    RequestVoteReply(term=Term(5), vote_granted=False),
+    _append_entries(),
+    _append_entries(command(5, 10), entry(5, 11), entry(5, 12, CONFIGURATION)),
+    _reply(None),
+    _reply(_AT),
+    InstallSnapshot(term=Term(5), snapshot=meta(5, 9), beat=3, log_time_ms=90),
+    InstallSnapshotReply(term=Term(5), request_term=Term(5), match_index=LogIndex(9), beat=3),
+)
+
+
+def _peer_decoder(name: str, decode: Callable[[bytes], Any], encode: Callable[[Any], bytes], *good: bytes) -> Decoder:
+    return Decoder(
+        name=name,
+        decode=decode,
+        errors=(codec.CodecError,),
+        encode=lambda value: encode(without_heads(value)),
+        exact=True,
+        samples=good,
+    )
+
+
+def _read_entry(data: bytes) -> tuple[Any, bytes]:
+    """The entry in the middle of something longer, and what is behind it."""
+    found, end = codec.read_entry(b"before" + data + b"behind", 6, 6 + len(data))
+    return found, data[end - 6 :]
+
+
+_PEERS: Final = (
+    _peer_decoder("envelope", peer_messages.decode_envelope, peer_messages.encode_envelope, *map(_envelope, _MESSAGES)),
+    _peer_decoder(
+        "hello",
+        peer_messages.decode_hello,
+        peer_messages.encode_hello,
+        peer_messages.encode_hello(peer_messages.Hello(cluster_id=b"C" * 16, sender=MemberId(1), incarnation=_SPEAKER)),
+    ),
+    _peer_decoder(
+        "ended",
+        peer_messages.decode_ended,
+        peer_messages.encode_ended,
+        peer_messages.encode_ended(
+            peer_messages.PeerEnded(cluster_id=b"C" * 16, member_id=MemberId(1), incarnation=_SPEAKER)
+        ),
+    ),
+    _peer_decoder(
+        "join",
+        peer_messages.decode_join,
+        peer_messages.encode_join,
+        peer_messages.encode_join(peer_messages.Join(directory_id=_SPEAKER.directory_id, genesis=GENESIS)),
+    ),
+    _peer_decoder(
+        "genesis",
+        codec.decode_genesis,
+        codec.encode_genesis,
+        codec.encode_genesis(GENESIS),
+        codec.encode_genesis(
+            Genesis(cluster_id=b"C" * 16, group="ü", configuration=GENESIS.configuration, settings=b"")
+        ),
+    ),
+    _peer_decoder(
+        "configuration",
+        codec.decode_configuration,
+        codec.encode_configuration,
+        codec.encode_configuration(CONFIGURATION),
+    ),
+    _peer_decoder(
+        "entry",
+        codec.decode_entry,
+        codec.encode_entry,
+        *map(codec.encode_entry, (command(1, 2), entry(1, 1), entry(3, 4, CONFIGURATION))),
+    ),
+    _peer_decoder(
+        "entry among others",
+        _read_entry,
+        lambda found: codec.encode_entry(without_heads(found[0])) + found[1],
+        codec.encode_entry(command(1, 2)) + codec.encode_entry(entry(1, 3)),
+    ),
+)
+
+
+# -- the store --------------------------------------------------------------------------------------------------------
+
+_LIMITS: Final = config.Limits(key_bytes_max=64, value_bytes_max=4_000, batch_bytes_max=8_000)
+_VALUES: Final = (
+    None, True, 2**63 - 1, -1.5, "text", b"bytes", [1, "a", [b"", None]], {"a": {"b": (1, (2, "c"))}}, (), [(), {}],
+)  # fmt: skip
+_ENCODED: Final = tuple(encode_value(value, value_bytes_max=4_000) for value in _VALUES)
+
+_COMMANDS: Final = (
+    commands.encode_put("k", _ENCODED[4], limits=_LIMITS),
+    commands.encode_put("k", _ENCODED[6], if_version=3, limits=_LIMITS),
+    commands.encode_append("k", _ENCODED[6], limits=_LIMITS),
+    commands.encode_delete("k", if_version=0, limits=_LIMITS),
+    commands.encode_put_many({f"key {n}": value for n, value in enumerate(_ENCODED)}, limits=_LIMITS),
+    commands.encode_skip(7, from_a_state=True),
+    commands.encode_commit(
+        [
+            (ConditionKind.VERSION_IS, "k", 3),
+            (ConditionKind.VALUE_IS_NOT, "l", _ENCODED[4]),
+            (ConditionKind.RANGE_IS, "k", Scanned(None, b"k", 1, 2**40)),
+        ],
+        {"key 1": _ENCODED[0], "key 2": None},
+        {"key 3": _ENCODED[1]},
+        limits=_LIMITS,
+    ),
+)
+_QUERIES: Final = (
+    commands.encode_get("k", limits=_LIMITS),
+    commands.encode_get_many(["k", "l", "key 3"], limits=_LIMITS),
+    commands.encode_scan("k", start_after="k", limit=3, limits=_LIMITS),
+    commands.encode_scan(limits=_LIMITS),
+)
+
+
+def _machine() -> KVMachine:
+    machine = KVMachine(_LIMITS)
+    for index, each in enumerate(_COMMANDS, 1):
+        machine.apply(index, each)
+    return machine
+
+
+def _apply(data: bytes) -> bytes:
+    """A machine takes anything: a refusal is a result, in bytes; and afterwards it can still be stored."""
+    machine = _machine()
+    answer = machine.apply(9, data)
+    KVMachine(_LIMITS).restore(map(memoryview, machine.snapshot()))
+    return answer
+
+
+def _query(data: bytes) -> bytes:
+    return _machine().query(data)
+
+
+def _restore(data: bytes) -> KVMachine:
+    machine = KVMachine(_LIMITS)
+    machine.restore(iter([memoryview(data)[:10], memoryview(data)[10:]]))
+    return machine
+
+
+def _open_value(data: bytes) -> Any:
+    try:
+        encoded = Encoded(data)
+    except ValueError as refusal:  # what is stored begins with a known kind: machine.py sees to it
+        raise ValueUnreadable(str(refusal)) from refusal
+    return decode_value(encoded, allow_pickle=False)
+
+
+def _encode_native(value: Any) -> bytes | None:
+    try:
+        return encode_value(value, allow_pickle=False, value_bytes_max=1 << 20).data
+    except (ValueNotNative, ValueTooLarge):
+        return None
+
+
+def _known_kind(data: bytes) -> bytes:
+    return bytes([data[0] % 4]) + data[1:] if data else data
+
+
+_GRANT: Final = lease_commands.encode_grant(15_000, b"me", limits=_LIMITS)
+_ENTER: Final = lease_commands.encode_enter("line", 15_000, 2, b"me", resize=True, limits=_LIMITS)
+_ADD: Final = commands.encode_add("n", -3, limits=_LIMITS)
+_TAKE: Final = commands.encode_take("limiter", 2, 10**8, 5, 900)
+_ENQUEUE: Final = queue_commands.encode_enqueue("queue", _ENCODED[:3], 9, limits=_LIMITS)
+_CLAIM: Final = queue_commands.encode_claim("queue", 15_000, 5, 0, b"me", limits=_LIMITS)
+_PURGE: Final = queue_commands.encode_purge("queue", queue_commands.DROP_ALL)
+_MEET: Final = lease_commands.encode_enter("line", 15_000, 1, b"me", is_barrier=True, limits=_LIMITS)
+_COORDINATING: Final = (_GRANT, _ENTER, _MEET, _ADD, _TAKE, _ENQUEUE, _CLAIM, _PURGE)
+_CHANGED: Final = change_log.Changed(8, b"k", 7, watch_messages.Kind.PUT, Rope.of(b"\x01x", 8), 3)
+
+_REFUSED: Final = (StoreRefusal, AnswerMalformed)
+_RESULTS: Final = (
+    results.encode_number(7),
+    results.encode_committed(None, 9, [1]),
+    results.encode_committed(2, 9, []),
+    results.encode_standing(7, 1, 2, 0),
+    results.encode_added(8, 7, -3),
+    queue_commands.encode_claimed(7, queue_commands.Item(5, 1, b"\x01x")),
+    results.encode_fields([1, 1, 0, 5, False, 1, b"\x01x", 7, 900, b"me"]),
+    results.encode_fields(results.Contender(b"line", 1, 0, 7, 900, b"me")),
+    results.encode_fields([7, 8]),
+    *(
+        _machine().apply(9, wrong)
+        for wrong in (b"", _COMMANDS[1], commands.encode_append("k", _ENCODED[4], limits=_LIMITS))
+    ),
+    *map(_machine().query, _QUERIES),
+)
+
+
+def _request_decoder(name: str, decode: Callable[[bytes], Any], encode: Callable[..., bytes], *good: bytes) -> Decoder:
+    def encode_again(found: Any) -> bytes | None:
+        try:
+            return encode(*found)
+        except (UnicodeDecodeError, KVError):  # limits and UTF-8 are the machine's to check
+            return None
+
+    return Decoder(
+        name=f"request: {name}", decode=decode, errors=(CommandMalformed,), encode=encode_again, samples=good
+    )
+
+
+def _result_decoder(name: str, decode: Callable[[bytes], Any]) -> Decoder:
+    return Decoder(name=f"result: {name}", decode=decode, errors=_REFUSED, samples=_RESULTS)
+
+
+_STORE: Final = (
+    _request_decoder(
+        "put",
+        commands.decode_put,
+        lambda key, value, if_version, lease_id: commands.encode_put(
+            key.decode(), Encoded(value), if_version=if_version, lease_id=lease_id, limits=_LIMITS
+        ),
+        *_COMMANDS[:2],
+    ),
+    _request_decoder(
+        "append",
+        commands.decode_append,
+        lambda key, value, lease_id: commands.encode_append(
+            key.decode(), Encoded(value), lease_id=lease_id, limits=_LIMITS
+        ),
+        _COMMANDS[2],
+    ),
+    _request_decoder(
+        "delete",
+        commands.decode_delete,
+        lambda key, if_version: commands.encode_delete(key.decode(), if_version=if_version, limits=_LIMITS),
+        _COMMANDS[3],
+    ),
+    _request_decoder(
+        "put_many",
+        commands.decode_put_many,
+        lambda items, lease_id: commands.encode_put_many(
+            {key.decode(): Encoded(value) for key, value in items}, lease_id=lease_id, limits=_LIMITS
+        ),
+        _COMMANDS[4],
+    ),
+    Decoder(name="request: skip", decode=commands.decode_skip, errors=(CommandMalformed,), samples=_COMMANDS[5:6]),
+    Decoder(name="request: commit", decode=commands.decode_commit, errors=(CommandMalformed,), samples=_COMMANDS[6:]),
+    _request_decoder(
+        "grant",
+        lease_commands.decode_grant,
+        lambda ttl_ms, holder: lease_commands.encode_grant(ttl_ms, holder, limits=_LIMITS),
+        _GRANT,
+    ),
+    _request_decoder(
+        "enter",
+        lease_commands.decode_enter,
+        lambda line, ttl_ms, permits, resize, holder: lease_commands.encode_enter(
+            line.decode(), ttl_ms, permits, holder, resize=resize, limits=_LIMITS
+        ),
+        _ENTER,
+    ),
+    _request_decoder(
+        "fenced", lease_commands.decode_fenced, lease_commands.encode_fenced, lease_commands.encode_fenced(7, _GRANT)
+    ),
+    _request_decoder(
+        "renew",
+        lease_commands.decode_renew,
+        lambda *ids: lease_commands.encode_renew(ids),
+        lease_commands.encode_renew([1, 2**40]),
+    ),
+    Decoder(
+        name="request: for a lease",
+        decode=lease_commands.decode_for_lease,
+        errors=(CommandMalformed,),
+        encode=partial(lease_commands.encode_for_lease, commands.Opcode.END_LEASE),
+        samples=(lease_commands.encode_for_lease(commands.Opcode.END_LEASE, 7),),
+    ),
+    Decoder(
+        name="watcher's call",
+        decode=watch_messages.decode_call,
+        errors=(ValueError,),
+        encode=watch_messages.encode_call,
+        samples=(
+            watch_messages.encode_call(watch_messages.WatchCall(bytes(16), 7, True, (b"a", b"b"))),
+            watch_messages.encode_call(watch_messages.WatchCall(bytes(16), None, False, (b"",))),
+        ),
+    ),
+    Decoder(
+        name="watcher's answer",
+        decode=watch_messages.decode_answer,
+        errors=(ValueError,),
+        samples=(
+            watch_messages.encode_answer(watch_messages.News(9, [_CHANGED.as_sent()], True)),
+            bytes((watch_messages.Refusal.GONE,)),
+        ),
+    ),
+    _request_decoder(
+        "get_many",
+        commands.decode_get_many,
+        lambda *keys: commands.encode_get_many(map(bytes.decode, keys), limits=_LIMITS),
+        _QUERIES[1],
+    ),
+    _request_decoder(
+        "scan",
+        commands.decode_scan,
+        lambda prefix, after, limit: commands.encode_scan(
+            prefix.decode(), start_after=after and after.decode(), limit=limit, limits=_LIMITS
+        ),
+        *_QUERIES[2:],
+    ),
+    _request_decoder(
+        "add",
+        commands.decode_add,
+        lambda key, amount: commands.encode_add(key.decode(), amount, limits=_LIMITS),
+        _ADD,
+    ),
+    _request_decoder(
+        "take",
+        commands.decode_take,
+        lambda name, count, interval_ns, burst, wait_ms: commands.encode_take(
+            name.decode(), count, interval_ns, burst, wait_ms
+        ),
+        _TAKE,
+    ),
+    _request_decoder(
+        "enqueue",
+        queue_commands.decode_enqueue,
+        lambda name, count_max, values: queue_commands.encode_enqueue(
+            name.decode(), map(Encoded, values), count_max, limits=_LIMITS
+        ),
+        _ENQUEUE,
+    ),
+    _request_decoder(
+        "claim",
+        queue_commands.decode_claim,
+        lambda name, ttl_ms, tries, done, holder: queue_commands.encode_claim(
+            name.decode(), ttl_ms, tries, done, holder, limits=_LIMITS
+        ),
+        _CLAIM,
+    ),
+    _request_decoder(
+        "purge", queue_commands.decode_purge, lambda name, how: queue_commands.encode_purge(name.decode(), how), _PURGE
+    ),
+    _request_decoder(
+        "queue",
+        queue_commands.decode_queue_query,
+        lambda name, items_max: queue_commands.encode_queue_query(name.decode(), items_max),
+        queue_commands.encode_queue_query("queue", 9),
+    ),
+    Decoder(name="machine, applying", decode=_apply, samples=(*_COMMANDS, *_COORDINATING)),
+    Decoder(name="machine, asked", decode=_query, samples=_QUERIES),
+    Decoder(
+        name="snapshot",
+        decode=_restore,
+        errors=(SnapshotMalformed, VersionDiffers),
+        encode=lambda machine: b"".join(machine.snapshot()),
+        samples=(b"".join(_machine().snapshot()), b"".join(KVMachine(_LIMITS).snapshot())),
+    ),
+    Decoder(
+        name="value",
+        decode=_open_value,
+        errors=(ValueUnreadable, ValueOpaque),
+        encode=_encode_native,
+        samples=tuple(each.data for each in _ENCODED),
+        seal=_known_kind,
+    ),
+    Decoder(
+        name="limits",
+        decode=config.decode_settings,
+        errors=(ConfigError, VersionDiffers),
+        encode=config.encode_settings,
+        samples=(config.encode_settings(_LIMITS), config.encode_settings(config.Limits())),
+    ),
+    _result_decoder("version", results.decode_version),
+    _result_decoder("versions", lambda data: results.decode_versions(data, ["k", "l", "m"])),
+    _result_decoder("number", results.decode_number),
+    _result_decoder("removed", results.decode_removed),
+    _result_decoder("committed", lambda data: results.decode_committed(data, ["k", "l"], ["m"])),
+    _result_decoder("found", results.decode_found),
+    _result_decoder("found_many", lambda data: results.decode_found_many(data, ["k", "l", "key 3"])),
+    _result_decoder("page", results.decode_page),
+    _result_decoder("standing", results.decode_standing),
+    _result_decoder("added", results.decode_added),
+    _result_decoder("claimed", queue_commands.decode_claimed),
+    _result_decoder("queue", queue_commands.decode_queue),
+    _result_decoder("places", results.decode_places),
+    _result_decoder("ended", results.decode_ended),
+    Decoder(name="row of fields", decode=unpack, errors=(ValueError,), samples=(pack(1, b"x", "y", None),)),
+    Decoder(
+        name="long row of fields", decode=unpack_many, errors=(ValueError,), samples=(pack_many([1, b"x", "y", None]),)
+    ),
+)
+
+DECODERS: Final[tuple[Decoder, ...]] = (*_PEERS, *APPLICATION, *_STORE, *ON_DISK)
+"""In a fixed order: a case is the n-th try of a unit."""

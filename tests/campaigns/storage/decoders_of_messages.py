@@ -1,0 +1,168 @@
+"""What a peer, its application and clients say to each other, for the campaign on decoders.
+
+Here:   `APPLICATION`: every codec of messages, batches, settings, the socket, a state.
+Never:  what peers say to peers, the log, the store (decoders.py), what is on a disk (on_disk.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from raft_actors.application import settings
+from raft_actors.application.host import ApplicationHost
+from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.errors import ConfigError
+from raft_actors.kv import config
+from raft_actors.peer.state_hash import CHAIN_REPORT, ChainReport
+from raft_actors.protocol import batches, client_messages, codec
+from raft_actors.protocol.application_messages import Provenance, decode_apply, decode_slice, encode_apply, encode_slice
+from raft_actors.protocol.codec import Codec, Malformed
+from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
+from raft_actors.protocol.slices import Slice, checked, describe
+from tests.campaigns.storage.target import Decoder
+from tests.support.application.builders import EPOCH, Journal, apply, batch, entry
+from tests.support.application.messages import CHECKPOINT, CLUSTER, DIRECTORY, MESSAGES
+from tests.support.storage.logs import CONFIGURATION, command
+from tests.support.storage.logs import entry as log_entry
+
+_AT: Final = EntryId(Term(4), LogIndex(9))
+
+
+def _codecs() -> Iterable[Decoder]:
+    """One for each codec of messages; the samples are the messages of its own tests."""
+    by_codec: dict[int, tuple[Codec[Any], list[bytes]]] = {}
+    report = ChainReport(
+        cluster_id=CLUSTER,
+        directory_id=DIRECTORY,
+        computed_by=DIRECTORY,
+        agreed=False,
+        checkpoints=(CHECKPOINT, CHECKPOINT),
+    )
+    for each, message in (*MESSAGES, (CHAIN_REPORT, report)):
+        by_codec.setdefault(id(each), (each, []))[1].append(each.encode(message))
+    for each, good in by_codec.values():
+        name = f"message {type(each.decode(good[0])).__name__}"
+        yield Decoder(name=name, decode=each.decode, errors=(Malformed,), encode=each.encode, samples=tuple(good))
+
+
+def _read_pipe(data: bytes) -> tuple[tuple[IpcFrame, ...], bytes]:
+    """The stream in pieces of growing size; and what is left of it in the end."""
+    reader, found, at = FrameReader(), list[IpcFrame](), 0
+    for size in range(1, len(data) + 2):
+        found += reader.feed(data[at : at + size])
+        at += size
+        if at >= len(data):
+            break
+    return tuple(found), data[sum(len(_pipe_bytes(each)) for each in found) :]
+
+
+def _apply_call() -> bytes:
+    entries = [command(1, 2), log_entry(1, 3), log_entry(3, 4, CONFIGURATION)]
+    return b"".join(encode_apply(EPOCH, LogIndex(2), entries, {LogIndex(2): 7}))
+
+
+def _pipe_bytes(each: IpcFrame) -> bytes:
+    return encode_frame(each.kind, each.number, each.payload)
+
+
+def _read_slice(data: bytes) -> tuple[Slice, bytes]:
+    slice_, behind = decode_slice(data)
+    return slice_, b"".join(checked(slice_, behind))
+
+
+def _state() -> bytes:
+    """Of a host with sessions, results and commands."""
+    host = ApplicationHost(Journal(), settings.SessionLimits())
+    host.attach(EPOCH)
+    for index in range(1, 6):
+        apply(host, index, entry(batch(1, b"x", by="ab"[index % 2], opens=index)))
+    return b"".join(host.snapshot(Provenance(computed_by=DIRECTORY, agreed=CHECKPOINT)))
+
+
+def _restored(data: bytes) -> ApplicationHost:
+    host = ApplicationHost(Journal(), settings.SessionLimits())
+    host.restore([memoryview(data)])
+    return host
+
+
+def _written(host: ApplicationHost) -> bytes:
+    assert host.provenance is not None, "a snapshot says who computed it"
+    return b"".join(host.snapshot(host.provenance))
+
+
+_BATCHES: Final = (
+    batches.encode_batch(batch(3, b"x", b"", acked_below=2, opens=4)),
+    batches.encode_batch(batch(1, *(b"%d" % number for number in range(20)))),
+    batches.raw_batch([b"y"]),
+)
+
+APPLICATION: Final = (
+    *_codecs(),
+    Decoder(
+        name="batch",
+        decode=batches.decode_batch,
+        errors=(Malformed,),
+        encode=batches.encode_batch,
+        samples=_BATCHES,
+    ),
+    Decoder(name="batches of an entry", decode=batches.split_batches, samples=(batches.join_batches(_BATCHES),)),
+    Decoder(
+        name="a client's batch",
+        decode=client_messages.decode_submit,
+        errors=(Malformed,),
+        encode=lambda read: client_messages.encode_submit(
+            read[0].batch, timeout_ms=read[1], attempt=read[0].key[2], is_urgent=read[0].is_urgent
+        ),
+        exact=True,
+        samples=tuple(client_messages.encode_submit(each, timeout_ms=400, attempt=2) for each in _BATCHES),
+    ),
+    Decoder(
+        name="a client's queries",
+        decode=client_messages.decode_query,
+        errors=(Malformed,),
+        encode=client_messages.encode_query,
+        samples=(
+            client_messages.encode_query(
+                client_messages.Query(timeout_ms=400, linearizable=True, requests=[b"a", b"", b"b"])
+            ),
+        ),
+    ),
+    Decoder(
+        name="pieces",
+        decode=codec.split_pieces,
+        errors=(Malformed,),
+        encode=codec.join_pieces,
+        samples=(codec.join_pieces([b"a", b"", bytes(300)]),),
+    ),
+    Decoder(
+        name="settings of an application",
+        decode=settings.decode_settings,
+        errors=(Malformed, ConfigError),
+        encode=settings.encode_settings,
+        samples=(
+            settings.encode_settings(
+                settings.ApplicationSettings(
+                    sessions=settings.SessionLimits(), machine=config.encode_settings(config.Limits())
+                )
+            ),
+        ),
+    ),
+    Decoder(name="apply call", decode=decode_apply, errors=(Malformed,), samples=(_apply_call(),)),
+    Decoder(
+        name="frames on the socket",
+        decode=_read_pipe,
+        errors=(Malformed,),
+        encode=lambda read: b"".join(map(_pipe_bytes, read[0])) + read[1],
+        exact=True,
+        samples=(b"".join(encode_frame(kind, 7 * kind, bytes(3 * kind)) for kind in IpcKind),),
+    ),
+    Decoder(
+        name="slice on the socket",
+        decode=_read_slice,
+        errors=(Malformed,),
+        encode=lambda read: encode_slice(*read),
+        samples=(encode_slice(describe(_AT, 70_000, b"state", ends=True), b"state"),),
+    ),
+    Decoder(name="state of a host", decode=_restored, errors=(Malformed,), encode=_written, samples=(_state(),)),
+)

@@ -1,0 +1,38 @@
+"""Rows of the catalogue on real Ray actors: those that mean real time or real processes; all, in `make catalogue`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from tests.campaigns.catalogue.all_rows import ALL_ROWS
+from tests.campaigns.catalogue.ray_lab import RayLabs
+from tests.campaigns.catalogue.row import Row
+
+pytestmark = pytest.mark.cluster
+
+
+def kind(row: Row) -> tuple[bool, int, int, bool]:
+    """Rows that can share a group stand together, behind one that wants it new; those of `make test` come first."""
+    return not row.real_time, row.size, row.snapshot_log_bytes or 0, not row.from_the_start
+
+
+@pytest.fixture(scope="module")
+def labs(ray_cluster: None, module_data_dir: str) -> Iterator[RayLabs]:
+    """One group after the other."""
+    with closing(RayLabs(module_data_dir)) as labs:
+        yield labs
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        pytest.param(row, id=row.name, marks=[] if row.real_time else pytest.mark.catalogue)
+        for row in sorted(ALL_ROWS, key=kind)
+    ],
+)
+def test_row_timing_sensitive(row: Row, labs: RayLabs) -> None:
+    """What the row's function says."""
+    labs.play(row)

@@ -1,0 +1,190 @@
+"""Locks, elections, queues and their like on real processes: what happens to others if one dies or stands still.
+
+The accidents of users that these tests play are in docs/KNOWN-BUGS.md (schedules 24 to 33).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import psutil
+import pytest
+import ray
+
+from raft_actors import kv
+from tests.support.cluster.world import FAST, all_running, eventually, kill_process, nothing_left_of
+
+pytestmark = pytest.mark.cluster
+
+NAME = "coordination"
+TTL_S = 5.0
+SLOW_S = 30.0
+"""What one operation may take while processes die on a busy machine."""
+
+
+@pytest.fixture(scope="module")
+def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
+    """Three members that all tests of this module share; each test has names of its own."""
+    with (
+        nothing_left_of(NAME),
+        kv.start(NAME, members=3, data_dir=module_data_dir, config=kv.Config(raft=FAST)) as client,
+    ):
+        eventually(lambda: all_running(NAME))
+        yield client
+
+
+@ray.remote(num_cpus=0)
+class Holder:
+    """Has everything of one name that a process can have."""
+
+    def __init__(self, name: str) -> None:
+        self.store = kv.connect(NAME, timeout_s=SLOW_S)
+        self.held = self.store.lock(name, ttl_s=TTL_S).acquire()
+        self.term = self.store.election(f"{name}/election", ttl_s=TTL_S).lead().acquire(timeout_s=SLOW_S)
+        self.item = self.store.queue(name).claim(ttl_s=TTL_S)
+        self.store.put(f"{name}/alive", 1, lease=self.held)
+
+    def pid(self) -> int:
+        return os.getpid()
+
+    def fence(self) -> int:
+        return self.held.fence
+
+    def write(self, key: str) -> str:
+        """What becomes of a write with the fence: by a holder that looks at the clock, and by one that does not."""
+        token: Any = kv.LeaseToken(NAME, self.held.id)
+        told = []
+        for fence in (self.held, token):
+            try:
+                self.store.put(key, "late", fence=fence)
+            except kv.KVError as refusal:
+                told.append(type(refusal).__name__)
+        return " ".join(told)
+
+
+def next_ones(store: kv.Client, name: str) -> tuple[kv.Permit, kv.Permit, kv.Claim]:
+    """Who gets the lock, the election and the item that somebody else has now."""
+    with ThreadPoolExecutor(3) as threads:
+        held = threads.submit(store.lock(name, ttl_s=TTL_S).acquire, timeout_s=SLOW_S)
+        term = threads.submit(store.election(f"{name}/election", ttl_s=TTL_S).lead().acquire, timeout_s=SLOW_S)
+        item = threads.submit(store.queue(name).claim, ttl_s=TTL_S, timeout_s=SLOW_S)
+        claim = item.result()
+        assert claim is not None
+        return held.result(), term.result(), claim
+
+
+class TestAHolder:
+    def test_that_is_killed_lets_the_next_ones_in(self, store: kv.Client) -> None:
+        store.queue("killed").put("job")
+        holder = Holder.remote("killed")
+        fence, pid = ray.get([holder.fence.remote(), holder.pid.remote()], timeout=SLOW_S)
+        began_s = time.monotonic()
+        kill_process(pid)
+        held, term, item = next_ones(store, "killed")
+        assert time.monotonic() - began_s < TTL_S + SLOW_S / 2
+        assert held.fence > fence
+        assert (item.value, item.tries) == ("job", 2)
+        assert store.get("killed/alive") is None
+        for each in (held, term, item):
+            each.end()
+
+    def test_that_ends_in_order_lets_the_next_ones_in_at_once(self, store: kv.Client) -> None:
+        store.queue("orderly").put("job")
+        holder = Holder.remote("orderly")
+        ray.get(holder.pid.remote())
+        del holder
+        with store.lock("orderly", timeout_s=TTL_S / 2), store.election("orderly/election").lead():
+            assert store.get("orderly/alive") is None
+
+    def test_that_stands_still_cannot_write_when_it_wakes(self, store: kv.Client) -> None:
+        """A lock alone does not keep it from that: only the fence does."""
+        store.queue("stopped").put("job")
+        holder = Holder.remote("stopped")
+        pid = ray.get(holder.pid.remote(), timeout=SLOW_S)
+        process = psutil.Process(pid)
+        process.suspend()
+        try:
+            held, term, item = next_ones(store, "stopped")
+            store.put("result", "new", fence=held)
+        finally:
+            process.resume()
+        assert ray.get(holder.write.remote("result"), timeout=SLOW_S) == "LeaseEnded NotHeld"
+        assert store.get("result") == "new"
+        for each in (held, term, item):
+            each.end()
+        ray.kill(holder)
+
+    def test_keeps_what_it_has_while_leaders_die_and_servers_stand_still(self, store: kv.Client) -> None:
+        store.put("kept/begin", -1)
+        with store.lock("kept", ttl_s=TTL_S) as held, store.watch("kept/") as watch:
+            assert next(watch).value == -1
+            for number in range(2):
+                leader = eventually(lambda: [each for each in all_running(NAME) if each.role == "leader"])[0]
+                assert leader.server_pid is not None
+                os.kill(leader.server_pid, signal.SIGSTOP)
+                store.put(f"kept/{number}", number, fence=held, timeout_s=SLOW_S)
+                kill_process(leader.pid, leader.server_pid)
+                store.put(f"kept/{number}", number, fence=held, timeout_s=SLOW_S)
+            eventually(lambda: all_running(NAME))
+            assert held.alive
+            store.put("kept/end", None, fence=held, timeout_s=SLOW_S)
+            seen = [next(watch) for _ in range(5)]
+            assert [change.value for change in seen] == [0, 0, 1, 1, None]
+            assert [change.version for change in seen] == sorted({change.version for change in seen})
+
+
+class TestMany:
+    def test_1500_wait_for_one_semaphore_and_a_release_gets_through(self, store: kv.Client) -> None:
+        """An accident that stopped a product's indexing for five days: those who waited kept the releasing ones out."""
+
+        async def main() -> float:
+            semaphore = store.aio.semaphore("many", permits=2, timeout_s=100)
+            held = [await semaphore.acquire(), await semaphore.acquire()]
+            entered: asyncio.Queue[float] = asyncio.Queue()
+
+            async def work() -> None:
+                async with semaphore:
+                    entered.put_nowait(time.monotonic())
+                    await asyncio.sleep(100)
+
+            waiting = [asyncio.create_task(work()) for _ in range(1500)]
+            while len(await store.aio.contenders("many", limit=1000, timeout_s=SLOW_S)) < 1000:  # as many as it tells
+                await asyncio.sleep(0.1)
+            await asyncio.sleep(1)
+            began_s = time.monotonic()
+            await held[0].release()
+            took_s = await asyncio.wait_for(entered.get(), SLOW_S) - began_s
+            for task in waiting:
+                task.cancel()
+            await asyncio.gather(*waiting, return_exceptions=True)
+            await held[1].release()
+            return took_s
+
+        assert asyncio.run(main()) < 5
+        eventually(lambda: not store.contenders("many", limit=1, timeout_s=SLOW_S))
+
+    def test_tasks_meet_and_count_and_share_work(self, store: kv.Client) -> None:
+        @ray.remote(num_cpus=0)
+        def work(store: kv.Client) -> tuple[int, int, list[int]]:
+            rank, group = store.barrier("meeting", parties=3, timeout_s=SLOW_S).wait()
+            done, queue = [], store.queue("shared")
+            item = queue.claim(timeout_s=5)
+            while item is not None:
+                done.append(item.value)
+                store.counter("done").add()
+                item = queue.claim(ack=item, timeout_s=5)
+            return rank, group, done
+
+        store.queue("shared").put_nowait_batch(range(30))
+        found = ray.get([work.remote(store) for _ in range(3)], timeout=2 * SLOW_S)
+        assert sorted(rank for rank, _, _ in found) == [0, 1, 2]
+        assert len({group for _, group, _ in found}) == 1
+        assert sorted(number for _, _, numbers in found for number in numbers) == list(range(30))
+        assert store.get("done") == 30
+        assert store.queue("shared").empty()

@@ -1,0 +1,112 @@
+"""The demo, small, on real processes: it kills a leader, restarts everything, kills a worker, finds nothing lost."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import matplotlib
+import pytest
+import ray
+
+from raft_actors import analysis
+from raft_actors.analysis.wording import number
+from raft_actors.kv.cli.demo_kills import kill_process, own_kills_unreported
+from tests.integration.cluster.conftest import STARTS_ARE_NOT_STARVED
+from tests.support.cluster.world import REPOSITORY, eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory: pytest.TempPathFactory, a_real_disk: None) -> Path:
+    return tmp_path_factory.mktemp("demo")
+
+
+@pytest.fixture(scope="module")
+def output(directory: Path) -> str:
+    """All that one demo prints. It starts its own Ray, as `make demo` does, for a user who has no token yet."""
+    arguments = ["--keys=2500", "--seconds=4", "--clients=4"]
+    places = [f"--data-dir={directory / 'data'}", f"--record-dir={directory / 'runs'}"]
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_AUTH")}
+    environment |= STARTS_ARE_NOT_STARVED | {"HOME": str(directory), "PYTHONPATH": str(REPOSITORY)}
+    environment["MPLCONFIGDIR"] = matplotlib.get_cachedir()  # a new home would list all fonts again
+    command = [sys.executable, "-m", "raft_actors.kv", "demo", *arguments, *places]
+    done = subprocess.run(
+        command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=280, check=False
+    )
+    assert done.returncode == 0, done.stdout
+    return done.stdout
+
+
+def test_the_demo_prints_no_line_of_ray(output: str) -> None:
+    assert not re.findall(r".*(?:raylet|A worker died|token|\.cc:\d+|\.py:\d+).*", output)
+
+
+def test_the_job_of_a_killed_worker_is_done_by_another(output: str) -> None:
+    killed = re.search(r"SIGKILL for worker 0, process \d+, which holds job (\d+)", output)
+    assert killed, output
+    assert re.search(rf"no job lost: all 100 are done; worker [12] did job {killed[1]} of the killed worker", output)
+
+
+def test_a_death_that_the_demo_did_not_cause_is_reported(ray_cluster: None, capsys: pytest.CaptureFixture[str]) -> None:
+    @ray.remote(num_cpus=0)
+    class Worker:
+        def pid(self) -> int:
+            return os.getpid()
+
+    workers = [Worker.remote(), Worker.remote()]
+    killed, crashed = ray.get([worker.pid.remote() for worker in workers])
+    printed: list[str] = []
+
+    def is_reported(pid: int) -> bool:
+        printed.append(capsys.readouterr().out)
+        return f"Worker PID: {pid} " in "".join(printed)
+
+    with own_kills_unreported():
+        kill_process(killed, ray.util.get_node_ip_address())
+        with pytest.raises(ray.exceptions.RayActorError):
+            ray.get(workers[0].pid.remote())
+        os.kill(crashed, signal.SIGKILL)
+        eventually(lambda: is_reported(crashed))
+    assert not is_reported(killed)
+
+
+def test_a_process_on_another_node_is_killed_by_a_task(ray_cluster: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = ray.util.get_node_ip_address()
+    monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "another node")
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        kill_process(process.pid, node)
+        assert process.wait(timeout=30) == -signal.SIGKILL
+
+
+def test_a_killed_leader_and_a_restart_of_all_lose_nothing(output: str, directory: Path) -> None:
+    assert "nothing lost: 2,500 loaded keys" in output
+    assert "NaN" not in output
+
+    (path,) = (directory / "runs").iterdir()
+    assert "linearizable: one order of the operations explains all results" in output
+    assert f"the run as a page: {path / 'report.html'}" in output
+    assert (path / "report.html").stat().st_size > 50_000
+    run = analysis.load_run(path)
+    assert run.meta["complete"]
+    assert set(run.ops["op"]) == {"put_many", "get", "put", "append"}
+    assert list(run.faults["kind"]) == ["kill"]
+    (kill,) = run.faults.to_dict("records")
+    gaps = analysis.leader_gaps(run)
+    (change,) = gaps[gaps["t_leader"] > kill["t_start"]].to_dict("records")
+    assert change["leader_before"] == kill["target"]
+    events = run.events[(run.events["member"] == kill["target"]) & (run.events["kind"] == "state")]
+    came_back = events[events["t_event"] > kill["t_start"]]
+    assert not came_back.empty
+    assert change["leader_after"] != kill["target"] or came_back["t_event"].min() < change["t_leader"]
+    assert change["recovered"]
+    (cost,) = analysis.unavailability(run).to_dict("records")
+    assert f"kill peer {kill['target']} at {kill['t_start'] / 1e9:.1f} s" in output
+    assert f"elected {number(cost['elect_ms'])} ms later" in output
+    assert f"had no answer, was {number(change['gap_ms'])} ms" in output
+    assert "after the kill" not in output, "what a status poll sees is no measure of the fail-over"

@@ -1,0 +1,123 @@
+"""A store belongs to the cluster: what its starter's placement group and job have, its members need not (ADR 17)."""
+
+from __future__ import annotations
+
+import secrets
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import ray
+from ray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
+from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+from raft_actors import faults, kv
+from raft_actors.cluster.group import Group
+from tests.support.cluster.world import (
+    FAST,
+    REPOSITORY,
+    actors_of,
+    all_running,
+    eventually,
+    keeper_of,
+    kill_process,
+    nothing_left_of,
+    run_script,
+)
+
+pytestmark = pytest.mark.cluster
+
+CONFIG = kv.Config(raft=FAST)
+
+
+@pytest.fixture
+def caught(ray_cluster: None) -> Iterator[tuple[PlacementGroup, PlacementGroupSchedulingStrategy]]:
+    """A placement group, and the strategy that catches all that a task in it makes, as Tune, Train and Serve do."""
+    group = placement_group([{"CPU": 1}])
+    assert group.wait(30)
+    yield group, PlacementGroupSchedulingStrategy(group, placement_group_capture_child_tasks=True)
+    remove_placement_group(group)
+
+
+def test_a_store_that_is_started_in_a_placement_group_outlives_it(
+    group_name: str, data_dir: str, tmp_path: Path, caught: tuple[PlacementGroup, PlacementGroupSchedulingStrategy]
+) -> None:
+    """With what stands beside it: its recorder, its fault injector. All of them were made in the group's task."""
+    group, strategy = caught
+
+    def trial(name: str, data_dir: str, record_dir: str) -> int:
+        config = kv.Config(raft=FAST)
+        with kv.start(name, members=1, data_dir=data_dir, config=config, record_dir=record_dir, faults=True) as store:
+            faults.connect(name)
+            return store.put("k", 1, timeout_s=20.0)
+
+    task = ray.remote(trial).options(num_cpus=1, scheduling_strategy=strategy)
+    assert ray.get(task.remote(group_name, data_dir, str(tmp_path / "runs")), timeout=90) > 0
+    before = actors_of(group_name)
+    assert len(before) == 5
+    pid = kv.status(group_name).members[0].pid
+    remove_placement_group(group)
+    eventually(lambda: ray.util.placement_group_table(group)["state"] == "REMOVED")
+    with kv.connect(group_name, timeout_s=20.0) as store:
+        assert store.put("k", 2) > 1
+    assert actors_of(group_name) == before
+    assert kv.status(group_name).members[0].pid == pid
+
+
+DRIVER = """
+import sys, ray, raft_actors
+from raft_actors import kv
+from tests.support.cluster.world import FAST, Tally
+address, python, home, name = sys.argv[1:]
+environment = {"py_executable": python, "env_vars": {"RAFT_ACTORS_HOME": home}}
+ray.init(address=address, log_to_driver=False, logging_level="ERROR", runtime_env=environment)
+
+import beside
+try:
+    raft_actors.start(name + "-refused", beside.Machine, members=1, start_timeout_s=600.0)
+except raft_actors.StartTimeout as refusal:
+    print("REFUSED", refusal)
+
+class Large(Tally):
+    ballast = bytes(300_000)
+
+with raft_actors.start(name + "-large", Large, members=1, config=FAST) as group:
+    print("COUNTED", group.submit(b"a", timeout_s=20.0))
+with kv.start(name, members=1, config=kv.Config(raft=FAST)) as store:
+    print("VERSION", store.put("k", 1, timeout_s=20.0))
+"""
+
+
+def test_members_come_back_when_what_their_starters_job_had_is_gone(ray_cluster: None, tmp_path: Path) -> None:
+    """Its Python, as of `uv run`; its variables; its own memory, where a large class lay. What would be missing from
+    the beginning is said at once."""
+    python, home, name = tmp_path / "python.sh", tmp_path / "home", f"g{secrets.token_hex(4)}"
+    python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    (tmp_path / "beside.py").write_text("from tests.support.cluster.world import Tally\nclass Machine(Tally): pass\n")
+    (tmp_path / "driver.py").write_text(DRIVER)
+    with nothing_left_of(name), nothing_left_of(f"{name}-large"):
+        address = ray.get_runtime_context().gcs_address
+        environment = {"PYTHONPATH": str(REPOSITORY)}
+        said = run_script(
+            tmp_path / "driver.py", address, str(python), str(home), name, environment=environment, timeout_s=120
+        )
+        assert "No module named 'beside'); a group does not inherit the environment of the job" in said
+        assert "COUNTED b'1'" in said
+        assert "VERSION" in said
+        python.unlink()
+        (before,) = kv.status(name).members
+        (large,) = Group(f"{name}-large").status()
+        for each in (name, f"{name}-large"):
+            ray.kill(keeper_of(each), no_restart=False)
+        kill_process(before.pid, before.server_pid, large.pid, large.server_pid)
+        (after,) = eventually(lambda: all_running(name))
+        assert after.directory_id == before.directory_id
+        with kv.connect(name, timeout_s=20.0) as store:
+            assert store.get("k") == 1
+        with Group(f"{name}-large", timeout_s=20.0) as group:
+            assert group.submit(b"a") == b"2"
+        kv.shutdown(name)
+        with kv.start(name, members=1, data_dir=str(home), config=CONFIG) as store:  # as the variable said
+            assert store.get("k", timeout_s=20.0) == 1

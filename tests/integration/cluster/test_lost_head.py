@@ -1,0 +1,52 @@
+"""Ray's head freezes, comes back and dies: every call keeps its timeout, and a connected client goes on.
+
+The program is lost_head.py; here it is judged. `make netns-head` does the same on hosts, to the end.
+"""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.cluster.membership import Members
+from tests.support.cluster.without_head import NAME, complaints
+from tests.support.cluster.world import told
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+@pytest.fixture(scope="module")
+def saw(module_data_dir: str) -> dict[str, Any]:
+    return told("lost_head.py", module_data_dir)
+
+
+def test_every_call_that_needs_the_head_keeps_its_timeout_and_names_it(saw: dict[str, Any]) -> None:
+    assert complaints(saw["newcomer"]) == []
+    assert complaints(saw["killed"]) == []
+
+
+def test_no_public_call_is_left_out(saw: dict[str, Any]) -> None:
+    local = {"decode", "value_of", "version_of", "membership"}
+    public = {f"kv.{name}" for name in set(kv.__all__) - local if inspect.isfunction(getattr(kv, name))}
+    public |= {f"Members.{name}" for name in vars(Members) if not name.startswith("_")}
+    assert public <= saw["newcomer"].keys()
+
+
+def test_a_connected_client_goes_on(saw: dict[str, Any]) -> None:
+    endings = saw["connected"] | saw["connected, killed"]
+    assert {name: ending for name, ending in endings.items() if ending["kind"] != "returned"} == {}
+
+
+def test_a_command_that_was_running_names_the_head_and_ends(saw: dict[str, Any]) -> None:
+    stderr, code = saw["top"]
+    assert "Error: Ray's head has not answered" in stderr
+    assert code == 1
+
+
+def test_when_the_head_is_back_the_same_client_works_and_nothing_has_happened(saw: dict[str, Any]) -> None:
+    assert saw["the newcomer reads"] == "nothing"
+    assert saw["groups"] == [NAME]
+    assert saw["before"] == 1

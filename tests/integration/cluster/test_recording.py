@@ -1,0 +1,249 @@
+"""A store that records its run: what was done and who led is there afterwards, also when the recorder was killed."""
+
+from __future__ import annotations
+
+import pickle
+import subprocess
+import sys
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+import raft_actors
+import raft_actors.kv.admin
+from raft_actors import analysis, faults, kv
+from raft_actors.analysis.checker.search import Judgement
+from raft_actors.cluster import group, recorder
+from raft_actors.network.actors import answer_of, find_actor
+from raft_actors.network.names import NAMESPACE, faults_name, recorder_name
+from raft_actors.recording import recorder as recording
+from raft_actors.recording.recorder import RecorderSilent
+from tests.campaigns.outcome import ROOT
+from tests.support.cluster.world import FAST, Tally, actors_of, eventually
+
+pytestmark = pytest.mark.cluster
+
+
+def recorded(directory: Path) -> list[Path]:
+    return sorted(path.parent for path in directory.glob("*/meta.json"))
+
+
+def record_some(store: kv.Client) -> None:
+    for number in range(20):
+        store.put(f"k{number}", number)
+        store.append("list", [number])
+    assert store.get("k1") == 1
+    with pytest.raises(kv.VersionMismatch):
+        store.put("k1", 2, if_version=0)
+
+
+@ray.remote(num_cpus=0)
+def write_from_a_task(store: kv.Client) -> None:
+    """A client records where it went, too: else the run would hold a version that nobody wrote."""
+    store.put("task", 1)
+
+
+@ray.remote(num_cpus=0, max_calls=1)  # a process of its own for each
+def write_from_another_machine(name: str, another: str, wall_ahead_s: float) -> None:
+    """As a client there would: another boot, and a wall clock that is wrong."""
+    recording.BOOT_ID_FILE = Path(another)
+    recording.boot_id.cache_clear()
+    right_ns = recording._wall_ahead_ns()
+    recording._wall_ahead_ns = lambda: right_ns + round(wall_ahead_s * 1e9)  # type: ignore[assignment]
+    with kv.connect(name, timeout_s=30.0) as store:
+        store.put("elsewhere", 1)
+
+
+DRIVER = """
+import sys, ray
+from raft_actors import kv
+from raft_actors.cluster import recorder
+recorder.SEND_INTERVAL_S = 60.0
+ray.init(address=sys.argv[1], log_to_driver=False)
+store = kv.connect(sys.argv[2], timeout_s=30.0)
+for number in range(30):
+    store.put("other", number)
+"""
+"""Ends right after its last answer, long before its rows are due."""
+
+
+class TestARun:
+    """`record_dir` makes a run of the schema: ops from the client, events and gauges from the members."""
+
+    def test_clients_on_other_machines_are_put_into_its_time(
+        self, group_name: str, data_dir: str, tmp_path: Path
+    ) -> None:
+        (tmp_path / "boot_id").write_text("another machine")
+        config = kv.Config(raft=FAST)
+        with kv.start(group_name, members=1, data_dir=data_dir, config=config, record_dir=str(tmp_path)) as store:
+            store.put("before", 1)
+            for ahead_s in (-300.0, 45.0):
+                ray.get(write_from_another_machine.remote(group_name, str(tmp_path / "boot_id"), ahead_s))
+            store.put("after", 1)
+            kv.shutdown(group_name)
+        (directory,) = recorded(tmp_path)
+        run = analysis.load_run(directory)
+        assert run.ops["key"].tolist() == ["before", "elsewhere", "elsewhere", "after"]
+        assert 0 < run.meta["clock_bounds_ns"]["ops"] < 500_000_000
+        assert analysis.check_run(run).judgement is not Judgement.ILLEGAL
+
+    def test_it_holds_the_operations_and_the_leader(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
+        runs = tmp_path / "runs"
+        config = kv.Config(raft=FAST)
+        with kv.start(group_name, members=1, data_dir=data_dir, config=config, record_dir=str(runs)) as store:
+            record_some(store)
+            ray.get(write_from_a_task.remote(store))
+            kv.shutdown(group_name)
+        (directory,) = recorded(runs)
+        run = analysis.load_run(directory)
+        assert run.meta["closed"]
+        assert (run.meta["cluster_size"], run.meta["began"]) == (1, "created")
+        assert run.meta["config"]["heartbeat_interval_ms"] == FAST.heartbeat_interval_ms
+        assert Counter(run.ops["op"]) == {"append": 20, "get": 1, "put": 22}
+        assert Counter(run.ops["status"]) == {"ok": 42, "not_done": 1}
+        assert list(run.ops[run.ops["status"] != "ok"]["error"]) == ["VersionMismatch"]
+        assert (run.ops["latency_ms"] > 0).all()
+        assert (run.ops["t_return"] >= run.ops["t_invoke"]).all()
+        assert set(run.ops["leader"]) == {0}
+        assert run.ops["op_id"].is_unique
+        assert "leader" in set(run.events["kind"])
+        assert set(run.events["member"]) == {0}
+        assert len(run.samples) > 0
+        assert actors_of(group_name) == []
+
+    def test_a_driver_that_ends_leaves_no_row_behind(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
+        runs, config = tmp_path / "runs", kv.Config(raft=FAST)
+        with kv.start(group_name, members=1, data_dir=data_dir, config=config, record_dir=str(runs)) as store:
+            address = ray.get_runtime_context().gcs_address
+            subprocess.run([sys.executable, "-c", DRIVER, address, group_name], cwd=ROOT, timeout=100, check=True)
+            assert store.get("other") == 29
+            kv.shutdown(group_name)
+            kv.start(group_name, data_dir=data_dir, config=config, record_dir=str(runs)).close()
+            kv.shutdown(group_name)
+        directory, again = recorded(runs)
+        assert analysis.load_run(again).meta["began"] == "resumed"
+        verdict = analysis.check_run(analysis.load_run(directory))
+        assert (verdict.judgement.value, verdict.reasons, verdict.call_count) == ("ok", (), 31)
+
+    def test_of_any_state_machine_too(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
+        with raft_actors.start(
+            group_name, Tally, members=1, data_dir=data_dir, config=FAST, record_dir=str(tmp_path)
+        ) as tally:
+            tally.submit(b"1234")
+            assert pickle.loads(pickle.dumps(tally)).query(b"") == tally.query(b"")
+        kv.shutdown(group_name)
+        (directory,) = recorded(tmp_path)
+        ops = analysis.load_run(directory).ops
+        assert list(ops["op"]) == ["submit", "query", "query"]
+        assert ops["value_size"][0] == len(b"1234")
+        assert (ops["latency_ms"] > 0).all()
+
+    def test_who_connects_before_the_recorder_is_there_is_recorded(
+        self, group_name: str, data_dir: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Workers that try until the store is up: a write that is missing would make the run illegal."""
+        start_recorder, connecting = group.start_recorder, []
+
+        def start_it_late(*arguments: Any) -> None:
+            connecting.append(pool.submit(kv.connect, group_name, connect_timeout_s=30.0))
+            with pytest.raises(TimeoutError):
+                connecting[0].result(1.0)
+            start_recorder(*arguments)
+
+        monkeypatch.setattr(group, "start_recorder", start_it_late)
+        with ThreadPoolExecutor(1) as pool:
+            kv.start(group_name, members=1, data_dir=data_dir, config=kv.Config(raft=FAST), record_dir=str(tmp_path))
+            connecting[0].result(30.0).put("early", 1)
+        kv.shutdown(group_name)
+        (directory,) = recorded(tmp_path)
+        assert list(analysis.load_run(directory).ops["key"]) == ["early"]
+
+    def test_who_connects_while_nobody_can_be_asked_is_recorded_and_meets_faults(
+        self, group_name: str, data_dir: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """The keeper may be on a node that is just lost. Without these rows the run would lack what others saw."""
+        runs = str(tmp_path)
+        with kv.start(group_name, members=1, data_dir=data_dir, record_dir=runs, faults=True):
+            injector = faults.connect(group_name)
+            monkeypatch.setattr(raft_actors.kv.admin, "group_options", lambda *_: {})
+            with kv.connect(group_name, label="late") as late:
+                late.put("k", 1)
+                assert "late" in injector.followers()
+            kv.shutdown(group_name)
+        (directory,) = recorded(tmp_path)
+        assert "late" in set(analysis.load_run(directory).ops.client)
+
+    def test_a_run_with_leases_and_transactions_is_linearizable(
+        self, group_name: str, data_dir: str, tmp_path: Path
+    ) -> None:
+        def count(t: kv.Transaction) -> None:
+            t.put("count", t.get("count", 0) + t.get("step", 1))
+
+        with kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path)) as store:
+            with ThreadPoolExecutor(3) as threads:
+                with store.lease() as lease:
+                    store.put("step", 1, lease=lease)
+                    counted = [threads.submit(store.transact, count, timeout_s=60) for _ in range(30)]
+                    counted[10].result()
+                assert store.get("step") is None
+            assert store.get("count") == 30
+            kv.shutdown(group_name)
+        verdict = analysis.check_run(analysis.load_run(*recorded(tmp_path)))
+        assert verdict.judgement is Judgement.OK, verdict.reasons
+
+    def test_the_faults_of_two_injectors_have_ids_of_their_own(
+        self, group_name: str, data_dir: str, tmp_path: Path
+    ) -> None:
+        with kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path), faults=True):
+            first = faults.connect(group_name)
+            first.isolate(0)
+            first.heal()
+            (directory,) = recorded(tmp_path)
+            eventually(lambda: len(analysis.load_run(directory).faults) == 1)
+            ray.kill(ray.get_actor(faults_name(group_name), namespace=NAMESPACE), no_restart=True)
+            eventually(lambda: find_actor(faults_name(group_name)) is None)
+            faults.connect(group_name).isolate(0)
+            kv.shutdown(group_name)
+        assert list(analysis.load_run(directory).faults["fault_id"]) == ["f1", "f2.1"]
+
+    def test_where_nothing_can_be_written_that_is_told(
+        self, group_name: str, data_dir: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Though it could be written a moment before, when the start checked it."""
+        monkeypatch.setattr("raft_actors.cluster.lifecycle._require_room_for_a_run", lambda _: None)
+        with pytest.raises(RecorderSilent, match="check that the directory is writable"):
+            kv.start(group_name, members=1, data_dir=data_dir, config=kv.Config(raft=FAST), record_dir="/proc/nowhere")
+        kv.shutdown(group_name)
+
+    def test_a_run_whose_recorder_was_killed_still_loads(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
+        runs = tmp_path / "runs"
+        config = kv.Config(raft=FAST)
+        with kv.start(group_name, members=1, data_dir=data_dir, config=config, record_dir=str(runs)) as store:
+            record_some(store)
+            (directory,) = eventually(lambda: recorded(runs))
+            eventually(lambda: len(analysis.load_run(directory).ops) >= 40)
+            eventually(lambda: "leader" in set(analysis.load_run(directory).events["kind"]))
+            ray.kill(ray.get_actor(recorder_name(group_name), namespace=NAMESPACE), no_restart=True)
+            store.put("after", 1)  # nobody minds that it is gone
+            assert store.get("after") == 1
+            kv.shutdown(group_name)
+        run = analysis.load_run(directory)
+        assert not run.meta["closed"]
+        assert not run.meta["complete"]
+        assert len(run.ops) >= 40
+        assert "leader" in set(run.events["kind"])
+
+    def test_who_ends_it_together_with_another_has_no_failure_to_tell(
+        self, group_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Two shut the group down. The first one ends the recorder's process while the second waits for its answer."""
+        recorder.start_recorder(group_name, "created", 1, str(tmp_path), {})
+        actor = find_actor(recorder_name(group_name))
+        assert recorder.stop_recorder(group_name) is not None
+        eventually(lambda: answer_of(actor.directory.remote(), 5.0) is None)
+        monkeypatch.setattr(recorder, "find_actor", lambda _: actor)
+        assert recorder.stop_recorder(group_name) is None

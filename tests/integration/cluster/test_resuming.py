@@ -1,0 +1,100 @@
+"""Starting where data lies, or ought to: what a start finds, what it says meanwhile, and when it ends early."""
+
+from __future__ import annotations
+
+import pickle
+import shutil
+import stat
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import ray
+
+import raft_actors
+from raft_actors import kv
+from raft_actors.errors import NothingToResume, StartFailed
+from tests.support.cluster.shell import Shell
+from tests.support.cluster.world import FAST, actors_of, all_running, eventually
+
+pytestmark = pytest.mark.cluster
+
+CONFIG = kv.Config(raft=FAST)
+TOO_LONG_S = 60.0
+
+
+def test_a_volume_that_is_opened_to_a_group_between_two_starts(
+    group_name: str, data_dir: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """As by Kubernetes for an fsGroup. Then two members find what they must not use, and the start says so at once."""
+    with kv.start(group_name, members=3, data_dir=data_dir, config=CONFIG) as store:
+        store.put("k", "v")
+        assert store.began == "created"
+        assert "members 0, 1 and 2 share the machine" in caplog.text
+        assert pickle.loads(pickle.dumps(store)).began is None
+    with raft_actors.connect(group_name) as group, kv.start(group_name) as store:
+        assert (group.began, store.began) == (None, "running")
+    kv.shutdown(group_name)
+
+    root = Path(data_dir) / group_name
+    subprocess.run(["chmod", "-R", "g+rwX", str(root)], check=True)
+    told: list[str] = []
+    with kv.start(
+        group_name,
+        data_dir=data_dir,
+        config=CONFIG,
+        must_exist=True,
+        start_timeout_s=TOO_LONG_S,
+        on_progress=told.append,
+    ) as store:
+        assert (store.began, store.get("k")) == ("resumed", "v")
+    eventually(lambda: all_running(group_name))
+    files = [path for member in root.iterdir() for path in member.iterdir()]
+    assert {stat.S_IMODE(path.stat().st_mode) for path in files} == {0o600}
+    assert any("member 0" in sentence for sentence in told), told
+    kv.shutdown(group_name)
+
+    for member in "01":
+        (root / member / "LOCK").unlink()
+        (root / member / "LOCK").symlink_to("/dev/null")
+    began_s = time.monotonic()
+    with pytest.raises(StartFailed) as refusal:
+        kv.start(group_name, data_dir=data_dir, config=CONFIG, start_timeout_s=TOO_LONG_S)
+    assert time.monotonic() - began_s < TOO_LONG_S / 2
+    assert "a symbolic link stands in the place of a file" in str(refusal.value)
+    command = f"restart-member {' '.join(str(member) for member in range(2))}"
+    assert f"run `raft-kv --name {group_name} {command}`" in str(refusal.value)
+    assert f"with other options or code, run `raft-kv --name {group_name} shutdown` first" in str(refusal.value)
+    for member in "01":
+        (root / member / "LOCK").unlink()
+    assert [row["id"] for row in Shell(group_name).rows(*command.split())] == [0, 1]
+    with kv.start(group_name) as store:
+        assert store.get("k", timeout_s=20.0) == "v"
+
+
+def test_what_must_exist_and_does_not_leaves_nothing_behind(group_name: str, data_dir: str) -> None:
+    """And keeps nobody from beginning it: who does, at the same time, has a store."""
+    with pytest.raises(NothingToResume) as refusal:
+        kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG, must_exist=True)
+    assert refusal.value.looked_in == [f"{ray.util.get_node_ip_address()}:{data_dir}/{group_name}"]
+    assert refusal.value.looked_in[0] in str(refusal.value)
+    assert actors_of(group_name) == []
+    assert not Path(data_dir).exists()
+
+    def start(must_exist: bool) -> str | None:
+        try:
+            with kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG, must_exist=must_exist) as store:
+                return store.began
+        except NothingToResume:
+            return None
+
+    with ThreadPoolExecutor(4) as starters:
+        began = list(starters.map(start, [True, False, True, False]))
+    assert "created" in (began[1], began[3])
+    assert None not in (began[1], began[3])
+    kv.shutdown(group_name)
+    shutil.rmtree(data_dir)
+    with pytest.raises(NothingToResume):
+        kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG, must_exist=True)

@@ -1,0 +1,138 @@
+"""Ending a group: clean, whatever is dead, hangs or is begun by others meanwhile. Nothing of it is left."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+from raft_actors import faults, kv
+from raft_actors.cluster import shutdown
+from raft_actors.core.types import MemberId
+from raft_actors.errors import OptionsDiffer, PeerFailed, UnknownGroup
+from raft_actors.network.names import NAMESPACE, peer_name, server_name
+from tests.support.cluster.world import FAST, actors_of, eventually, keeper_of, kill_process
+
+pytestmark = pytest.mark.cluster
+
+CONFIG = kv.Config(raft=FAST)
+
+
+def peer_of(group: str) -> Any:
+    """The handle of its only member's."""
+    return ray.get_actor(peer_name(group, MemberId(0)), namespace=NAMESPACE)
+
+
+@pytest.fixture
+def when_members_have_ended(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[], object]], None]:
+    """Have something happen once, in the middle of the next shutdown."""
+
+    def do(deed: Callable[[], object]) -> None:
+        kill_peers = shutdown._kill_peers
+
+        def kill_them(*arguments: object) -> list[str]:
+            monkeypatch.undo()
+            failures = kill_peers(*arguments)
+            deed()
+            return failures
+
+        monkeypatch.setattr(shutdown, "_kill_peers", kill_them)
+
+    return do
+
+
+def test_a_start_in_the_middle_of_a_shutdown_begins_anew(
+    group_name: str, data_dir: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would take members that are ending for the group's, and wait for their data, which is being deleted."""
+    kill_peers, starts = shutdown._kill_peers, []
+
+    def start() -> int:
+        with kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG) as store:
+            return store.put("k", 2, if_version=0, timeout_s=20.0)
+
+    def kill_them_late(*arguments: Any) -> list[str]:
+        starts.append(pool.submit(start))
+        with pytest.raises(TimeoutError):
+            starts[0].result(2.0)
+        return kill_peers(*arguments)
+
+    with kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG) as store:
+        before = store.put("k", 1)
+    with ThreadPoolExecutor(1) as pool:
+        monkeypatch.setattr(shutdown, "_kill_peers", kill_them_late)
+        kv.shutdown(group_name, delete_data=True)
+        monkeypatch.undo()
+        assert starts[0].result(60.0) > before, "it is a new store, with numbers of its own"
+    kv.shutdown(group_name)
+
+
+def test_what_is_dead_already(group_name: str, data_dir: str) -> None:
+    kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG).close()
+    member = kv.status(group_name).members[0]
+    ray.kill(keeper_of(group_name), no_restart=True)
+    kill_process(member.pid, member.server_pid)
+    kv.shutdown(group_name)
+    assert actors_of(group_name) == []
+    with pytest.raises(UnknownGroup):
+        kv.shutdown(group_name)
+    assert (Path(data_dir) / group_name / "0" / "IDENTITY").exists()
+
+
+@pytest.mark.parametrize("somebody_knows", [True, False])
+def test_delete_data_without_a_keeper(somebody_knows: bool, group_name: str, data_dir: str) -> None:
+    """A member says where it lies; if there is none either, that has to be said."""
+    kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG).close()
+    ray.kill(keeper_of(group_name), no_restart=True)
+    if somebody_knows:
+        kv.shutdown(group_name, delete_data=True)
+    else:
+        ray.kill(peer_of(group_name), no_restart=True)
+        eventually(lambda: actors_of(group_name) == [server_name(group_name, MemberId(0))])
+        with pytest.raises(PeerFailed, match=r"no data was deleted.*by hand"):
+            kv.shutdown(group_name, delete_data=True)
+    assert actors_of(group_name) == []
+    assert (Path(data_dir) / group_name).exists() is not somebody_knows
+
+
+def test_a_keeper_that_ray_starts_anew_brings_nobody_back(
+    group_name: str, data_dir: str, when_members_have_ended: Callable[[Callable[[], object]], None]
+) -> None:
+    """It knows nothing of the shutdown, and creates the members that it misses."""
+
+    def start_it_anew() -> None:
+        ray.kill(keeper_of(group_name), no_restart=False)
+        eventually(lambda: peer_name(group_name, MemberId(0)) in actors_of(group_name))
+
+    kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG).close()
+    when_members_have_ended(start_it_anew)
+    kv.shutdown(group_name, delete_data=True)
+    assert actors_of(group_name) == []
+    assert not (Path(data_dir) / group_name).exists()
+
+
+def test_an_injector_that_somebody_asks_for_meanwhile_ends_too(
+    group_name: str, data_dir: str, when_members_have_ended: Callable[[Callable[[], object]], None]
+) -> None:
+    """Else the next group of this name would obey it."""
+    kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG, faults=True).close()
+    when_members_have_ended(lambda: faults.connect(group_name))
+    kv.shutdown(group_name)
+    assert actors_of(group_name) == []
+
+
+def test_members_that_a_cut_off_shutdown_left_keep_their_options(group_name: str, data_dir: str) -> None:
+    """A keeper with the next starter's defaults would delete data in another place than theirs."""
+    kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG).close()
+    ray.kill(keeper_of(group_name), no_restart=True)
+    eventually(lambda: f"raft:{group_name}:keeper" not in actors_of(group_name))
+    with pytest.raises(OptionsDiffer, match="data_dir"):
+        kv.start(group_name, data_dir="/elsewhere")
+    with kv.start(group_name) as store:
+        assert store.put("k", 1) > 0
+    kv.shutdown(group_name, delete_data=True)
+    assert not (Path(data_dir) / group_name).exists()

@@ -1,0 +1,441 @@
+"""Starting and attaching to a store: once for all starters, never half, and every refusal says what to do."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import ray
+
+import raft_actors
+from raft_actors import kv
+from raft_actors.application.settings import SessionLimits
+from raft_actors.cluster.group import MemberStatus
+from raft_actors.config import MIB
+from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.errors import (
+    ConfigError,
+    InvalidName,
+    OptionsDiffer,
+    StartTimeout,
+    UnknownGroup,
+)
+from raft_actors.kv.config import Limits
+from raft_actors.storage import records
+from raft_actors.storage.wal import FileStorage
+from tests.support.cluster.world import (
+    FAST,
+    REPOSITORY,
+    Tally,
+    actors_of,
+    all_running,
+    eventually,
+    nothing_left_of,
+    run_script,
+)
+from tests.support.storage.logs import append, command, vote
+
+pytestmark = pytest.mark.cluster
+
+CONFIG = kv.Config(raft=FAST)
+
+
+def content_of(directory: Path) -> dict[str, bytes]:
+    """Every file below, but LOCK, which says who looked last."""
+    return {
+        str(path.relative_to(directory)): path.read_bytes()
+        for path in sorted(directory.rglob("*"))
+        if path.is_file() and path.name != "LOCK"
+    }
+
+
+@pytest.fixture(scope="module")
+def running(ray_cluster: None, module_data_dir: str) -> Iterator[str]:
+    """A store of one member that is started once and refused to many."""
+    with nothing_left_of("running"):
+        with kv.start("running", members=1, data_dir=module_data_dir, config=CONFIG) as store:
+            store.put("here", "first")
+        yield "running"
+
+
+class TestStartingWhatRuns:
+    """A second start attaches; an option that differs is named; nothing changes."""
+
+    @pytest.fixture(autouse=True)
+    def unchanged(self, running: str) -> Iterator[None]:
+        before = kv.status(running).members[0]
+        yield
+        after = kv.status(running).members[0]
+        assert (after.pid, after.server_pid, after.term) == (before.pid, before.server_pid, before.term)
+
+    def test_it_attaches(self, running: str, module_data_dir: str) -> None:
+        with kv.start(running) as store:
+            assert store.get("here") == "first"
+        with kv.start(running, members=1, data_dir=module_data_dir, config=CONFIG) as store:
+            assert store.get("here") == "first"
+
+    def test_each_option_that_differs_is_listed(self, running: str) -> None:
+        with pytest.raises(OptionsDiffer) as refusal:
+            kv.start(
+                running,
+                members=5,
+                data_dir="/elsewhere",
+                config=kv.Config(raft=raft_actors.RaftConfig(heartbeat_interval_ms=40, rpc_deadline_ms=999)),
+            )
+        named = {line.split(":")[0] for line in refusal.value.differences}
+        assert {"members", "data_dir", "config.heartbeat_interval_ms", "config.rpc_deadline_ms"} <= named
+        assert "members: given 5, running 1" in str(refusal.value)
+        assert "shut it down first" in str(refusal.value)
+
+    def test_other_limits_are_listed(self, running: str) -> None:
+        with pytest.raises(OptionsDiffer, match="settings"):
+            kv.start(running, config=kv.Config(raft=FAST, limits=Limits(key_bytes_max=100)))
+
+    def test_another_version_is_refused(self, running: str, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("raft_actors.cluster.lifecycle.__version__", "99.0")
+        with pytest.raises(raft_actors.VersionDiffers, match=r"this process has 99\.0"):
+            kv.start(running)
+
+    def test_faults_are_not_let_into_a_running_group(self, running: str) -> None:
+        with pytest.raises(OptionsDiffer, match="faults: given True, running False"):
+            kv.start(running, faults=True)
+
+    def test_the_client_finds_a_store_by_name_from_a_task(self, running: str) -> None:
+        def read() -> object:
+            with kv.connect("running") as store:
+                return store.get("here", timeout_s=20.0)
+
+        assert ray.get(ray.remote(read).options(num_cpus=0).remote(), timeout=30) == "first"
+
+
+class TestArgumentsThatMakeNoSense:
+    """Refused before anything is sent or started."""
+
+    @pytest.mark.parametrize("name", ["", ".hidden", "a b", "a/b", "../x", "x" * 65, "grün", "a\n", 3, None])
+    def test_odd_names(self, ray_cluster: None, name: object) -> None:
+        for call in (kv.start, kv.connect, kv.status, kv.shutdown):
+            with pytest.raises(InvalidName, match="cannot name a group: use 1 to 64 of"):
+                call(name)
+
+    @pytest.mark.parametrize("members", [0, -1, 16, 2.0, "3", True])
+    def test_odd_numbers_of_members(self, ray_cluster: None, members: object) -> None:
+        with pytest.raises(ConfigError, match="must be a whole number from 1 to 15"):
+            kv.start("odd", members=members)  # type: ignore[arg-type]
+        assert actors_of("odd") == []
+
+    def test_entries_too_small_for_a_clients_batch(self, ray_cluster: None) -> None:
+        with pytest.raises(ConfigError, match="proposal_bytes_max=1000 must be at least"):
+            raft_actors.start("odd", Tally, config=raft_actors.RaftConfig(proposal_bytes_max=1_000))
+        assert actors_of("odd") == []
+
+    def test_a_placement_of_another_length(self, ray_cluster: None) -> None:
+        with pytest.raises(ConfigError, match="1 label selectors, but the group has 3 members"):
+            kv.start("odd", placement=[{"rack": "1"}])
+
+    def test_an_unknown_store(self, ray_cluster: None) -> None:
+        for call in (kv.connect, kv.status, kv.shutdown):
+            with pytest.raises(UnknownGroup, match="no group 'nobody' runs"):
+                call("nobody")
+
+    def test_no_ray_in_this_process(self, tmp_path: Path) -> None:
+        (tmp_path / "no_ray.py").write_text(
+            "import raft_actors\n"
+            "from raft_actors import kv\n"
+            "for call in (kv.start, kv.connect, kv.status, kv.shutdown, raft_actors.connect):\n"
+            "    try:\n"
+            "        call('x')\n"
+            "    except raft_actors.RayNotInitialised as refusal:\n"
+            "        print(refusal)\n"
+        )
+        said = run_script(tmp_path / "no_ray.py", environment={"PYTHONPATH": str(REPOSITORY)})
+        assert said.count("call ray.init()") == 5, said
+
+
+BESIDE_HIS_OWN = """
+import os, sys, ray, raft_actors, kv as own
+from raft_actors import analysis, kv
+from tests.support.cluster.world import FAST, Tally
+
+class Machine(Tally):
+    def apply(self, index, command):
+        import kv as own
+        return own.OWN + b" in a member"
+
+os.chdir(os.path.dirname(__file__))  # Ray's workers look for modules here first
+ray.init(address=sys.argv[1], log_to_driver=False, logging_level="ERROR")
+with raft_actors.start(sys.argv[2], Machine, members=1, data_dir=sys.argv[3], config=FAST) as group:
+    print(group.submit(b"", timeout_s=20.0), analysis.RunVerdict.__module__, own.OWN)
+"""
+LENT = """
+import sys, ray, raft_actors, kv as own
+from raft_actors import kv
+
+def task():
+    import kv as own
+    with kv.connect("running", timeout_s=20.0) as store:
+        return own.OWN, store.get("here"), kv.__file__
+
+environment = {
+    "working_dir": sys.argv[2],
+    "py_modules": [raft_actors],
+    "env_vars": {"RAFT_ACTORS_TEST_FORKSERVERS": ""},  # else the task has loaded other files of ours before it begins
+}
+ray.init(address=sys.argv[1], log_to_driver=False, logging_level="ERROR", runtime_env=environment)
+print(*ray.get(ray.remote(task).options(num_cpus=0).remote(), timeout=60))
+"""
+
+
+class TestBesideAUsersOwnModules:
+    """A file `kv.py` and a folder `analysis/` beside a script: its code finds them, and ours never does."""
+
+    @pytest.fixture
+    def script(self, tmp_path: Path) -> Path:
+        (tmp_path / "kv.py").write_text("OWN = b'his'\n")
+        (tmp_path / "analysis").mkdir()
+        (tmp_path / "analysis" / "__init__.py").write_text("raise SystemExit('this is not for raft-actors')\n")
+        return tmp_path / "script.py"
+
+    def run(self, script: Path, *arguments: str) -> str:
+        address = ray.get_runtime_context().gcs_address
+        return run_script(script, address, *arguments, environment={"PYTHONPATH": str(REPOSITORY)})
+
+    def test_on_the_driver_and_in_members(self, running: str, group_name: str, data_dir: str, script: Path) -> None:
+        script.write_text(BESIDE_HIS_OWN)
+        assert (
+            self.run(script, group_name, data_dir) == "b'his in a member' raft_actors.analysis.checker.verdict b'his'\n"
+        )
+
+    def test_in_a_job_that_brings_both(self, running: str, script: Path) -> None:
+        """Ray packs the folders that the links in our package lead to."""
+        script.write_text(LENT)
+        own, found, ours = self.run(script, str(script.parent)).split()
+        assert (own, found) == ("b'his'", "first")
+        assert "py_modules_files" in ours
+
+
+class TestManyStarters:
+    """Creating the keeper by name is the mutex: whoever starts, it becomes one group, and never half of one."""
+
+    def test_twenty_concurrent_starts_make_one_cluster(self, group_name: str, data_dir: str) -> None:
+        def start(number: int) -> kv.Client:
+            store = kv.start(group_name, members=3, data_dir=data_dir, config=CONFIG)
+            store.put(f"starter {number}", number, timeout_s=20.0)
+            return store
+
+        with ThreadPoolExecutor(20) as starters:
+            stores = list(starters.map(start, range(20)))
+        assert sorted(stores[0].scan("starter").values()) == list(range(20))
+        assert len(actors_of(group_name)) == 7
+        described = ray.get([peer.describe.remote() for peer in raft_actors.connect(group_name).peers], timeout=10)
+        assert len({each["genesis"] for each in described}) == 1
+        assert [each["start_count"] for each in described] == [1, 1, 1]
+        for store in stores:
+            store.close()
+
+    @pytest.mark.parametrize("keeper_lives", [True, False])
+    def test_a_starter_killed_right_after_creating_the_keeper(
+        self, group_name: str, data_dir: str, tmp_path: Path, keeper_lives: bool
+    ) -> None:
+        """A keeper that has answered finishes alone. One that Ray had not created yet goes with its starter, and the
+        next start makes another."""
+        (tmp_path / "starter.py").write_text(
+            "import os, signal, sys, ray\n"
+            "from raft_actors import kv\n"
+            "from raft_actors.cluster import lifecycle\n"
+            "from tests.support.cluster.world import FAST\n"
+            "ray.init(address=sys.argv[1], log_to_driver=False, logging_level='ERROR')\n"
+            "def killed(answer, *_, **__):\n"
+            "    if sys.argv[4] == 'True': ray.get(answer)\n"
+            "    os.kill(os.getpid(), signal.SIGKILL)\n"
+            "lifecycle._within = killed\n"
+            "kv.start(sys.argv[2], members=1, data_dir=sys.argv[3], config=kv.Config(raft=FAST))\n"
+        )
+        address = ray.get_runtime_context().gcs_address
+        died = subprocess.run(
+            [sys.executable, str(tmp_path / "starter.py"), address, group_name, data_dir, str(keeper_lives)],
+            env={**os.environ, "PYTHONPATH": str(REPOSITORY)},
+            stderr=subprocess.DEVNULL,
+            timeout=60,
+            check=False,
+        )
+        assert died.returncode == -9
+        if keeper_lives:
+            eventually(lambda: all_running(group_name))
+        with kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG) as store:
+            store.put("k", 1, if_version=0)
+
+
+class TestEndingAndResuming:
+    """The data stays unless asked; a start finds it."""
+
+    def test_a_store_of_the_same_name_is_written_to_by_who_wrote_to_the_one_before(
+        self, group_name: str, data_dir: str
+    ) -> None:
+        """In the same process, and nobody closed a client: session and servers' handles were the old store's."""
+        stores: list[kv.Client] = []
+        versions: list[int] = []
+        for value in ("first", "second"):
+            stores.append(kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG))
+            versions.append(stores[0].put("k", value, if_version=0))
+            versions += [store.put("k", value) for store in stores[1:]]
+            kv.shutdown(group_name, delete_data=True)
+        assert versions == sorted(set(versions)), "a number of the store before was given again"
+
+    def test_the_data_is_resumed_until_it_is_deleted(
+        self, group_name: str, data_dir: str, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        caplog.set_level(logging.INFO, "raft_actors.cluster")
+        for expected in ("created", "resumed"):
+            with kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG) as store:
+                assert store.append("k", [expected]) > 0
+                found = store.get("k")
+            assert f"group={group_name} {expected}: 1 members, log at index" in caplog.text
+            kv.shutdown(group_name, delete_data=expected == "resumed")
+            assert actors_of(group_name) == []
+        assert found == ["created", "resumed"]
+        assert not (Path(data_dir) / group_name).exists()
+
+    def test_a_store_that_has_forgotten_a_session_is_attached_to_and_written_to(
+        self, group_name: str, data_dir: str
+    ) -> None:
+        """As each has after an hour. What opens a session has to come later than the ones that were dropped."""
+        config = kv.Config(raft=FAST, sessions=SessionLimits(sessions_max=1))
+        with kv.start(group_name, members=1, data_dir=data_dir, config=config) as store:
+            store.put("a", 1)
+            with kv.start(group_name, start_timeout_s=20) as again:
+                again.put("a", 2)
+                assert ray.get(again.servers[0].put.remote("a", 3)) > 0
+            kv.shutdown(group_name)
+
+    def test_a_store_has_the_limits_that_it_was_created_with(self, group_name: str, data_dir: str) -> None:
+        """Whoever resumes it need not name them, clients know them, and other ones are refused."""
+        large = Limits(value_bytes_max=2 * MIB)
+        created = kv.Config(raft=FAST, limits=large)
+        kv.start(group_name, members=1, data_dir=data_dir, config=created).close()
+        kv.shutdown(group_name)
+        with kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG) as store:
+            assert store.put("k", bytes(3 * MIB // 2)) > 0
+            assert ray.get(store.servers[0].put.remote("k", bytes(3 * MIB // 2))) > 0
+        kv.start(group_name, config=created).close()
+        with pytest.raises(OptionsDiffer, match="which the group was created with"):
+            kv.start(group_name, config=kv.Config(raft=FAST, limits=Limits(value_bytes_max=3 * MIB)))
+        kv.shutdown(group_name)
+
+
+class TestPlacesThatCannotBe:
+    """Resources that Ray cannot grant in time, code that is not there."""
+
+    def test_a_state_machine_that_only_this_process_can_import(
+        self, group_name: str, data_dir: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """That is said at once, not when the start's time is over."""
+        (tmp_path / "only_here.py").write_text(
+            "from tests.support.cluster.world import Tally\nclass Machine(Tally): pass\n"
+        )
+        monkeypatch.syspath_prepend(tmp_path)
+        machine = importlib.import_module("only_here").Machine
+        with pytest.raises(StartTimeout, match=r"No module named 'only_here'.*on every node"):
+            raft_actors.start(group_name, machine, members=1, data_dir=data_dir, start_timeout_s=600.0)
+        assert actors_of(group_name) == []
+
+    def test_labels_that_no_node_has(self, group_name: str, data_dir: str) -> None:
+        def named() -> bool:
+            with pytest.raises(StartTimeout) as refusal:
+                kv.start(group_name, members=1, data_dir=data_dir, placement=[{"rack": "nowhere"}], start_timeout_s=1)
+            return "nowhere" in str(refusal.value) and 0 in refusal.value.waiting_for
+
+        eventually(named)
+        assert not Path(data_dir).exists()
+
+
+class TestDirectoriesThatCannotBeUsed:
+    """Each ends in a member that is not running, whose error says what to do; and nothing in it changed."""
+
+    def test_damaged_foreign_newer_older_and_no_directory(
+        self, group_name: str, data_dir: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        root = Path(data_dir) / group_name
+        write_log(root / "0", group_name, 0, group="another")
+        monkeypatch.setattr(records, "FORMAT_VERSION", records.FORMAT_VERSION + 1)
+        write_log(root / "1", group_name, 1)
+        monkeypatch.setattr(records, "FORMAT_VERSION", records.FORMAT_VERSION - 2)
+        write_log(root / "4", group_name, 4)
+        monkeypatch.undo()
+        root.joinpath("2").write_text("a file")
+        write_log(root / "3", group_name, 3)
+        (segment,) = root.joinpath("3").glob("*.seg")
+        damaged = bytearray(segment.read_bytes())
+        damaged[len(damaged) // 2] ^= 1
+        segment.write_bytes(damaged)
+        before = content_of(root)
+
+        with pytest.raises(StartTimeout):
+            kv.start(group_name, members=5, data_dir=data_dir, config=CONFIG, start_timeout_s=1)
+        members = eventually(lambda: all_failed(group_name, 5))
+        said = {member.id: str(member.error) for member in members}
+        assert "belongs to member 0 of group 'another'" in said[0]
+        assert "give each member its own data_dir" in said[0]
+        assert f"has format {records.FORMAT_VERSION + 1}" in said[1]
+        assert "upgrade raft-actors" in said[1]
+        assert "is not a directory; move it away" in said[2]
+        assert f"{segment} is damaged at byte" in said[3]
+        assert "bring this one back by replacing it" in said[3]
+        assert "take the data out with `raft-kv dump` of the version that wrote it" in said[4]
+
+        def named() -> bool:
+            with pytest.raises(StartTimeout) as refusal:
+                kv.start(group_name, start_timeout_s=1)
+            return all(error in str(refusal.value) for error in said.values())
+
+        eventually(named)
+        kv_shutdown_with_failures(group_name)
+        after = content_of(root)
+        assert after.pop("3/STOPPED")
+        assert after == before
+
+    def test_locked_by_another_process(self, group_name: str, data_dir: str) -> None:
+        path = Path(data_dir) / group_name / "0"
+        holder = FileStorage.open(str(path), group=group_name, member_id=MemberId(0), segment_bytes_max=1 << 20)
+        before = content_of(path)
+        with pytest.raises(StartTimeout):
+            kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG, start_timeout_s=1)
+
+        def waits() -> bool:
+            return any(
+                member.state == "starting" and f"in use by process {os.getpid()}" in str(member.error)
+                for member in kv.status(group_name).members  # none yet, while the keeper only begins
+            )
+
+        eventually(waits)
+        assert content_of(path) == before
+        holder.close()
+        with kv.start(group_name) as store:  # it was waiting for just that
+            store.put("k", 1, if_version=0)
+
+
+def all_failed(group: str, count: int) -> list[MemberStatus]:
+    members = [member for member in kv.status(group).members if member.state == "failed"]
+    return members if len(members) == count else []
+
+
+def kv_shutdown_with_failures(group: str) -> None:
+    with pytest.raises(raft_actors.PeerFailed) as failed:
+        kv.shutdown(group)
+    assert len(failed.value.failures) >= 4
+
+
+def write_log(path: Path, group_name: str, member: int, *, group: str | None = None) -> None:
+    """A log that a member, or somebody else's, left in its place."""
+    storage = FileStorage.open(
+        str(path), group=group or group_name, member_id=MemberId(member), segment_bytes_max=1 << 20
+    )
+    storage.write([vote(1), append(command(1, LogIndex(1)))])
+    storage.write([append(command(1, LogIndex(2)))])
+    storage.close()

@@ -1,0 +1,170 @@
+"""MIT's rows on a replicated state machine (2.6): submit from clients, beside crashes and partitions.
+
+Each test is named after its row; those that need no clients are in tests/campaigns/catalogue/rows_state_machine.py.
+Where a row demands that a submit at a cut-off leader does not return, ours demands that it does not return well: a
+leader without a majority says so (2.12.2).
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import pytest
+import ray
+
+import raft_actors
+from raft_actors import faults
+from raft_actors.cluster.group import Group
+from raft_actors.errors import OperationError
+from tests.support.cluster.world import FAST, Tally, all_running, asked_at, eventually, leader_of, nothing_left_of
+
+pytestmark = pytest.mark.cluster
+
+PATIENT_S = 20.0
+ELECTED_S = 5.0
+"""Somebody else leads, and has executed a command, so long after the leader was cut off."""
+HEALED_S = 1.0
+"""What waited for a majority has ended so long after the heal."""
+LEARNED_S = 2.0
+"""All who run and are connected have what was acknowledged by then."""
+STARTED_S = 10.0
+"""The same, where Ray starts the processes meanwhile."""
+UNDER_WAY_S = 0.02
+"""After which everybody is killed, unless all have ended by then."""
+ALL = (0, 1, 2)
+
+
+class Counter:
+    """A number that the group keeps for one test: how often a command of the test's own was executed."""
+
+    def __init__(self, group: Group, command: str) -> None:
+        self.group = group
+        self.command = command
+
+    def add(self, client: Group | None = None, timeout_s: float = PATIENT_S) -> int:
+        """One more; how many there are then."""
+        return int((client or self.group).submit(self.command.encode(), timeout_s=timeout_s))
+
+    def counts(self, command: str | None = None) -> list[int | None]:
+        """Of each member, by its own state; None: it says nothing."""
+        answers = [asked_at(self.group.name, member, b"") for member in ALL]
+        command = command or self.command
+        return [None if answer is None else int(json.loads(answer).get(command, 0)) for answer in answers]
+
+    def all_have(self, count: int, within_s: float = LEARNED_S) -> None:
+        """Every member's."""
+        eventually(lambda: self.counts() == [count] * 3, within_s)
+
+
+@pytest.fixture(scope="module")
+def group(ray_cluster: None, module_data_dir: str) -> Iterator[Group]:
+    """Of three; all tests here share it."""
+    with nothing_left_of("counters") as name:
+        yield raft_actors.start(name, Tally, data_dir=module_data_dir, config=FAST, faults=True)
+
+
+@pytest.fixture
+def counter(group: Group, request: pytest.FixtureRequest) -> Counter:
+    """The test's own. All members run."""
+    eventually(lambda: all_running(group.name))
+    return Counter(group, request.node.name)
+
+
+@pytest.fixture
+def injector(group: Group) -> Iterator[faults.Faults]:
+    """Of the group. Callers over a cut link are told within a tenth of a second, as in these labs. Each fault of the
+    test has to take effect."""
+    injector = faults.connect(group.name)
+    injector.long_delays(False)
+    others = {fault["fault_id"] for fault in injector.faults()}
+    yield injector
+    injector.heal()
+    ours = [fault for fault in injector.faults() if fault["fault_id"] not in others]
+    assert [fault for fault in ours if fault["params"]["took_effect"] is not True] == []
+
+
+def test_basic_4a(counter: Counter) -> None:
+    """Ten increments return 1 to 10, and after each all members have it."""
+    for count in range(1, 11):
+        assert counter.add() == count
+        counter.all_have(count)
+
+
+def test_concurrent_4a(counter: Counter) -> None:
+    """Fifty at once: each of 1 to 50 is returned once."""
+    with ThreadPoolExecutor(50) as pool:
+        assert sorted(pool.map(lambda _: counter.add(), range(50))) == list(range(1, 51))
+    counter.all_have(50)
+
+
+def test_leader_failure_4a(counter: Counter, injector: faults.Faults) -> None:
+    """Increments go on while the leader is cut off, and it has them all when it is back."""
+    assert counter.add() == 1
+    injector.isolate(leader_of(injector.group))
+    assert [counter.add(timeout_s=ELECTED_S) for _ in range(3)] == [2, 3, 4]
+    injector.heal()
+    counter.all_have(4)
+
+
+def test_leader_partition_4a(counter: Counter, injector: faults.Faults) -> None:
+    """A leader that is cut off takes a hundred commands, and a client beside it has a hundred more: none of these
+    returns well before the heal, and one elsewhere does. After it the client's all end, none counted twice; what only
+    the old leader had is never executed."""
+    with raft_actors.connect(injector.group, label="near") as near, ThreadPoolExecutor(100) as pool:
+        before = counter.add(near)
+        leads = leader_of(injector.group)
+        injector.partition([leads, "near"], [each for each in ALL if each != leads])
+        peer = counter.group.peers[leads]
+        taken = ray.get([peer.start.remote(b"dec") for _ in range(100)], timeout=PATIENT_S)
+        assert any(isinstance(each, raft_actors.Started) for each in taken), "the leader had given up already"
+        stuck = [pool.submit(counter.add, near) for _ in range(100)]
+        ended = wait(stuck, 1.0).done  # until all have, or for a second
+        assert [each for each in ended if each.exception() is None] == []
+        assert counter.add(timeout_s=ELECTED_S) == before + 1
+        injector.heal()
+        late = wait(stuck, HEALED_S).not_done
+        assert not late, f"{len(late)} of 100 are under way still"
+    well = [each.result() for each in stuck if each.exception() is None]
+    assert len(set(well)) == len(well)
+    unknown = [each for each in stuck if isinstance(each.exception(), OperationError)]
+    assert len(well) + len(unknown) == 100
+    total = counter.add()
+    assert before + 2 + len(well) <= total <= before + 2 + 100
+    counter.all_have(total)
+    assert counter.counts("dec") == [0, 0, 0]
+
+
+def test_shutdown_4a(counter: Counter, injector: faults.Faults) -> None:
+    """Submits under way when everybody is killed all end within eleven seconds; none of them is lost silently."""
+    with ThreadPoolExecutor(100) as pool:
+        began = [pool.submit(counter.add, timeout_s=10.0) for _ in range(100)]
+        wait(began, UNDER_WAY_S)
+        injector.kill(*ALL, stay_down=True)
+        done = wait(began, 11.0)
+    injector.restart(*ALL)
+    assert not done.not_done
+    assert {type(each.exception()) for each in began if each.exception() is not None} <= {
+        raft_actors.Timeout,
+        raft_actors.NoQuorum,
+    }
+
+
+@pytest.mark.catalogue
+def test_restart_submit_4a(counter: Counter, injector: faults.Faults) -> None:
+    """Behind a hundred that are there, a hundred submits meet the death of everybody and their return: all end within
+    eleven seconds, and are counted once at most."""
+    with ThreadPoolExecutor(100) as pool:
+        assert max(pool.map(lambda _: counter.add(), range(100))) == 100
+        began = [pool.submit(counter.add, timeout_s=10.0) for _ in range(100)]
+        wait(began, UNDER_WAY_S)
+        injector.kill(*ALL, stay_down=True)
+        injector.restart(*ALL)
+        late = wait(began, 11.0).not_done
+        assert not late, f"{len(late)} of 100 are under way still"
+    well = [each.result() for each in began if each.exception() is None]
+    assert len(set(well)) == len(well)
+    total = counter.add()
+    assert 100 + len(well) < total <= 201
+    counter.all_have(total, STARTED_S)

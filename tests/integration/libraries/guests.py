@@ -1,0 +1,74 @@
+"""What the tests with other libraries share: a program runs as its user runs it, and what it started outlives it.
+
+Here:   programs/ in a folder of their own, run by their commands; members that come back without that folder.
+Never:  which programs there are, and what they need (test_libraries.py, tests/integration/cluster/test_processes.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import ray
+
+from raft_actors import kv
+from tests.support.cluster.world import FAST, all_running, eventually, keeper_of, kill_process, nothing_left_of
+
+PROGRAMS: Final = Path(__file__).with_name("programs")
+SERVE_CAP: Final = Path(__file__).parents[3] / "docs" / "examples" / "serve_cap.py"
+"""An example that needs Ray Serve."""
+CONFIG: Final = kv.Config(raft=FAST)
+PROGRAM_S: Final = 200.0
+"""Ray Serve and Ray Tune take ten seconds to begin, on a busy machine many times that."""
+
+
+@contextlib.contextmanager
+def running_store(data_dir: str) -> Iterator[None]:
+    """The store that every program finds."""
+    with nothing_left_of("running"):
+        kv.start("running", members=1, data_dir=data_dir, config=CONFIG).close()
+        yield
+
+
+def check_program(command: str, starts: tuple[str, ...], folder: Path) -> None:
+    """Run it, take its folder away, and see that the stores that it started come back from the death of all they are.
+
+    command: as typed in the folder of the programs.
+    """
+    shutil.copytree(PROGRAMS, folder)
+    shutil.copy(SERVE_CAP, folder)
+    environment = {
+        **os.environ,
+        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "RAY_ADDRESS": ray.get_runtime_context().gcs_address,
+        "RAY_AUTH_MODE": "token",
+    }
+    with contextlib.ExitStack() as stores:
+        for name in starts:
+            stores.enter_context(nothing_left_of(name))
+        done = subprocess.run(
+            command.split(),
+            cwd=folder,
+            env=environment,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=PROGRAM_S,
+            check=False,
+        )
+        assert done.returncode == 0, done.stdout
+        shutil.rmtree(folder)
+        members = [kv.status(name).members[0] for name in starts]
+        for name in starts:
+            ray.kill(keeper_of(name), no_restart=False)
+        kill_process(*(pid for member in members for pid in (member.pid, member.server_pid)))
+        for name in starts:
+            eventually(lambda name=name: all_running(name))
+            with kv.connect(name, timeout_s=20.0) as store:
+                assert store.get("started in") == name

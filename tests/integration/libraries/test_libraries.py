@@ -1,0 +1,58 @@
+"""A store is used, and started, in the processes of Ray's libraries, in a submitted job and in a notebook.
+
+`make test-libraries` runs these, for nearly all need Ray's extras. Spawned children are in
+tests/integration/cluster/test_processes.py.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from raft_actors.recording.writer import RunFacts, RunWriter
+from tests.integration.libraries.guests import PROGRAM_S, check_program
+
+READING: Final = Path(__file__).parents[3] / "docs" / "examples" / "reading_a_run.ipynb"
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+
+
+@pytest.mark.parametrize(
+    ("command", "starts"),
+    [
+        pytest.param("python with_pool.py", ("pool",), id="pool"),
+        pytest.param("python with_data.py", ("data-function", "data-class"), id="data"),
+        pytest.param("python with_serve.py", ("serve",), id="serve"),
+        pytest.param("python serve_cap.py", (), id="an example for serve"),
+        pytest.param("python with_tune.py", ("tune",), id="tune"),
+        pytest.param("python with_train.py", ("train",), id="train"),
+        pytest.param(
+            "ray job submit --working-dir . -- python submitted.py", ("job-driver", "job-task"), id="submitted job"
+        ),
+        pytest.param("jupyter execute notebook.ipynb", ("notebook", "notebook-task"), id="notebook"),
+    ],
+)
+def test_a_store_is_used_and_started_in(command: str, starts: tuple[str, ...], whole_ray: None, tmp_path: Path) -> None:
+    check_program(command, starts, tmp_path / "programs")
+
+
+def test_the_notebook_on_reading_a_run_has_no_error_and_a_picture(tmp_path: Path) -> None:
+    """The picture and the tables that it was committed with are those of a demo."""
+    shutil.copy(READING, tmp_path)
+    with RunWriter(tmp_path / "runs" / "one", RunFacts(cluster_size=3, began="created")) as writer:
+        for number in range(300):
+            row = {"op_id": f"{number}", "client": "c", "op": "put", "key": "k", "status": "ok", "version": number + 1}
+            writer.record("ops", row | {"t_invoke": number * 10**7, "t_return": number * 10**7 + 2 * 10**6})
+        writer.record("faults", {"fault_id": "f1", "kind": "kill", "target": "0", "t_start": 10**9})
+    command = [Path(sys.executable).with_name("jupyter"), "execute", "--output=out.ipynb", READING.name]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=PROGRAM_S)
+    for notebook in (tmp_path / "out.ipynb", READING):
+        outputs = [output for cell in json.loads(notebook.read_text())["cells"] for output in cell.get("outputs", ())]
+        assert len(outputs) == 7
+        assert sum("image/png" in output["data"] for output in outputs) == 1

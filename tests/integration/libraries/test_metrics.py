@@ -1,0 +1,96 @@
+"""Prometheus reads a real node of Ray, and every query of the board finds data there.
+
+`make test-libraries` runs this: it takes `ray[default]`, and Debian's package `prometheus`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+import subprocess
+import threading
+import urllib.parse
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+from raft_actors import kv
+from tests.benchmarks.rivals.interface import free_ports
+from tests.support.cluster.world import eventually
+
+MONITORING = Path(__file__).parents[3] / "docs" / "monitoring"
+needs_prometheus = pytest.mark.skipif(shutil.which("prometheus") is None, reason="apt-get install prometheus")
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), needs_prometheus]
+
+
+@contextlib.contextmanager
+def prometheus(directory: Path) -> Iterator[str]:
+    """Its address while it reads this node."""
+    (port,) = free_ports(1)
+    (node,) = ray.nodes()
+    target = f"{node['NodeManagerAddress']}:{node['MetricsExportPort']}"
+    token = {"credentials_file": str(Path.home() / ".ray" / "auth_token")}  # Ray wants it since 2.61
+    jobs = [{"job_name": "ray", "static_configs": [{"targets": [target]}], "authorization": token}]
+    config = {
+        "global": {"scrape_interval": "2s"},
+        "scrape_configs": jobs,
+        "rule_files": [str(MONITORING / "rules.yml")],
+    }
+    (directory / "prometheus.yml").write_text(json.dumps(config))
+    address = f"127.0.0.1:{port}"
+    places = [f"--storage.tsdb.path={directory / 'data'}", f"--config.file={directory / 'prometheus.yml'}"]
+    server = subprocess.Popen(["prometheus", f"--web.listen-address={address}", *places], stderr=subprocess.DEVNULL)
+    try:
+        yield address
+    finally:
+        server.terminate()
+        server.wait(20)
+
+
+def asked(address: str, expression: str) -> list[Any]:
+    """The result of a query now."""
+    query = expression.replace("$group", "running").replace("$__rate_interval", "1m")
+    url = f"http://{address}/api/v1/query?{urllib.parse.urlencode({'query': query})}"
+    with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=10) as answer:
+        result: list[Any] = json.load(answer)["data"]["result"]
+        return result
+    return []
+
+
+def test_every_query_of_the_board_finds_data(whole_ray: None, tmp_path: Path) -> None:
+    board = json.loads((MONITORING / "board.json").read_text())
+    missing = {target["expr"] for panel in board["panels"] for target in panel["targets"]}
+    stop = threading.Event()
+
+    def work() -> None:
+        with kv.connect("running", timeout_s=60) as store:
+            while not stop.wait(0.05):
+                store.put("a", 1)
+                store.get("a")
+
+    at_work = threading.Thread(target=work)
+    at_work.start()
+    try:
+        with prometheus(tmp_path) as address:
+
+            def all_found() -> bool:
+                for expression in sorted(missing):
+                    found = asked(address, expression)
+                    if found and found[0]["value"][1] != "NaN":
+                        missing.remove(expression)
+                return not missing
+
+            eventually(all_found, 120)
+    finally:
+        stop.set()
+        at_work.join()
+    assert not missing
+
+
+def test_the_alerts_fire_when_they_should() -> None:
+    subprocess.run(["promtool", "test", "rules", MONITORING / "rules_test.yml"], check=True, cwd=MONITORING)

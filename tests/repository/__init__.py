@@ -1,0 +1,1 @@
+"""Rules for the repository's imports, names and documents."""

@@ -1,0 +1,77 @@
+"""docs/ANALYSIS.md names every column and every function there is, and its code runs.
+
+Here:   its tables beside the schema of a run and the public names; its Python blocks on a run of a few rows.
+Never:  what the functions compute (tests/unit/analysis).
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from raft_actors import analysis
+from raft_actors.recording.schema import FRAMES, Column, FrameSchema
+from raft_actors.recording.writer import RunFacts, RunWriter
+
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "ANALYSIS.md"
+MS = 1_000_000
+
+
+def line(column: Column) -> str:
+    """A column as the document's tables have it."""
+    kind = ("Int64" if column.is_member else column.kind.value) + (f", {column.unit}" if column.unit else "")
+    values = f" ({', '.join(column.values)})" if column.values else ""
+    return f"| `{column.name}` | {kind} | {column.meaning.replace(' (schema.py)', '')}{values} |"
+
+
+@pytest.mark.parametrize("frame", FRAMES.values(), ids=FRAMES)
+def test_every_column_is_there_as_the_schema_has_it(frame: FrameSchema) -> None:
+    section = DOCUMENT.read_text().split(f"### `run.{frame.name}`")[1].split("\n#")[0]
+    assert re.findall(r"^\| `.*$", section, re.MULTILINE) == [line(column) for column in frame.columns]
+
+
+def test_every_public_name_is_explained() -> None:
+    explained = set(re.findall(r"^\| `(\w+)", DOCUMENT.read_text(), re.MULTILINE))
+    assert {name for name in analysis.__all__ if not name.startswith("_")} <= explained
+
+
+def test_every_column_of_an_answer_is_explained(tmp_path: Path) -> None:
+    """But for those that `by` names, and the ones that stand for others between two that are named."""
+    RunWriter(tmp_path / "run", RunFacts(cluster_size=3)).close()
+    run = analysis.load_run(tmp_path / "run")
+    answers = {
+        "summary": analysis.summary(run.ops, "client").drop(columns="client"),
+        "percentiles": analysis.percentiles(run.ops),
+        "ecdf": analysis.ecdf(run.ops, "client").drop(columns="client"),
+        "unavailability": analysis.unavailability(run),
+        "leader_gaps": analysis.leader_gaps(run.ops, run.events),
+        "elections": analysis.elections(run.events),
+        "replication_lag": analysis.replication_lag(run.samples),
+        "rpc_latency": analysis.rpc_latency(run.rpcs, "src").drop(
+            columns=["src", "p90_ms", "p95_ms", "p99_ms", "p99.9_ms"]
+        ),
+        "batch_sizes": analysis.batch_sizes(run.rpcs),
+        "compare": analysis.compare(run, run).drop(columns="op"),
+    }
+    section = DOCUMENT.read_text().split("### What they answer with")[1].split("\n#")[0]
+    explained = dict(re.findall(r"^\| `(\w+)` \| (.*) \|$", section, re.MULTILINE))
+    assert {name: set(re.findall("`([^`]+)`", text)) - {"summary"} for name, text in explained.items()} == {
+        name: set(answer.columns) for name, answer in answers.items()
+    }
+
+
+def test_its_code_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with RunWriter(tmp_path / "runs" / "one", RunFacts(cluster_size=3)) as writer:
+        for number in range(200):
+            asked = {"op_id": f"{number}", "client": "c", "op": "put", "key": "k", "status": "ok", "leader": "0"}
+            writer.record("ops", asked | {"t_invoke": number * 9 * MS, "t_return": (number * 9 + 2) * MS})
+        writer.record("samples", {"member": "0", "time": 0, "log_bytes": 100})
+        writer.record("faults", {"fault_id": "f1", "kind": "kill", "target": "0", "t_start": 900 * MS})
+    names: dict[str, object] = {}
+    for block in re.findall(r"```python\n(.*?)```", DOCUMENT.read_text(), re.DOTALL):
+        exec(block, names)
+    assert (tmp_path / "run.png").stat().st_size > 10_000
+    assert set(names["size"]["log_bytes"]) == {100}  # type: ignore[index]

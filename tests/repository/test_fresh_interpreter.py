@@ -1,0 +1,94 @@
+"""What an import brings along, and what it finds beside a user's own modules, as a new process sees it."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from tests.repository import rules
+from tests.support.repository.sources import ROOT, Sources
+
+pytestmark = pytest.mark.slow
+
+WITHOUT_RAY = (
+    "raft_actors",
+    "raft_actors._version",
+    "raft_actors.errors",
+    "raft_actors.config",
+    "raft_actors.protocol.*",
+    "raft_actors.core.*",
+    "raft_actors.faults",
+    "raft_actors.network.fault_plan",
+    "raft_actors.network.fault_rules",
+    "raft_actors.storage.*",
+    "raft_actors.application.*",
+    "raft_actors.recording.*",
+    "raft_actors.kv",
+    "raft_actors.kv.protocol.commands",
+    "raft_actors.kv.errors",
+    "raft_actors.kv.server.machine",
+)
+
+
+def run(code: str, *first_on_path: Path) -> subprocess.CompletedProcess[str]:
+    """Run `code` in a new interpreter that sees `first_on_path`, then the clone, then what is installed."""
+    code = f"import sys\nsys.path[:0] = {[str(path) for path in (*first_on_path, ROOT)]!r}\n{code}"
+    return subprocess.run([sys.executable, "-I", "-c", code], capture_output=True, text=True, timeout=60, check=False)
+
+
+def loaded_with(modules: Sequence[str], unwanted: Sequence[str], *first_on_path: Path) -> list[str]:
+    """Which of the unwanted packages are there after the modules were imported."""
+    done = run(
+        f"from importlib import import_module\nfor name in {sorted(modules)!r}: import_module(name)\n"
+        f"print(*(name for name in {list(unwanted)!r} if name in sys.modules))",
+        *first_on_path,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout.split()
+
+
+def test_what_decides_and_what_stores_loads_without_ray_and_pandas(ours: Sources) -> None:
+    pure = [
+        file.module
+        for file in ours.files
+        if rules.matches(file.module, WITHOUT_RAY) and not rules.matches(file.path, rules.RAY_AT_THE_RIM)
+    ]
+    assert "raft_actors.core.types" in pure
+    assert loaded_with(pure, ["ray", "pandas"]) == []
+
+
+def test_worlds_load_without_ray_and_pandas() -> None:
+    """Long campaigns run on PyPy, for which there is no Ray."""
+    assert loaded_with(["tests.simulation.sim.__main__"], ["ray", "pandas"]) == []
+
+
+def test_the_analysis_loads_without_ray(ours: Sources) -> None:
+    modules = [file.module for file in ours.files if file.path.startswith("analysis/")]
+    assert loaded_with(modules, ["ray", "raft_actors.kv"]) == []
+
+
+def test_a_loaded_ray_would_be_seen(tmp_path: Path) -> None:
+    (tmp_path / "ray.py").write_text("")
+    (tmp_path / "planted.py").write_text("import ray\n")
+    assert loaded_with(["planted"], ["ray", "pandas"], tmp_path) == ["ray"]
+
+
+def test_a_users_own_modules_of_our_folders_names_are_left_alone(ours: Sources, tmp_path: Path) -> None:
+    """None of our files imports them, and his own code finds them."""
+    (tmp_path / "kv.py").write_text("OWN = 1\n")
+    (tmp_path / "analysis").mkdir()
+    (tmp_path / "analysis" / "__init__.py").write_text("raise SystemExit('imported')\n")
+    modules = [file.module for file in ours.files if not file.module.endswith("__main__")]
+    assert loaded_with(modules, ["kv", "analysis"], tmp_path) == []
+    done = run("import kv, raft_actors\nprint(kv.OWN, raft_actors.kv.KVError.__name__)", tmp_path)
+    assert done.stdout == "1 OperationError\n", done.stderr
+
+
+@pytest.mark.parametrize("name", ["kv", "analysis"])
+def test_a_clones_folders_are_no_packages_of_their_own(name: str) -> None:
+    done = run(f"import {name}.errors")
+    assert f"ImportError: Write `from raft_actors import {name}`" in done.stderr

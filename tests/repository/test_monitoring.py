@@ -1,0 +1,52 @@
+"""The board and the alerts in docs/monitoring ask for metrics that there are, by labels that these have.
+
+Never:  whether the queries find data (tests/integration/libraries/test_metrics.py).
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+import yaml
+
+from raft_actors.cluster.metrics import METRICS
+from tests.support.cluster.metrics import labels_by_name
+
+MONITORING = Path(__file__).resolve().parents[2] / "docs" / "monitoring"
+OPERATIONS = MONITORING.parent / "OPERATIONS.md"
+OF_PROMETHEUS = {"le", "group", "member", "kind", "what"}
+
+
+def expressions() -> list[str]:
+    """Of the board and of the alerts."""
+    board = json.loads((MONITORING / "board.json").read_text())
+    rules = yaml.safe_load((MONITORING / "rules.yml").read_text())
+    found = [target["expr"] for panel in board["panels"] for target in panel["targets"]]
+    return found + [rule["expr"] for group in rules["groups"] for rule in group["rules"]]
+
+
+@pytest.mark.parametrize("expression", expressions())
+def test_a_query_asks_for_what_there_is(expression: str) -> None:
+    names = re.findall(r"ray_(raft_\w+)", expression)
+    assert names
+    labels = set.intersection(*(labels_by_name()[name] for name in names))
+    asked = re.findall(r"by \(([^)]*)\)", expression) + re.findall(r"(\w+)!?=\"", expression)
+    assert {label.strip() for each in asked for label in each.split(",")} <= labels
+
+
+def test_every_metric_is_explained_and_used() -> None:
+    used = " ".join(expressions())
+    text = OPERATIONS.read_text()
+    for name in METRICS:
+        assert f"`ray_{name}`" in text, name
+    assert len({name for name in METRICS if f"ray_{name}" in used}) > 15
+
+
+def test_each_alert_waits_and_says_what_to_do() -> None:
+    rules = yaml.safe_load((MONITORING / "rules.yml").read_text())
+    for rule in (rule for group in rules["groups"] for rule in group["rules"]):
+        assert rule["for"]
+        assert rule["annotations"].keys() == {"summary", "action"}

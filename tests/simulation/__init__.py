@@ -1,0 +1,1 @@
+"""The product's own code on simulated time, network and disks."""

@@ -1,0 +1,83 @@
+"""Nothing grows without bound: every queue of a running member is within its limit.
+
+Here:   how full each queue is, read from the product's own objects, against the limit that was configured.
+Never:  trust in their counters: where one is kept beside its queue, both are counted.
+
+Looked at now and then, not after every event: what leaks stays.
+"""
+
+from __future__ import annotations
+
+from raft_actors.application.host import ApplicationHost
+from raft_actors.application.settings import HostLimits
+from raft_actors.core.effects import SendReply
+from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES
+from raft_actors.core.replication import URGENT_BYTES_MAX, unsettled_bytes
+from raft_actors.peer.engine import PENDING_CALLS_MAX, PeerEngine
+from raft_actors.peer.feed import CALLS_MAX
+from raft_actors.peer.snapshots import SLICES_AHEAD_MAX
+from raft_actors.peer.window import CallKind
+from tests.simulation.sim.checks.violation import Violation
+
+OWN_PROPOSALS_MAX = (CALLS_MAX + 1) * HostLimits().proposals_in_flight_max
+"""Of answered calls too, until the answer is here."""
+
+
+def check_peer(engine: PeerEngine, name: str, waiting_requests: int) -> None:
+    """A running peer."""
+    state = engine.state
+    members = len(state.configurations.in_force.members)
+    _require(name, "open calls", len(engine.window), PENDING_CALLS_MAX * len(CallKind) * members)
+    _require(name, "apply calls", len(engine.feed._under_way), CALLS_MAX)
+    _require(name, "proposals of its application", len(engine.feed._proposals), OWN_PROPOSALS_MAX)
+    held = list(engine._outbox._held)
+    replies = sum(1 for message in held if isinstance(message, SendReply))
+    _require(name, "replies held for a write", replies, waiting_requests)
+    _require(name, "requests held for a write", len(held) - replies, PENDING_CALLS_MAX * len(CallKind) * members)
+    job = engine.snapshots._job
+    if job is not None:
+        _require(name, "slices that are not in a file", job.in_hand, SLICES_AHEAD_MAX)
+    leading = state.leading
+    if leading is not None:
+        _require(name, "reads", len(leading.reads), state.settings.reads_waiting_max)
+        noops = ENTRY_OVERHEAD_BYTES * state.current_term
+        room = state.settings.uncommitted_bytes_max + URGENT_BYTES_MAX + noops
+        _require(name, "uncommitted bytes", unsettled_bytes(state), room)
+        for progress in leading.progress.values():
+            _require(name, "appends under way", len(progress.appends), state.settings.appends_in_flight_max)
+
+
+def check_host(host: ApplicationHost, name: str) -> None:
+    """A running application."""
+    proposals, reads = host._proposals, host._reads
+    limits = proposals._limits
+    waiting = proposals._waiting.values()
+    tickets = sum(len(each.tickets) for each in waiting)
+    if tickets != proposals.waiting_count:
+        raise Violation("bounded queues", f"{name} counts {proposals.waiting_count} waiting callers, {tickets} wait")
+    _require(name, "waiting attempts", tickets, limits.attempts_waiting_max)
+    commands_waiting = sum(each.attempt.command_count for each in waiting)
+    _require(name, "commands of waiting attempts", commands_waiting, limits.attempts_waiting_commands_max)
+    bytes_waiting = sum(each.attempt.size_bytes for each in waiting)
+    _require(name, "bytes of waiting attempts", bytes_waiting, limits.attempts_waiting_bytes_max)
+    _require(name, "open proposals", len(proposals._handed), limits.proposals_in_flight_max)
+    _require(name, "remembered attempts", len(proposals._ended), limits.attempts_remembered_max)
+    _require(name, "checkpoints", len(host._chain._checkpoints), host._chain._checkpoints_max)
+    _require(name, "waiting reads", reads.waiting_count, limits.reads_waiting_max)
+    sessions = host._sessions
+    _require(name, "sessions", len(sessions._sessions), sessions.limits.sessions_max)
+    for session in sessions._sessions.values():
+        kept = session.applied
+        command_count, bytes_kept = sum(each.command_count for each in kept), sum(len(each.results) for each in kept)
+        _require(name, "results of a session", command_count, sessions.limits.commands_max)
+        largest = max((len(each.results) for each in kept), default=0)  # two may pass when the window is nearly full
+        _require(name, "bytes of a session", bytes_kept, sessions.limits.result_bytes_max + 2 * largest)
+        if (session.command_count, session.result_bytes) != (command_count, bytes_kept):
+            raise Violation(
+                "bounded queues", f"{name} counts {session.command_count} results, {command_count} are kept"
+            )
+
+
+def _require(name: str, what: str, count: int, limit: int) -> None:
+    if count > limit:
+        raise Violation("bounded queues", f"{name} holds {count} {what}, at most {limit}")

@@ -1,0 +1,338 @@
+"""One client process: the product's client logic, what its sender thread does, and what its users want.
+
+Here:   `ClientProcess`: operations begun, calls made, outcomes told to the checks.
+Never:  attempts, hints, patience, sessions (raft_actors/client), whether an outcome is right (checks).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from raft_actors.analysis.checker.history import UNSEEN, Deleted, Found, Mismatch, Outcome, Result, Written
+from raft_actors.client.engine import ClientEngine
+from raft_actors.client.operation import Operation, OperationKind, ServerCall
+from raft_actors.client.operation import Result as Answer
+from raft_actors.core.types import MemberId
+from raft_actors.errors import OperationError
+from raft_actors.kv.config import Limits
+from raft_actors.kv.protocol.commands import (
+    ConditionKind,
+    encode_append,
+    encode_commit,
+    encode_delete,
+    encode_get,
+    encode_put,
+    encode_scan,
+)
+from raft_actors.kv.protocol.encoded import Encoded, ValueKind
+from raft_actors.kv.protocol.results import Page, decode_found, decode_number, decode_page, range_of
+from raft_actors.network.fault_rules import Message, Part
+from raft_actors.protocol.batches import ClientId
+from tests.simulation.sim.batches import Copies
+from tests.simulation.sim.checks.clients import written
+from tests.simulation.sim.consumer import Consumer
+from tests.simulation.sim.keys import PREFIX, before
+from tests.simulation.sim.lease_holder import LeaseHolder
+from tests.simulation.sim.timeline import Process, SkewedClock
+
+if TYPE_CHECKING:
+    from tests.simulation.sim.member import Member
+    from tests.simulation.sim.world import Simulation
+
+LIMITS: Final = Limits()
+REQUEST, REPLY = Part.REQUEST, Part.REPLY
+OPERATIONS: Final = (
+    *("append",) * 9,
+    *("get",) * 5,
+    *("put",) * 4,
+    *("commit",) * 4,
+    *("scan",) * 3,
+    "delete",
+    "stale",
+)
+KINDS: Final = {"get": OperationKind.READ, "scan": OperationKind.READ, "stale": OperationKind.STALE}
+"""Of those that are no commands."""
+LOOK_AROUND_US: Final = (50_000, 2_000_000)
+"""Between two looks of a client at who belongs to the group."""
+CONDITIONAL: Final = 0.3
+"""Of the puts: only if the key has the version that this client saw last."""
+SCANNED_MAX: Final = 2
+"""Keys of one scan: more would hardly ever stay as they are until a commit."""
+TWOFOLD: Final = 0.5
+"""Of the commits: they write a second key."""
+
+Heard: TypeAlias = Result | Mapping[str, Found]
+"""What a client is told; of a scan by key, missing ones too."""
+
+
+@dataclass(frozen=True, slots=True)
+class Seen:
+    """What a client saw, for a commit to depend on."""
+
+    condition: tuple[ConditionKind, str, Any]
+    versions: Mapping[str, int]
+    """The same by key; 0: it was missing."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """One operation of a user."""
+
+    op: str
+    key: str
+    value: str | None
+    if_version: int | None = None
+    depends_on: Seen | None = None
+    """Of a commit."""
+    also: str | None = None
+    """Of a commit: another key that gets this value."""
+
+
+class ClientProcess(Process):
+    """From its start to its end; a successor draws another client id."""
+
+    def __init__(self, world: Simulation, label: str) -> None:
+        super().__init__(label)
+        self.world = world
+        self.clock = SkewedClock(world.timeline, start_ms=5_000, rate=1000)
+        self.engine = ClientEngine(world.options.client, world.rng, lambda: ClientId(world.rng.randbytes(16)))
+        self._known = tuple(line.member_id for line in world.genesis.configuration.members)
+        self.engine.know(self._known)
+        self.handles: dict[MemberId, Member] = {}
+        """Of machines that have a successor, by the place that was theirs."""
+        self.under_way: dict[int, Wanted] = {}
+        self._versions: dict[str, int] = {}
+        """By key, as seen last."""
+        self._scanned: Seen | None = None
+        """By the last scan, if no commit depended on it."""
+        self.resting = False
+        """It begins nothing on its own any more."""
+        self._beginning = False
+        self._open_calls: dict[int, ServerCall] = {}
+        self._number = 0
+        self._wake_us: int | None = None
+        self._timeline = world.timeline
+        self._later()
+        if world.options.administered:
+            self._look_around_later()
+        if world.options.leased:
+            LeaseHolder(self)
+            Consumer(self)
+
+    # -- members ------------------------------------------------------------------------------------------------------
+
+    def _look_around_later(self) -> None:
+        self._timeline.after(self.world.rng.randint(*LOOK_AROUND_US), self, self._look_around)
+
+    def _look_around(self) -> None:
+        """Somebody says who belongs to the group, as far as he knows."""
+        said = [member.engine.state for member in self.world.members.values() if member.engine is not None]
+        if said:
+            configuration = self.world.rng.choice(said).configurations.in_force
+            known = tuple(line.member_id for line in configuration.served())
+            if known != self._known:
+                self._known = known
+                self.world.watch.count("clients learned other members")
+            self.engine.know(known)
+        self._look_around_later()
+
+    # -- users --------------------------------------------------------------------------------------------------------
+
+    def _later(self) -> None:
+        """Begin another operation after a while, where there is room for it; each that ends makes room."""
+        if not self._beginning and not self.resting and len(self.under_way) < self.world.options.in_parallel:
+            self._beginning = True
+            least, most = self.world.options.operation_gap_us
+            self._timeline.after(self.world.rng.randint(least, most), self, self._maybe_begin)
+
+    def _maybe_begin(self) -> None:
+        self._beginning = False
+        options, rng = self.world.options, self.world.rng
+        if not self.resting and len(self.under_way) < options.in_parallel:
+            key = self.world.keys.draw(rng)
+            op = rng.choice(OPERATIONS) if self._scanned is None else "commit"
+            is_conditional = op == "put" and rng.random() < CONDITIONAL
+            if_version = self._versions.get(key, 0) if is_conditional else None
+            others = [other for other in self.world.keys.in_use if other != key] if op == "commit" else []
+            depends_on = self._depend(rng.choice(others) if others else None) if op == "commit" else None
+            also = rng.choice(others) if others and rng.random() < TWOFOLD else None
+            self.begin(op, key, rng.randint(*options.operation_timeouts_ms), if_version, depends_on, also)
+        self._later()
+
+    def _depend(self, other: str | None) -> Seen | None:
+        """On what was scanned last, or else on another key."""
+        seen, self._scanned = self._scanned, None
+        if seen is None and other is not None:
+            version = self._versions.get(other, 0)
+            seen = Seen((ConditionKind.VERSION_IS, other, version), {other: version})
+        return seen
+
+    def begin(
+        self,
+        op: str,
+        key: str,
+        timeout_ms: int,
+        if_version: int | None = None,
+        depends_on: Seen | None = None,
+        also: str | None = None,
+    ) -> int:
+        """A user wants something; its number in `under_way` until it ends."""
+        number = self.world.next_operation()
+        value = f"{self.name}.{number} " if op in ("append", "put", "commit") else None
+        self.under_way[number] = wanted = Wanted(op, key, value, if_version, depends_on, also)
+        self.world.operation_invoked(self, number, wanted)
+        kind = KINDS.get(op, OperationKind.COMMAND)
+        deadline_ms = self.clock.now_ms() + timeout_ms
+        self.begin_operation(Operation(kind, request_of(wanted), timeout_ms, deadline_ms, waiter=number))
+        return number
+
+    def begin_operation(self, operation: Operation) -> None:
+        """Its waiter is a number in `under_way`, or is called with the outcome."""
+        self.engine.begin([operation])
+        self._pump()
+
+    def _tell_ended(self) -> None:
+        for ended in self.engine.take_ended():
+            for operation, answer in ended.results.items():
+                if callable(operation.waiter):
+                    operation.waiter(answer)
+                    continue
+                number = operation.waiter
+                wanted = self.under_way.pop(number)
+                outcome, result, raw = _outcome(wanted, answer)
+                heard = self._see(wanted.key, result) if isinstance(result, Page) else result
+                self._learn(wanted, heard)
+                self.world.operation_ended(self, number, wanted, outcome, heard, raw)
+                self._later()
+
+    def _learn(self, wanted: Wanted, result: Heard | None) -> None:
+        match result:
+            case Found(version=version) | Written(version=version) | Mismatch(current=int(version)):
+                self._versions[wanted.key] = version
+                if wanted.also is not None:
+                    self._versions[wanted.also] = version + 1
+
+    def _see(self, key: str, page: Page) -> Mapping[str, Found]:
+        """What a scan from this key on found."""
+        until = list(page.items)[-1] if page.more else None
+        found = dict.fromkeys(self.world.keys.within(key, until), Found(value=UNSEEN, version=0))
+        for there, each in page.items.items():
+            found[there] = Found(value=_text(each.value), version=each.version)
+        condition = ConditionKind.RANGE_IS, PREFIX, range_of(page, before(key))
+        self._scanned = Seen(condition, {there: each.version for there, each in found.items()})
+        return found
+
+    # -- the sender thread --------------------------------------------------------------------------------------------
+
+    def _pump(self) -> None:
+        engine = self.engine
+        now_ms = self.clock.now_ms()
+        engine.tick(now_ms)
+        for call in engine.next_calls(now_ms):
+            self._call(call, now_ms)
+        self._tell_ended()
+        tick_ms = engine.next_tick_ms(now_ms)
+        if tick_ms is not None:
+            delay_us = max(1000, self.clock.until_us(tick_ms))
+            at_us = self._timeline.now_us + delay_us
+            if self._wake_us is None or at_us < self._wake_us:
+                self._wake_us = at_us
+                self._timeline.after(delay_us, self, self._wake, at_us)
+
+    def _wake(self, at_us: int) -> None:
+        if at_us == self._wake_us:
+            self._wake_us = None
+            self._pump()
+
+    def _call(self, call: ServerCall, now_ms: int) -> None:
+        world, server = self.world, self.world.callee(self, call.member_id)
+        if call.batch is not None:
+            world.watch.batch_sent(call.batch)
+        if server.server is None and world.rng.random() < 0.3:
+            self.engine.not_sent(call.number, now_ms)  # Ray knows already that it is gone
+            return
+        self._open_calls[call.number] = call
+        place, method, number, copies = f"s{server.member_id}", call.kind.method, call.number, Copies()
+
+        def reply(data: bytes) -> None:
+            world.network.send(Message(place, self.name, method, REPLY), self, answered, data, self._fail(number))
+
+        def answered(data: object) -> None:
+            self._answered(number, data)
+
+        def arrives(data: object) -> None:
+            server.client_calls(method, data, copies, reply, fail)
+
+        def fail() -> None:
+            world.timeline.after(world.dead_call_us(), self, self._answered, number, None)
+
+        world.network.send(Message(self.name, place, method, REQUEST), None, arrives, call.data, self._fail(number))
+
+    def _fail(self, number: int) -> Callable[[int], object]:
+        return lambda delay_us: self._timeline.after(delay_us, self, self._answered, number, None)
+
+    def _answered(self, number: int, data: object) -> None:
+        if self._open_calls.pop(number, None) is None:
+            return  # Ray ends a call once
+        assert data is None or type(data) is bytes, "a server answers in bytes"
+        self.engine.answered(number, data, self.clock.now_ms())
+        self._pump()
+
+    # -- its end ------------------------------------------------------------------------------------------------------
+
+    def end(self) -> None:
+        """The process ends; what was under way may happen or not."""
+        self.alive = False
+        for number, wanted in self.under_way.items():
+            self.world.operation_ended(self, number, wanted, Outcome.UNKNOWN)
+        self.under_way = {}
+
+
+def request_of(wanted: Wanted) -> bytes:
+    """What the machine gets; a write's bytes are its own, as its value is."""
+    value = Encoded(bytes([ValueKind.STR]) + (wanted.value or "").encode())
+    match wanted.op:
+        case "append":
+            return encode_append(wanted.key, value, limits=LIMITS)
+        case "put":
+            return encode_put(wanted.key, value, if_version=wanted.if_version, limits=LIMITS)
+        case "commit":
+            conditions = [] if wanted.depends_on is None else [wanted.depends_on.condition]
+            also = {} if wanted.also is None else {wanted.also: value}
+            return encode_commit(conditions, {wanted.key: value, **also}, {}, limits=LIMITS)
+        case "delete":
+            return encode_delete(wanted.key, limits=LIMITS)
+        case "scan":
+            return encode_scan(PREFIX, start_after=before(wanted.key), limit=SCANNED_MAX, limits=LIMITS)
+        case _:
+            return encode_get(wanted.key, limits=LIMITS)
+
+
+def _outcome(wanted: Wanted, answer: Answer) -> tuple[Outcome, Result | Page | None, bytes | None]:
+    """The outcome; of an operation that the store computed its result, and the machine's own bytes."""
+    if isinstance(answer, OperationError):
+        return Outcome(answer.outcome), None, None
+    return Outcome.OK, result_of(wanted, answer), answer
+
+
+def result_of(wanted: Wanted, answer: bytes) -> Result | Page:
+    """What the machine's bytes say."""
+    match wanted.op:
+        case "append" | "put" | "commit":
+            return written(request_of(wanted), answer)
+        case "delete":
+            version = decode_number(answer)
+            return Deleted(found=version > 0, version=version or None)
+        case "scan":
+            return decode_page(answer)
+        case _:
+            found = decode_found(answer)
+            if found is None:
+                return Found(value=UNSEEN, version=0)
+            return Found(value=_text(found.value), version=found.version)
+
+
+def _text(value: Encoded) -> str:
+    return value.data[1:].decode()

@@ -1,0 +1,59 @@
+"""The state machine of a simulated application, and the world hears of each command.
+
+Here:   `WatchedMachine`, around whichever machine the world has.
+Never:  the machines (kv/server/machine.py, tests/campaigns/catalogue/ledger.py), the host around it (server.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from raft_actors.application.machine import BatchMachine, create_machine
+from raft_actors.kv.server.machine import KVMachine
+
+if TYPE_CHECKING:
+    from tests.simulation.sim.member import Member
+
+
+class WatchedMachine:
+    """The world's machine; it remembers which entry first carried a command to it, and tells the checks."""
+
+    def __init__(self, settings: bytes, member: Member) -> None:
+        self.machine = create_machine(member.world.machine, settings)
+        self.ran_at: dict[bytes, int] = {}
+        self.query = self.machine.query
+        self._batched = BatchMachine(self.machine)
+        self._index = 0
+        self._member_id = member.member_id
+        self._checks = member.world.checks
+
+    @property
+    def next_due_ms(self) -> object:
+        return getattr(self.machine, "next_due_ms", None)
+
+    def begin_entry(self, index: int, stamp_ms: int) -> None:
+        self._index = index
+        before = self._lease_ids()
+        self._batched.begin_entry(index, stamp_ms)
+        if before:
+            self._checks.leases.timed_out(before - self._lease_ids(), self._member_id)
+
+    def _lease_ids(self) -> set[int]:
+        return {row.lease_id for row in self.machine._leases.rows()} if isinstance(self.machine, KVMachine) else set()
+
+    def apply_batch(self, commands: Sequence[bytes]) -> list[bytes]:
+        results = self._batched.apply_batch(commands)
+        for command, result in zip(commands, results, strict=True):
+            self.ran_at.setdefault(command, self._index)
+            self._checks.ran(self._member_id, self, self._index, command, result)
+        return results
+
+    def apply(self, index: int, command: bytes) -> bytes:
+        raise AssertionError("the host has a machine that takes batches")
+
+    def snapshot(self) -> Iterator[bytes]:
+        return self.machine.snapshot()
+
+    def restore(self, chunks: Iterator[memoryview]) -> None:
+        self.machine.restore(chunks)

@@ -1,0 +1,29 @@
+"""One unit of a campaign: some worlds. Apart from the command line: workers do not import a package's `__main__` again.
+
+Here:   `run_unit`.
+Never:  what a world is (world.py).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from tests.campaigns import Finding, UnitResult
+from tests.simulation.sim.collector import each_world
+from tests.simulation.sim.world import WorldFailed
+
+
+def run_unit(unit: int, *, first_seed: int, seeds_per_unit: int, events: int) -> UnitResult:
+    """Some worlds; each that fails is a finding."""
+    counters: Counter[str] = Counter()
+    findings = []
+    first = first_seed + unit * seeds_per_unit
+    for world in each_world(range(first, first + seeds_per_unit)):
+        try:
+            world.run(events)
+        except WorldFailed as failed:
+            replay = f"python -m tests.simulation.sim replay {world.seed} --events {events}"
+            findings.append(Finding(rule=failed.rule, text=str(failed), replay=replay))
+        counters["events"] += world.event_count
+        counters.update(world.watch.counts)
+    return UnitResult(done=seeds_per_unit, counters=counters, findings=tuple(findings))

@@ -1,0 +1,1 @@
+"""Fakes and builders that several folders of tests use."""

@@ -1,0 +1,206 @@
+"""Calls and histories, written by hand or drawn at random."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import replace
+from functools import cache
+from typing import Any, Final, TypeAlias
+
+from raft_actors.analysis.checker.history import (
+    UNSEEN,
+    Call,
+    Deleted,
+    Found,
+    Mismatch,
+    Op,
+    Outcome,
+    Result,
+    Written,
+    WrongType,
+)
+from raft_actors.analysis.checker.search import Judgement, judge
+
+History: TypeAlias = list[Call]
+OK, UNKNOWN, NOT_DONE = Outcome.OK, Outcome.UNKNOWN, Outcome.NOT_DONE
+
+
+def call(op: Op, invoked: int, returned: int | None, result: Result | None, **more: Any) -> Call:
+    outcome = UNKNOWN if result is None else OK
+    named = {"op_id": "", "client": "c", "key": "k", "outcome": outcome, **more}
+    return Call(op=op, invoked=invoked, returned=returned, result=result, **named)
+
+
+def put(invoked: int, returned: int | None, value: Hashable, version: int | None = None, **more: Any) -> Call:
+    """Without a version its outcome is unknown."""
+    result = None if version is None else Written(version=version)
+    return call(Op.PUT, invoked, returned, more.pop("result", result), value=value, **more)
+
+
+def append(invoked: int, returned: int | None, value: Hashable, version: int | None = None, **more: Any) -> Call:
+    return replace(put(invoked, returned, value, version, **more), op=Op.APPEND)
+
+
+def get(invoked: int, returned: int, value: Hashable = UNSEEN, version: int = 0) -> Call:
+    """Without a version it found nothing."""
+    return call(Op.GET, invoked, returned, Found(value=value, version=version))
+
+
+def delete(invoked: int, returned: int, found: bool | None = None, version: int | None = None, **more: Any) -> Call:
+    """Without `found` its outcome is unknown."""
+    result = None if found is None else Deleted(found=found, version=version)
+    return call(Op.DELETE, invoked, returned, more.pop("result", result), **more)
+
+
+def history(*calls: Call) -> History:
+    return [replace(call, op_id=str(number)) for number, call in enumerate(calls)]
+
+
+def judgement(calls: History, **options: Any) -> Judgement:
+    (verdict,) = judge(calls, **options)
+    return verdict.judgement
+
+
+Store: TypeAlias = tuple[Hashable, int, int]
+"""Value, its version (0: missing), the number of the newest write of this key."""
+
+
+def has_an_order(calls: History, *, begins_empty: bool = True) -> bool:
+    """Try all orders that respect time, all versions that nobody heard, and to leave out what may not have happened."""
+    counted = [call for call in calls if call.outcome is not NOT_DONE]
+    named = [getattr(call.result, "version", None) or getattr(call.result, "current", None) or 0 for call in counted]
+    top = max(named + [call.if_version or 0 for call in counted], default=0) + len(counted) + (not begins_empty)
+
+    @cache
+    def fits(left: frozenset[int], store: Store) -> bool:
+        due = [counted[number] for number in left if counted[number].outcome is OK]
+        if not due:
+            return True
+        return any(
+            fits(left - {number}, after)
+            for number in left
+            if all(counted[number].invoked <= (call.returned or 0) for call in due)
+            for result, after in effects(store, counted[number], top)
+            if counted[number].outcome is UNKNOWN or agrees(counted[number].result, result)
+        )
+
+    seen = {call.result.value for call in counted if isinstance(call.result, Found)} - {UNSEEN}
+    before: list[Store] = [(None, 0, 0)]
+    if not begins_empty:
+        seen |= {value[:size] for value in seen if isinstance(value, str) for size in range(len(value))}
+        before += [(value, number, number) for value in (*seen, "other") for number in range(1, top + 1)]
+    return any(fits(frozenset(range(len(counted))), store) for store in before)
+
+
+def effects(store: Store, call: Call, top: int) -> Iterator[tuple[Result, Store]]:
+    """What a store may do; its write numbers rise with the writes of other keys too."""
+    value, version, newest = store
+    numbers = range(newest + 1, top + 1)
+    if call.op is Op.GET:
+        yield Found(value=value, version=version), store
+    elif call.if_version is not None and call.if_version != version:
+        yield Mismatch(current=version), store
+    elif call.op is Op.PUT:
+        yield from ((Written(version=number), (call.value, number, number)) for number in numbers)
+    elif call.op is Op.DELETE and version == 0:
+        yield Deleted(found=False), store
+    elif call.op is Op.DELETE:
+        yield from ((Deleted(found=True, version=number), (None, 0, number)) for number in numbers)
+    elif not isinstance(call.value, str) and call.value is not UNSEEN:
+        yield WrongType(), store
+    elif version == 0:
+        yield from ((Written(version=number), (call.value, number, number)) for number in numbers)
+    elif value is UNSEEN or call.value is UNSEEN:
+        yield from ((Written(version=number), (UNSEEN, number, number)) for number in numbers)
+    elif not isinstance(value, str):
+        yield WrongType(), store
+    else:
+        yield from ((Written(version=number), (value + str(call.value), number, number)) for number in numbers)
+
+
+def agrees(told: Result | None, computed: Result) -> bool:
+    """Whether a caller was told this, as far as it was written down."""
+    match told, computed:
+        case Found(version=0), Found(version=0):
+            return True
+        case Found(value=value, version=version), Found(value=other):
+            same = value == other and type(value) is type(other)
+            return version == computed.version and (same or UNSEEN in (value, other))
+        case Deleted(found=found, version=None), Deleted():
+            return found in (None, computed.found)
+        case Mismatch(current=None), Mismatch():
+            return True
+        case _:
+            return told == computed
+
+
+VALUES: Final = ("a", "b", "a", "b", 1)
+OPS: Final = (Op.PUT, Op.PUT, Op.APPEND, Op.APPEND, Op.GET, Op.GET, Op.DELETE)
+
+
+def any_history(rng: random.Random, ops: Sequence[Op] = OPS) -> History:
+    """A run of a store, most calls overlapping some others; perhaps changed; perhaps without values."""
+    store: Store = (None, 0, 0)
+    calls: History = []
+    widest = rng.choice((10, 60))
+    for number in range(rng.randint(2, 6)):
+        op = rng.choice(ops)
+        value = rng.choice(VALUES) if op in (Op.PUT, Op.APPEND) else UNSEEN
+        made = call(op, 0, 0, None, value=value, outcome=rng.choice((OK, OK, OK, OK, UNKNOWN, NOT_DONE)))
+        if op in (Op.PUT, Op.DELETE) and rng.randrange(4) == 0:
+            made = replace(made, if_version=rng.choice((store[1], 0, store[2])))
+        happened = made.outcome is OK or (made.outcome is UNKNOWN and rng.randrange(2) == 0)
+        if happened:
+            store = (*store[:2], store[2] + rng.choice((0, 0, 1)))  # a write of another key
+            result, store = next(effects(store, made, store[2] + 1))
+            if isinstance(result, Deleted) and rng.randrange(3) == 0:
+                result = replace(result, version=None)  # as in runs before format 4
+            made = replace(made, result=result if made.outcome is OK else None)
+        calls.append(with_times(made, 10 * number, widest, rng))
+    for _ in range(rng.choice((0, 1, 2))):
+        change_one(calls, rng)
+    rng.shuffle(calls)
+    calls = history(*calls)
+    return calls if rng.randrange(4) else [without_values(call) for call in calls]
+
+
+def with_times(call: Call, at: int, widest: int, rng: random.Random) -> Call:
+    invoked, returned = at - rng.randrange(0, widest, 5), at + rng.randrange(0, widest, 5)
+    return replace(call, invoked=invoked, returned=None if call.outcome is UNKNOWN and at % 20 else returned)
+
+
+def change_one(calls: History, rng: random.Random) -> None:
+    """One answer, one time, or the answers of two."""
+    number, other = rng.randrange(len(calls)), rng.randrange(len(calls))
+    one, result = calls[number], calls[number].result
+    if rng.randrange(4) == 0 or result is None:
+        calls[number] = with_times(one, rng.randrange(0, 60, 5), 10, rng)
+    elif calls[other].op is one.op and calls[other].outcome is OK and other != number:
+        calls[number], calls[other] = replace(one, result=calls[other].result), replace(calls[other], result=result)
+    elif isinstance(result, Found) and rng.randrange(2) == 0:
+        calls[number] = replace(one, result=replace(result, value=rng.choice(("a", "b", "ab", "ba", 1))))
+    elif isinstance(result, Deleted) and (result.version is None or rng.randrange(2) == 0):
+        calls[number] = replace(one, result=Deleted(found=not result.found))
+    elif one.op is Op.APPEND and rng.randrange(3) == 0:
+        calls[number] = replace(one, result=WrongType())
+    elif isinstance(result, Written | Found | Deleted):
+        version = max(0, (result.version or 0) + rng.choice((-2, -1, 1)))
+        calls[number] = replace(one, result=replace(result, version=version))
+    elif one.if_version is not None:
+        calls[number] = replace(one, result=Mismatch(current=rng.randrange(4)))
+
+
+def without_values(call: Call) -> Call:
+    """As it comes from a run's rows: versions without values, and no condition that was refused."""
+    match call.result:
+        case WrongType():
+            return replace(call, value=UNSEEN, outcome=NOT_DONE, result=None)
+        case Mismatch():
+            return replace(call, value=UNSEEN, if_version=None, outcome=NOT_DONE, result=None)
+        case Found() as found:
+            return replace(call, result=replace(found, value=UNSEEN))
+        case Deleted():
+            return replace(call, result=Deleted(found=None))
+        case _:
+            return replace(call, value=UNSEEN)

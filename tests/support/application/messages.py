@@ -1,0 +1,128 @@
+"""One example of each message between a peer and its application."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import (
+    Applied,
+    AskSlice,
+    Attach,
+    Attached,
+    Checkpoint,
+    ClusterId,
+    Gap,
+    LogFull,
+    NotLeader,
+    NotReady,
+    Overloaded,
+    Provenance,
+    Read,
+    ReadAt,
+    Restore,
+    SliceRefused,
+    Stopped,
+    TermLost,
+    WrongEpoch,
+)
+from raft_actors.protocol.batches import Fenced, SequenceTaken, SessionExpired, Unreadable, WindowExceeded
+from raft_actors.protocol.client_messages import (
+    ANSWER,
+    QUERY_ANSWER,
+    Done,
+    QueryDone,
+    QueryFailed,
+    TooLarge,
+    Unknown,
+)
+from raft_actors.protocol.codec import COUNT_MAX, Codec
+from raft_actors.protocol.slices import SLICE, SLICE_REQUEST, Slice, SliceRequest
+from tests.support.application.builders import EPOCH
+
+CLUSTER = ClusterId(b"cluster-12345678")
+DIRECTORY = DirectoryId(b"directory-123456")
+CHECKPOINT = Checkpoint(index=LogIndex(5), chain=b"c" * 16)
+MESSAGES: list[tuple[Codec[Any], Any]] = [
+    (
+        application_messages.ATTACH,
+        Attach(epoch=EPOCH, cluster_id=None, applied_index=LogIndex(0), checkpoints=(), provenance=None),
+    ),
+    (
+        application_messages.ATTACH,
+        Attach(
+            epoch=EPOCH,
+            cluster_id=CLUSTER,
+            applied_index=LogIndex(7),
+            checkpoints=(CHECKPOINT,),
+            provenance=Provenance(computed_by=DIRECTORY, agreed=CHECKPOINT),
+        ),
+    ),
+    (
+        application_messages.ATTACH_ANSWER,
+        Attached(cluster_id=CLUSTER, settings=b"s", first_index=LogIndex(8), directory_id=DIRECTORY, start_count=3),
+    ),
+    (application_messages.ATTACH_ANSWER, NotReady(why="starting")),
+    (application_messages.ATTACH_ANSWER, Restore(cluster_id=CLUSTER, settings=b"s", term=Term(2), index=LogIndex(9))),
+    (
+        application_messages.ASK_SLICE,
+        AskSlice(
+            job=3,
+            offset=70_000,
+            bytes_max=1 << 20,
+            by_reference=True,
+            provenance=Provenance(computed_by=DIRECTORY, agreed=None),
+        ),
+    ),
+    (application_messages.SLICE_REFUSED, SliceRefused(job=3, why="it cannot be read")),
+    (SLICE, Slice(term=Term(2), index=LogIndex(9), offset=70_000, size=5, checksums=(1 << 31,), ends=True)),
+    (
+        SLICE_REQUEST,
+        SliceRequest(
+            cluster_id=CLUSTER,
+            asker=DIRECTORY,
+            term=Term(2),
+            index=LogIndex(9),
+            offset=0,
+            bytes_max=1 << 20,
+            by_reference=False,
+        ),
+    ),
+    (
+        application_messages.APPLY_ANSWER,
+        Applied(
+            applied_index=LogIndex(9),
+            chain=b"h",
+            checkpoints=(Checkpoint(index=LogIndex(9), chain=b"h"),),
+            next_due_ms=700,
+        ),
+    ),
+    (application_messages.APPLY_ANSWER, Gap(applied_index=LogIndex(3))),
+    (application_messages.APPLY_ANSWER, WrongEpoch()),
+    (application_messages.APPLY_ANSWER, Stopped(index=LogIndex(4), why="ValueError in apply")),
+    (application_messages.TERM_LOST, TermLost(epoch=EPOCH, proposals=(3, COUNT_MAX))),
+    (application_messages.PROPOSE_ANSWER, NotLeader(leader=MemberId(0))),
+    (application_messages.PROPOSE_ANSWER, NotLeader(leader=None)),
+    (application_messages.PROPOSE_ANSWER, Overloaded()),
+    (application_messages.PROPOSE_ANSWER, LogFull()),
+    (application_messages.READ, Read()),
+    (application_messages.READ_ANSWER, ReadAt(index=LogIndex(12))),
+    (application_messages.READ_ANSWER, NotLeader(leader=MemberId(2))),
+    (application_messages.READ_ANSWER, Overloaded()),
+    (ANSWER, Done(results=b"r", index=LogIndex(5), term=Term(2))),
+    (ANSWER, SessionExpired(applied_index=9)),
+    (ANSWER, Fenced()),
+    (ANSWER, WindowExceeded()),
+    (ANSWER, Unreadable()),
+    (ANSWER, NotLeader(leader=None)),
+    (ANSWER, Overloaded()),
+    (ANSWER, LogFull()),
+    (ANSWER, TooLarge(bytes_max=10)),
+    (ANSWER, Unknown(why="deadline")),
+    (ANSWER, SequenceTaken()),
+    (QUERY_ANSWER, QueryDone(results=b"r", failed=(QueryFailed(place=0, why="KeyError"),), applied_index=LogIndex(5))),
+    (QUERY_ANSWER, NotLeader(leader=MemberId(1))),
+    (QUERY_ANSWER, Overloaded()),
+    (QUERY_ANSWER, Unknown(why="deadline")),
+]

@@ -1,0 +1,76 @@
+"""A client on fake servers, and Ctrl-C at each line of a call."""
+
+from __future__ import annotations
+
+import linecache
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import FrameType
+
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.sender import GroupClient
+from tests.support.client.world import FakeServers
+
+LONG_S = 30.0
+
+
+@contextmanager
+def client(servers: FakeServers, limits: ClientLimits | None = None) -> Iterator[GroupClient]:
+    given = GroupClient("test", servers, limits=limits)
+    try:
+        yield given
+    finally:
+        given.close()
+        given._thread.join(LONG_S)  # `close` itself waits for some seconds, which is too short on a starved machine
+        assert not given._thread.is_alive()
+
+
+CLIENT = "raft_actors/client"
+
+
+def at_each_line(
+    do: Callable[[], None], call: Callable[[], object], only: int | None = None, within: str = CLIENT
+) -> int:
+    """Make the call, and do this before each line of the client that it runs in this thread, or before one of them.
+    Returns how many lines there were. `within`: a part of the paths of the files that count.
+
+    Lines with `with` are left out: they run once more when their lock is let go, and there Python looks for no signal.
+    """
+    count = 0
+
+    def trace(frame: FrameType, event: str, _: object) -> Callable[..., object] | None:
+        nonlocal count
+        if within not in frame.f_code.co_filename:
+            return None
+        line = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
+        if event == "line" and not line.lstrip().startswith("with"):
+            count += 1
+            if only in (None, count):
+                do()
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        call()
+    finally:
+        sys.settrace(before)
+    return count
+
+
+def ctrl_c_at_each_line(call: Callable[[], object], then: Callable[[], object], within: str = CLIENT) -> int:
+    """Interrupt the call at its first line, its second, and so on; `then` follows each. Returns how often."""
+
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    count = 0
+    while True:
+        try:
+            at_each_line(interrupt, call, only=count + 1, within=within)
+        except KeyboardInterrupt:
+            count += 1
+            then()
+        else:
+            return count

@@ -1,0 +1,307 @@
+"""A group without a network, a disk or time: real application hosts that share one instant log; and a rig for engines.
+
+Here:   `FakeGroup`, `Rig` (an engine under a manual clock), `FakeServers` (the same group, for the sender's thread).
+Never:  assertions about the client.
+"""
+
+from __future__ import annotations
+
+import queue
+import random
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Any, cast
+
+from raft_actors.application.host import ApplicationHost
+from raft_actors.application.machine import StateMachine
+from raft_actors.application.proposals import Proposal
+from raft_actors.application.settings import SessionLimits, Ticket
+from raft_actors.client.engine import ClientEngine
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.operation import Operation, OperationKind, OperationReport, Result, ServerCall
+from raft_actors.core.entries import Command
+from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
+from raft_actors.protocol.application_messages import (
+    LogFull,
+    NotLeader,
+    Overloaded,
+    Provenance,
+)
+from raft_actors.protocol.batches import Batch, ClientId, decode_batch
+from raft_actors.protocol.client_messages import (
+    ANSWER,
+    QUERY_ANSWER,
+    QueryAnswer,
+    decode_query,
+    decode_submit,
+)
+from tests.support.application.builders import EPOCH, Committed, Journal, apply_request
+
+FOREVER_MS = 10**9
+
+
+class FakeGroup:
+    """Members 0, 1 ...; whoever is `leader` appends and everyone applies at once."""
+
+    def __init__(
+        self,
+        size: int = 3,
+        *,
+        machine: Callable[[], StateMachine] = Journal,
+        sessions: SessionLimits | None = None,
+    ) -> None:
+        self.members = tuple(MemberId(number) for number in range(size))
+        self._fresh = lambda made: ApplicationHost(made, sessions or SessionLimits())
+        self._machine = machine
+        self.machines = [machine() for _ in self.members]
+        self.hosts = [self._fresh(made) for made in self.machines]
+        for host in self.hosts:
+            host.attach(EPOCH)
+        self.leader: MemberId | None = MemberId(0)
+        self.hints: dict[int, int | None] = {}
+        """What a follower names instead of the true leader."""
+        self.refusal: LogFull | Overloaded | None = None
+        """What the leader's peer says to proposals."""
+        self.term = Term(1)
+        self.stamp_ms = 0
+        self.index = LogIndex(0)
+        self.batches: list[tuple[int, int]] = []
+        """(member, number of commands or queries) of every call that was served."""
+        self._tickets = 0
+
+    def elect(self, leader: int | None) -> None:
+        self.leader = None if leader is None else MemberId(leader)
+        self.term = Term(self.term + 1)
+
+    def save(self) -> bytes:
+        """The state of machines and sessions."""
+        return b"".join(self.hosts[0].snapshot(Provenance(computed_by=DirectoryId(bytes(16)), agreed=None)))
+
+    def go_back_to(self, saved: bytes) -> None:
+        """Another life begins from this state, in which a log as short as it was then goes on."""
+        self.machines = [self._machine() for _ in self.members]
+        self.hosts = [self._fresh(made) for made in self.machines]
+        for host in self.hosts:
+            host.restore([memoryview(saved)])
+            host.attach(EPOCH)
+        self.index = self.hosts[0].applied_index
+
+    def submit(self, member_id: int, data: bytes) -> bytes:
+        attempt, _ = decode_submit(data)
+        self.batches.append((member_id, attempt.command_count))
+        if member_id != self.leader:
+            return ANSWER.encode(self._not_leader(member_id))
+        host, ticket = self.hosts[member_id], self._ticket()
+        host.submit(ticket, attempt, FOREVER_MS)
+        while (proposal := host.next_proposal()) is not None:
+            if self.refusal is not None:
+                host.proposal_refused(proposal.number, self.refusal)
+                continue
+            self.index = LogIndex(self.index + 1)
+            self._apply(proposal, by=host)
+        [(_, answer)] = host.take_answers()[0]
+        return ANSWER.encode(answer)
+
+    def query(self, member_id: int, data: bytes) -> bytes:
+        request = decode_query(data)
+        if request.linearizable and member_id != self.leader:
+            answer: QueryAnswer = self._not_leader(member_id)
+        else:
+            host = self.hosts[member_id]
+            host.read(self._ticket(), request.requests, LogIndex(0), FOREVER_MS)
+            [(_, answer)] = host.take_answers()[1]
+        self.batches.append((member_id, len(request.requests)))  # last: who waits for it writes then
+        return QUERY_ANSWER.encode(answer)
+
+    def serve(self, member_id: int, method: str, data: bytes) -> bytes:
+        return self.submit(member_id, data) if method == "submit" else self.query(member_id, data)
+
+    def _apply(self, proposal: Proposal, by: ApplicationHost) -> None:
+        for host in self.hosts:
+            entry = Committed(
+                Command(data=proposal.data), self.term, self.stamp_ms, proposal.number if host is by else None
+            )
+            host.apply(apply_request(self.index, entry))
+
+    def _not_leader(self, member_id: int) -> NotLeader:
+        named = self.hints.get(member_id, self.leader)
+        return NotLeader(leader=None if named is None else MemberId(named))
+
+    def _ticket(self) -> Ticket:
+        self._tickets += 1
+        return Ticket(self._tickets)
+
+
+@dataclass
+class Rig:
+    """One engine and a group. `pump` carries calls until nothing moves; `fate` may say otherwise.
+
+    `fate(call)` gives "deliver", "lose" (not delivered, no answer ever), "mute" (delivered, no answer ever), "fail"
+    (not delivered, the call fails), "break" (delivered, the call fails), "refuse" (it could not begin) or "hold"
+    (neither yet: see `held`).
+    """
+
+    group: FakeGroup = field(default_factory=FakeGroup)
+    limits: ClientLimits = field(default_factory=ClientLimits)
+    fate: Callable[[ServerCall], str] = lambda call: "deliver"
+    seed: int = 1
+    now_ms: int = 0
+    first_id: int = 1
+    """The client ids are drawn from here up."""
+
+    def __post_init__(self) -> None:
+        self._ids = count(self.first_id)
+        self.engine = ClientEngine(self.limits, random.Random(self.seed), self._draw)
+        self.engine.know(self.group.members)
+        self.calls: list[ServerCall] = []
+        self.held: list[ServerCall] = []
+        self.outcomes: dict[int, tuple[Result, OperationReport]] = {}
+        self._numbers = 0
+
+    def _draw(self) -> ClientId:
+        return ClientId(next(self._ids).to_bytes(16, "big"))
+
+    def submit(self, command: bytes = b"x", timeout_ms: int = 5_000) -> int:
+        return self._begin(OperationKind.COMMAND, command, timeout_ms)
+
+    def read(self, request: bytes = b"?", timeout_ms: int = 5_000) -> int:
+        return self._begin(OperationKind.READ, request, timeout_ms)
+
+    def stale(self, request: bytes = b"?", timeout_ms: int = 5_000) -> int:
+        return self._begin(OperationKind.STALE, request, timeout_ms)
+
+    def _begin(self, kind: OperationKind, request: bytes, timeout_ms: int) -> int:
+        self._numbers += 1
+        self.engine.begin([Operation(kind, request, timeout_ms, self.now_ms + timeout_ms, waiter=self._numbers)])
+        return self._numbers
+
+    def pump(self) -> None:
+        """Everything that happens at this moment."""
+        self.engine.tick(self.now_ms)
+        while calls := self.engine.next_calls(self.now_ms):
+            for call in calls:
+                self.calls.append(call)
+                self.carry(call, self.fate(call))
+        for ended in self.engine.take_ended():
+            for operation, result in ended.results.items():
+                number = operation.waiter
+                assert number not in self.outcomes, f"operation {number} ended twice"
+                self.outcomes[number] = result, ended.report
+
+    def carry(self, call: ServerCall, fate: str) -> None:
+        match fate:
+            case "deliver":
+                self.engine.answered(call.number, self._serve(call), self.now_ms)
+            case "mute":
+                self._serve(call)
+            case "break":
+                self._serve(call)
+                self.engine.answered(call.number, None, self.now_ms)
+            case "fail":
+                self.engine.answered(call.number, None, self.now_ms)
+            case "refuse":
+                self.engine.not_sent(call.number, self.now_ms)
+            case "hold":
+                self.held.append(call)
+            case _:
+                assert fate == "lose", fate
+
+    def _serve(self, call: ServerCall) -> bytes:
+        return self.group.serve(call.member_id, call.kind.method, call.data)
+
+    def deliver_held(self) -> None:
+        """What was held up arrives now, answers and all."""
+        held, self.held = self.held, []
+        for call in held:
+            self.carry(call, "deliver")
+        self.pump()
+
+    def pass_time(self, ms: int) -> None:
+        """Let the time pass in the steps that the engine asks for."""
+        until_ms = self.now_ms + ms
+        self.pump()
+        while self.now_ms < until_ms:
+            tick_ms = self.engine.next_tick_ms(self.now_ms)
+            assert tick_ms is None or tick_ms > self.now_ms, "the engine asks to be called again and again"
+            self.now_ms = until_ms if tick_ms is None else min(until_ms, tick_ms)
+            self.pump()
+
+    def result(self, number: int) -> Any:
+        return self.outcomes[number][0]
+
+    def report(self, number: int) -> OperationReport:
+        return self.outcomes[number][1]
+
+    def connected(self) -> Rig:
+        """The same, with the session open and the leader known."""
+        number = self.submit(b"first")
+        self.pass_time(1_000)
+        assert isinstance(self.result(number), bytes)
+        self.calls.clear()
+        self.group.batches.clear()
+        return self
+
+
+class FakeServers:
+    """`Servers` in front of a `FakeGroup`, answered at once and in the calling thread, or at `release`, or never."""
+
+    def __init__(self, group: FakeGroup | None = None) -> None:
+        self.group = group or FakeGroup()
+        self.answering = True
+        self.holding = False
+        self.closed = False
+        self.was_told_to_look = threading.Event()
+        self._held: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+
+    def tell_changes(self, changed: Callable[[], None]) -> None:
+        self.changed = changed
+
+    def look_again(self) -> None:
+        self.was_told_to_look.set()
+
+    def members(self) -> tuple[MemberId, ...]:
+        return self.group.members
+
+    def begin(
+        self, member_id: MemberId, method: str, data: bytes, done: Callable[[bytes | None], None], operations: int = 0
+    ) -> bool:
+        def serve() -> None:
+            with self._lock:
+                answer = self.group.serve(member_id, method, data)
+            done(answer)
+
+        if self.holding:
+            self._held.put(serve)
+        elif self.answering:
+            serve()
+        return True
+
+    def release(self) -> None:
+        """Answer the next call that is or will be held."""
+        self._held.get(timeout=30.0)()
+
+    def handles(self, timeout_s: float) -> list[Any]:
+        return [f"handle {member_id}" for member_id in self.group.members]
+
+    def close(self) -> None:
+        self.closed = True
+
+
+def applied(rig: Rig) -> list[bytes]:
+    """What the machines applied; all alike."""
+    journals = cast(list[Journal], rig.group.machines)
+    assert all(journal.commands == journals[0].commands for journal in journals)
+    return journals[0].commands
+
+
+def attempt_at(call: ServerCall) -> tuple[int, Batch]:
+    """The attempt's number, and the batch that it carries."""
+    attempt, _ = decode_submit(call.data)
+    return attempt.key[2], decode_batch(attempt.batch)
+
+
+def submits(rig: Rig) -> list[ServerCall]:
+    return [call for call in rig.calls if call.kind is OperationKind.COMMAND]

@@ -1,0 +1,24 @@
+"""The metrics that a keeper exports."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raft_actors.cluster import metrics
+from raft_actors.cluster.actors import MemberAnswers
+from raft_actors.cluster.metrics import samples
+from raft_actors.core.types import MemberId
+
+REQUESTS = {"counts": [0, 2, *[0] * 10, 1], "seconds": 7.5, "operations": 40}
+
+
+def answers(member: int, role: str | None, state: str = "running", **peer: Any) -> MemberAnswers:
+    said: Any = {"member_id": member, "state": state, "role": role, "term": 3, "commit_index": 9, "voters": [0, 1, 2]}
+    server: Any = {"state_bytes": 64, "gauges": {"keys": 5}, "requests": {"submit": REQUESTS}}
+    return MemberAnswers(member_id=MemberId(member), peer=said | peer, server=server)
+
+
+def labels_by_name() -> dict[str, set[str]]:
+    """Of each metric that a leader's answers make."""
+    full = answers(0, "leader", stall_ms_max=5, **dict.fromkeys(metrics._OF_PEER.values(), 7))
+    return {name: {"group", *labels} for name, labels, _ in samples([full])}

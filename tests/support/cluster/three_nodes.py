@@ -1,0 +1,239 @@
+"""A program: a store on three nodes with a data root each; nodes are killed and come back. Prints what it saw as JSON.
+
+Run by test_nodes.py in a process of its own, because it connects to Rays of its own, one after the other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+import ray
+from ray._private.ray_constants import PROCESS_TYPE_GCS_SERVER, PROCESS_TYPE_RAYLET
+from ray.cluster_utils import Cluster
+from ray.core.generated.autoscaler_pb2 import DrainNodeReason
+
+from raft_actors import kv
+from raft_actors.errors import StartTimeout
+from tests.support.cluster.world import (
+    FAST,
+    FOR_WORKERS,
+    REPOSITORY,
+    all_running,
+    eventually,
+    forkservers,
+    kill_process,
+)
+
+NAME = "nodes"
+RACKS = ("a", "b", "c")
+OPTIONS: dict[str, Any] = {
+    "members": 3,
+    "data_dir": "$NODE_DATA",
+    "placement": [{"rack": rack} for rack in RACKS],
+    "config": kv.Config(raft=replace(FAST, snapshot_log_bytes=2_000)),
+}
+DEAD_AFTER: Final = {"RAY_health_check_period_ms": "500"}
+"""Ray looks five times before it holds a node for dead: after 3 s, not after 15. One that does not answer is waited for
+10 s each time."""
+FORKED_AGENTS: Final = {"RAFT_ACTORS_TEST_FORK_AGENTS": "1", "RAY_enable_pipe_based_agent_to_parent_health_check": "1"}
+"""Makes a node's two agents forks, too. They must watch the raylet by a pipe, because it is not their parent."""
+DRAIN_MS: Final = 30_000
+# A Ray that is started here is nobody else's: it does not become the machine's "current" one.
+ray._private.utils.write_ray_address = lambda *_, **__: None
+ray._common.utils.reset_ray_address = lambda *_, **__: None
+
+
+class Nodes:
+    """Nodes of one Ray cluster by their racks; the first one added is the head, and this process's."""
+
+    def __init__(
+        self, root: Path, racks: tuple[str, ...], *, forks: bool = False, addresses: Mapping[str, str] | None = None
+    ) -> None:
+        """`forks`: workers and agents are forks (tests/support/cluster/workers), which start sooner. Then the injector
+        cannot kill a node, because it finds a raylet as the parent of a member's process."""
+        os.environ.update(DEAD_AFTER)
+        self._root = root
+        self._forkservers = contextlib.ExitStack()
+        self._fork_addresses = self._forkservers.enter_context(forkservers(2)) if forks else ""
+        self._cluster = Cluster()
+        self._nodes: dict[str, Any] = {}
+        for rack in racks:
+            self.add(rack, (addresses or {}).get(rack))
+        ray.init(address=self._cluster.address, log_to_driver=False, logging_level="ERROR")
+
+    @property
+    def address(self) -> str:
+        """For other drivers."""
+        return str(self._cluster.address)
+
+    def add(self, rack: str, address: str | None = None) -> None:
+        """A node with this label, its own data root, and our packages."""
+        data = str(self._root / rack)
+        environment = {
+            "NODE_DATA": data,
+            "RAFT_ACTORS_HOME": data,
+            "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}",
+            "RAFT_ACTORS_TEST_FORKSERVERS": self._fork_addresses,
+            **(FORKED_AGENTS if self._fork_addresses else {}),
+        }
+        node = self._cluster.add_node(
+            num_cpus=1,
+            node_ip_address=address,
+            labels={"rack": rack},
+            env_vars=environment,
+            include_dashboard=False,
+            include_log_monitor=False,
+            no_monitor=True,  # the autoscaler's
+            object_store_memory=80 * 1024 * 1024,
+        )
+        self._nodes[rack] = node
+
+    def kill(self, rack: str) -> None:
+        """SIGKILL for all processes of the node."""
+        self._cluster.remove_node(self._nodes.pop(rack), allow_graceful=False)
+
+    @contextlib.contextmanager
+    def silent(self, rack: str) -> Iterator[None]:
+        """Ray cannot start anything there meanwhile, and holds the node for alive; what runs goes on."""
+        (raylet,) = self._nodes[rack].all_processes[PROCESS_TYPE_RAYLET]
+        process = psutil.Process(raylet.process.pid)
+        process.suspend()
+        try:
+            yield
+        finally:
+            process.resume()
+
+    def gcs(self) -> psutil.Process:
+        """The process that makes the first node the head."""
+        (server,) = self._cluster.head_node.all_processes[PROCESS_TYPE_GCS_SERVER]
+        return psutil.Process(server.process.pid)
+
+    def drain(self, rack: str) -> None:
+        """What a node does itself at SIGTERM (Ray 2.60): it takes nothing new, and ends when nothing runs there."""
+        node = self._nodes.pop(rack)
+        deadline_ms = int(time.time() * 1000) + DRAIN_MS
+        reason = DrainNodeReason.DRAIN_NODE_REASON_PREEMPTION
+        accepted, why = ray._private.worker.global_worker.gcs_client.drain_node(
+            node.node_id, reason, "test", deadline_ms
+        )
+        assert accepted, why
+
+    def kill_all(self) -> None:
+        """SIGKILL for everything, members included."""
+        members = kv.status(NAME).members
+        kill_process(*(pid for member in members for pid in (member.pid, member.server_pid) if _alive(pid)))
+        ray.shutdown()
+        for rack in reversed(list(self._nodes)):
+            self.kill(rack)
+        self._forkservers.close()
+
+    def close(self) -> None:
+        """An orderly end."""
+        ray.shutdown()
+        self._cluster.shutdown()
+        self._forkservers.close()
+
+
+def _alive(pid: int | None) -> bool:
+    return pid is not None and psutil.pid_exists(pid)
+
+
+def identities() -> list[str | None]:
+    """The members' directories."""
+    return [member.directory_id for member in kv.status(NAME).members]
+
+
+def directories(root: Path) -> dict[str, list[str]]:
+    """What lies on each node."""
+    return {rack: sorted(os.listdir(root / rack / NAME)) for rack in RACKS}
+
+
+def refused() -> StartTimeout | None:
+    """What a start says that waits for two members, once it knows of both where they are missing."""
+    try:
+        kv.start(NAME, **OPTIONS, start_timeout_s=2)
+    except StartTimeout as refusal:
+        return refusal if str(refusal).count("is on no live node") == 2 else None
+    return None
+
+
+def main(root: Path) -> dict[str, Any]:
+    """The story; what is returned is what the tests judge."""
+    saw: dict[str, Any] = {}
+    nodes = Nodes(root, RACKS, forks=True)
+    with kv.start(NAME, **OPTIONS) as store:
+        store.put_many({f"k{number}": number for number in range(100)})
+        eventually(lambda: all_running(NAME))
+        saw["identities"] = identities()
+        for number in range(20):
+            store.put(f"grow{number}", "x" * 500)
+        eventually(lambda: all(member.snapshot_index for member in kv.status(NAME).members))
+        saw["directories"] = directories(root)
+
+        nodes.kill("c")
+        store.put("while c is away", 1, timeout_s=20.0)
+        nodes.add("c")
+        members = eventually(lambda: all_running(NAME))
+        saw["identities after a node's death"] = [member.directory_id for member in members]
+        saw["incarnation of c"] = members[2].incarnation
+        last = store.put("c is back", 2, timeout_s=20.0)
+        eventually(lambda: len({member.last_applied for member in kv.status(NAME).members}) == 1)
+        nodes.kill_all()
+
+    nodes = Nodes(root, ("a",), forks=True)
+    refusal = eventually(refused)
+    saw["with one node of three"] = str(refusal)
+    saw["waiting for"] = sorted(refusal.waiting_for)
+    nodes.add("b")
+    with kv.start(NAME) as store:
+        saw["with two nodes of three"] = len(store.scan("k", timeout_s=20.0)), store.get("c is back", timeout_s=20.0)
+        saw["snapshots of all"] = all(m.snapshot_index for m in kv.status(NAME).members if m.state == "running")
+        saw["a later version is higher"] = store.put("more", 3, timeout_s=20.0) > last
+    nodes.add("c")
+    eventually(lambda: len(all_running(NAME)) == 3)
+    saw["identities in the end"] = identities()
+    saw["directories in the end"] = directories(root)
+
+    with kv.connect(NAME) as store:
+        nodes.kill("c")
+        kv.membership(NAME).replace(2, timeout_s=60.0)
+        saw["on two nodes"] = directories(root)
+        replaced = eventually(lambda: all_running(NAME))
+        saw["another directory"] = replaced[2].directory_id != saw["identities in the end"][2]
+        store.put("replaced", 4, timeout_s=20.0)
+        nodes.add("c")  # with the directory that was replaced
+        nodes.kill_all()
+    nodes = Nodes(root, ("head",), forks=True)  # a head that comes back before all who have data, as on Kubernetes
+    with ThreadPoolExecutor(1) as starter:
+        started = starter.submit(kv.start, NAME, **OPTIONS)
+        eventually(lambda: len(kv.status(NAME).members) == len(RACKS))  # they wait for nodes with their labels
+        for rack in RACKS:
+            nodes.add(rack)
+    with started.result() as store:
+        saw["began after the replacement"] = store.began
+        saw["after the replacement"] = len(store.scan("k", timeout_s=20.0)), store.get("replaced", timeout_s=20.0)
+        # A keeper that could not read the new one in time may open the old one first, which counts nowhere and gives
+        # way when the keeper next looks at such (STRAYS_INTERVAL_S).
+        counts = [each.directory_id for each in replaced]
+        saw["the new directory is the one that counts"] = eventually(
+            lambda: [each.directory_id for each in all_running(NAME)] == counts
+        )
+    kv.shutdown(NAME, delete_data=True)
+    saw["left after delete_data"] = sorted(str(path) for path in root.rglob("*.seg"))
+    with contextlib.suppress(Exception):  # what Ray says at its end is not ours
+        nodes.close()
+    return saw
+
+
+if __name__ == "__main__":
+    print("SAW " + json.dumps(main(Path(sys.argv[1]))))

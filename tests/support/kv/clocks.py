@@ -1,0 +1,50 @@
+"""The clocks of a lease's holder and of the store, which a test moves."""
+
+from __future__ import annotations
+
+import time
+
+from raft_actors import kv
+from raft_actors.kv.calls import POLL_S
+from raft_actors.kv.recipes import renewal
+from tests.support.client.world import FakeServers
+
+
+class Clocks:
+    """The holder's clock and log time."""
+
+    def __init__(self, servers: FakeServers) -> None:
+        self.now_s = 1_000.0
+        self.servers = servers
+        self.store: kv.Client | None = None
+
+    def pass_time(self, seconds: float, *, awake: bool = True) -> None:
+        """Step by step, as the thread that renews looks; or at once, when this process stands still."""
+        while seconds > 0:
+            step_s = min(seconds, renewal.POLL_S) if awake else seconds
+            seconds -= step_s
+            self.now_s += step_s
+            self.servers.group.stamp_ms += round(step_s * 1000)
+            if awake:
+                renewal._renewer._poll()
+                if self.store is not None and self.servers.answering:
+                    self.store.get("a")  # its answer comes after that of the renewal
+
+    def pass_outage(self, seconds: float) -> None:
+        """The store is out of order for so long, log time stands still, and then all leases are renewed."""
+        self.servers.answering = False
+        for _ in range(round(seconds / renewal.POLL_S)):
+            self.now_s += renewal.POLL_S
+            renewal._renewer._poll()
+        time.sleep(1.1 * POLL_S)  # who waits looks, too
+        self.servers.answering = True
+        while any(lease.until_s < self.now_s for lease in renewal._renewer.held()):
+            time.sleep(0.01)
+            renewal._renewer._poll()
+
+
+class ByHand(renewal._Renewer):
+    """Looks when a test says so."""
+
+    def _run(self) -> None:
+        pass

@@ -1,0 +1,43 @@
+"""A recorder that keeps its rows, and a value that only a pickle carries."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+from raft_actors.recording.columns import columns_of
+from raft_actors.recording.schema import FRAMES, Row
+
+
+class Opaque:
+    """Not native; opening its pickle says in which thread that happened."""
+
+    opened_in: str | None = None
+
+    def __reduce__(self) -> Any:
+        return _open, ()
+
+
+def _open() -> str:
+    Opaque.opened_in = threading.current_thread().name
+    return "opened"
+
+
+class Rows:
+    """A recorder that keeps what it is given."""
+
+    enabled = True
+
+    def __init__(self) -> None:
+        self.rows: list[Row] = []
+        self.time = 0
+
+    def now_ns(self) -> int:
+        self.time += 1
+        return self.time
+
+    def flush(self) -> None: ...
+
+    def record(self, frame: str, row: Row) -> None:
+        assert columns_of(FRAMES[frame], [row])
+        self.rows.append(row)

@@ -1,0 +1,214 @@
+"""Peers that run in one process: real threads and real time, no Ray. For the tests of daemons and of whole peers."""
+
+from __future__ import annotations
+
+import os
+import queue
+import random
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+from raft_actors.application.host import ApplicationHost
+from raft_actors.application.settings import SessionLimits
+from raft_actors.config import RaftConfig
+from raft_actors.core.entries import Genesis
+from raft_actors.core.state import State
+from raft_actors.core.types import MemberId, Role
+from raft_actors.peer.environment import ApplyDone, Done, Fetched, SliceLost, Transport
+from raft_actors.peer.feed import ApplyCall
+from raft_actors.peer.runtime import Runtime
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Attach, ClusterId, Epoch
+from raft_actors.protocol.slices import SLICE, Slice, StateSlicer
+from tests.simulation.rig.disks import GROUP, directory_id
+from tests.simulation.rig.memory_storage import MemoryDisk, MemoryStorage
+from tests.support.application.builders import Journal
+
+DAEMONS = {
+    "owner",
+    "disk",
+    "snapshot",
+    "election timer",
+    "heartbeats",
+    "sync log entries",
+    "apply command",
+    "verify authority",
+}
+QUICK = RaftConfig(
+    heartbeat_interval_ms=20,
+    election_timeout_ms_min=80,
+    election_timeout_ms_max=240,
+    check_quorum_ms=240,
+    snapshot_slice_bytes_max=100,
+)
+LONG_S = 20.0
+
+
+class InProcess:
+    """Calls between the peers of one process, each in a thread of a pool."""
+
+    def __init__(self, peers: dict[MemberId, Peer], workers: ThreadPoolExecutor) -> None:
+        self._peers = peers
+        self._workers = workers
+        self.cut_off = False
+        """Whoever calls from here, or calls who is cut off, gets no answer."""
+        self.missed: set[str] = set()
+        """What was called here meanwhile."""
+
+    def call(self, to: MemberId, method: str, data: bytes, done: Done) -> None:
+        self._workers.submit(self._call, to, method, data, done)
+
+    def know(self, others: tuple[MemberId, ...]) -> None: ...
+
+    def fetch(self, to: MemberId, request: bytes, done: Callable[[Fetched], None]) -> None:
+        self._workers.submit(self._fetch, to, request, done)
+
+    def _fetch(self, to: MemberId, request: bytes, done: Callable[[Fetched], None]) -> None:
+        found = self._peers[to].runtime.read_snapshot(request)
+        done(SliceLost.GONE if found is None else (SLICE.encode(found[0]), memoryview(found[1])))
+
+    def _call(self, to: MemberId, method: str, data: bytes, done: Done) -> None:
+        runtime = self._peers[to].runtime
+        if self.cut_off or self._peers[to].transport.cut_off:
+            self._peers[to].transport.missed.add(method)
+            done(None)
+        elif method == "report_chains":
+            runtime.chains_reported(data)
+            done(None)
+        else:
+            done(runtime.receive(data))
+
+    def close(self) -> None:
+        """The pool belongs to the test."""
+
+
+class Application:
+    """A journal behind the product's host, called in the daemon's own thread."""
+
+    def __init__(self) -> None:
+        self.journal = Journal()
+        self.host = ApplicationHost(self.journal, SessionLimits())
+        self.ready = threading.Event()
+        self.answers: dict[int, object] = {}
+        self.restores: queue.SimpleQueue[application_messages.Restore] = queue.SimpleQueue()
+        self.gives: Callable[[int, Slice, memoryview], None] | None = None
+        """Takes slices of its state."""
+        self.closed = False
+        self._slicer: StateSlicer | None = None
+
+    has_room = True
+
+    def attached(self, answer: application_messages.Attached | application_messages.Restore) -> None:
+        if isinstance(answer, application_messages.Restore):
+            self.restores.put(answer)
+        else:
+            self.ready.set()
+
+    def apply(self, call: ApplyCall, done: ApplyDone) -> None:
+        request = b"".join(
+            application_messages.encode_apply(call.epoch, call.first_index, call.entries, call.proposals)
+        )
+        done(self.host.apply(application_messages.decode_apply(request)))
+
+    def term_lost(self, news: application_messages.TermLost) -> None:
+        self.host.term_lost(news)
+
+    def ask_slice(self, asked: application_messages.AskSlice) -> None:
+        if asked.offset == 0:
+            self._slicer = StateSlicer(self.host.applied, self.host.snapshot(asked.provenance))
+        if self.gives is not None and self._slicer is not None:
+            slice_, data = self._slicer.again(asked.offset, asked.bytes_max) or self._slicer.read(asked.bytes_max)
+            self.gives(asked.job, slice_, memoryview(data))
+
+    def proposal_refused(self, number: int, refusal: application_messages.ProposeRefusal) -> None:
+        self.answers[number] = refusal
+
+    def read_answered(self, number: int, answer: application_messages.ReadAnswer | None) -> None:
+        self.answers[number] = answer
+
+    def close(self) -> None:
+        self.closed = True
+
+
+class Peer:
+    """One runtime and what it needs."""
+
+    def __init__(self, number: int, genesis: Genesis, transport: InProcess, config: RaftConfig) -> None:
+        self.disk = MemoryDisk(directory_id=directory_id(number))
+        self.cluster_id = ClusterId(genesis.cluster_id)
+        self.transport = transport
+        self.runtime, self.failures = runtime_of(number, genesis, self.disk, transport, config, self._failed)
+        self.failed = threading.Event()
+        self.application = Application()
+
+    def _failed(self) -> None:
+        self.failed.set()
+
+    def attach(self, application: Application | None = None, *, cluster_id: ClusterId | None = None) -> None:
+        """The application asks to be attached, without a state or with the one that it has."""
+        self.application = application or self.application
+        self.application.gives = self.runtime.slice_arrived
+        host, epoch = self.application.host, Epoch(os.urandom(16))
+        host.attach(epoch)
+        request = Attach(
+            epoch=epoch,
+            cluster_id=cluster_id,
+            applied_index=host.applied_index,
+            checkpoints=host.checkpoints(),
+            provenance=host.provenance,
+        )
+        self.runtime.application_attaches(request, self.application)
+
+    @property
+    def leads(self) -> bool:
+        return self.runtime.engine.state.role is Role.LEADER
+
+
+def runtime_of(
+    number: int,
+    genesis: Genesis,
+    disk: MemoryDisk,
+    transport: Transport,
+    config: RaftConfig,
+    failed: Callable[[], None] = lambda: None,
+) -> tuple[Runtime, list[str]]:
+    """A member's runtime on its disk, not started; and why it failed."""
+    failures: list[str] = []
+    storage = MemoryStorage.open(disk, group=GROUP, member_id=MemberId(number))
+    storage.write_genesis(genesis)
+    found = storage.recovered
+    state = State.restore(
+        settings=config.core(),
+        member_id=MemberId(number),
+        incarnation=found.incarnation,
+        genesis=genesis,
+        hard_state=found.hard_state,
+        entries=found.entries,
+    )
+
+    def fail(why: str, failure: BaseException | None) -> None:
+        failures.append(why)
+        failed()
+
+    runtime = Runtime(
+        state=state,
+        genesis=genesis,
+        config=config,
+        rng=random.Random(number),
+        storage=storage,
+        transport=transport,
+        note=lambda kind, details: None,
+        failed=fail,
+    )
+    return runtime, failures
+
+
+def wait_for(reached: Callable[[], object]) -> None:
+    """Look again and again; a starved machine gets all the time it needs."""
+    deadline_s = time.monotonic() + LONG_S
+    pause = threading.Event()
+    while not reached():
+        assert time.monotonic() < deadline_s, "not reached"
+        pause.wait(0.002)

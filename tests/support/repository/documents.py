@@ -1,0 +1,56 @@
+"""The repository's documents, and the tests and commands that they name."""
+
+from __future__ import annotations
+
+import ast
+import re
+from functools import cache
+from pathlib import Path
+
+from raft_actors.analysis.__main__ import main as raft_analysis
+from raft_actors.kv.cli.main import cli as raft_kv
+
+ROOT = Path(__file__).resolve().parents[3]
+DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "findings" / "README.md"])
+TEST = re.compile(r"`(tests/[\w/]+\.py)(?:::(\w+))?(?:::(\w+))?`")
+CODE = re.compile(r"```.*?```|`[^`]+`", re.DOTALL)
+PROGRAM = re.compile(r"\b(?:python (docs/[\w/]+\.py)|(make|raft-kv|raft-analysis)((?: --[a-z]+ \S+)*) ([a-z][a-z-]*))")
+
+
+@cache
+def names_in(path: Path) -> frozenset[tuple[str, str]]:
+    """(class, test) of a test file, with "" for what stands outside of classes or is the class itself."""
+    found = set()
+    for node in ast.parse(path.read_text()).body:
+        if isinstance(node, ast.FunctionDef):
+            found.add(("", node.name))
+        if isinstance(node, ast.ClassDef):
+            found.add((node.name, ""))
+            found |= {(node.name, each.name) for each in node.body if isinstance(each, ast.FunctionDef)}
+    return frozenset(found)
+
+
+def missing_tests(document: Path) -> list[str]:
+    missing = []
+    for file, first, second in TEST.findall(document.read_text()):
+        path = ROOT / file
+        if not path.is_file():
+            missing.append(file)
+        elif first and not names_in(path) & ({(first, second)} if second else {(first, ""), ("", first)}):
+            missing.append(f"{file}::{first}::{second}")
+    return missing
+
+
+@cache
+def commands_of(program: str) -> frozenset[str]:
+    if program == "make":
+        return frozenset(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    return frozenset((raft_kv if program == "raft-kv" else raft_analysis).commands)
+
+
+def missing_commands(document: Path) -> list[str]:
+    missing = []
+    for script, program, _options, command in PROGRAM.findall("\n".join(CODE.findall(document.read_text()))):
+        if not ((ROOT / script).is_file() if script else command in commands_of(program)):
+            missing.append(script or f"{program} {command}")
+    return missing

@@ -1,0 +1,57 @@
+"""A group at rest, which a test breaks to see a check fail."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from raft_actors.core.types import MemberId
+from tests.simulation.rig.member import Member
+from tests.simulation.rig.rig import Group
+from tests.simulation.sim.checks import Violation
+from tests.support.core.builders import directory
+
+D1, D2, D3, D4 = (directory(number) for number in (1, 2, 3, 4))
+
+
+@contextmanager
+def breaks(rule: str, text: str = "") -> Iterator[None]:
+    """What happens within breaks this rule, and no other one first."""
+    with pytest.raises(AssertionError) as failed:
+        yield
+    broken = failed.value if isinstance(failed.value, Violation) else failed.value.__cause__
+    assert isinstance(broken, Violation), f"no rule of the checks: {failed.value}"
+    assert broken.rule == rule, str(broken)
+    assert text in broken.text
+
+
+def group_at_rest(size: int = 3) -> Group:
+    """Member 1 leads term 1; its one entry is committed and applied by all."""
+    group = Group(size)
+    group.elect(1)
+    group.propose(1, b"x")
+    group.deliver_all()
+    group.beat(1)
+    group.deliver_all()
+    return group
+
+
+def look(group: Group, number: int, times: int = 1) -> None:
+    for _ in range(times):
+        group.checks.after_event(group.members[MemberId(number)])
+
+
+def member(group: Group, number: int) -> Member:
+    return group.members[MemberId(number)]
+
+
+def rest(group: Group, *numbers: int) -> None:
+    group.checks.at_rest([group.members[MemberId(number)] for number in numbers or group.members])
+
+
+def second_entry(group: Group) -> None:
+    """Member 1 has proposed one more, and no other one has heard of it."""
+    group.propose(1, b"y")
+    look(group, 1)

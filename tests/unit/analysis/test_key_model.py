@@ -1,0 +1,135 @@
+"""What is known of one key: random small histories, judged twice, by the judge and by an oracle that tries all orders.
+
+Here:   calls made by hand; the oracle, a store that is told nothing and tries everything; random histories; judges with
+        a fault, which the oracle must find.
+Never:  which histories are legal, by name, and how the search goes about it (test_linearizability.py).
+
+A random history is a legal run in which one thing or two may then be changed. That need not make it illegal: the oracle
+says what it is.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import Final
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raft_actors.analysis.checker import search
+from raft_actors.analysis.checker.history import (
+    Op,
+    Written,
+    WrongType,
+)
+from raft_actors.analysis.checker.model import UNHEARD, KeyModel
+from raft_actors.analysis.checker.search import Judgement
+from tests.support.analysis.calls import (
+    History,
+    any_history,
+    has_an_order,
+    history,
+    judgement,
+)
+
+_ranks, _relevant, _number_of = search._ranks, search._relevant, KeyModel._number_of
+
+
+# -- calls -------------------------------------------------------------------------------------------------------------
+
+
+# -- the oracle --------------------------------------------------------------------------------------------------------
+
+
+# -- random histories --------------------------------------------------------------------------------------------------
+
+RANDOM_COUNT: Final = 10_000
+"""Of judge and oracle; a judge with a fault is found out sooner."""
+FAULTY_COUNT: Final = 1_500
+
+
+def takes_effect_against_invocation(calls: History) -> bool:
+    """Two writes whose versions are known, and the one invoked later was first."""
+    writes = [(call.invoked, call.result.version) for call in calls if isinstance(call.result, Written)]
+    return any(one[0] < other[0] and one[1] > other[1] for one in writes for other in writes)
+
+
+def judge_and_oracle_differ(calls: History, *, begins_empty: bool = True) -> bool:
+    found = judgement(calls, begins_empty=begins_empty)
+    assert found is not Judgement.UNKNOWN
+    return (found is Judgement.OK) != has_an_order(calls, begins_empty=begins_empty)
+
+
+FAULTS: Final[dict[str, tuple[str, Callable[..., object]]]] = {
+    "writes are tried against their versions": ("_ranks", lambda calls: _ranks(calls)[::-1]),
+    "what is unknown never happened": ("_relevant", lambda calls: [c for c in _relevant(calls) if c.result]),
+    "a call ends before one that begins at that moment": (
+        "_return_of",
+        lambda call: call.returned - 1 if call.returned > call.invoked else call.returned,
+    ),
+    "any version will do": ("KeyModel._told", lambda model, state, version: state),
+    "a version that nobody heard is never heard": (
+        "KeyModel._told",
+        lambda model, state, version: state if UNHEARD in state or version == state[1] else None,
+    ),
+    "conditions are not looked at": ("KeyModel._condition", lambda model, state, if_version: state),
+    "all values are one": ("KeyModel._number_of", lambda model, value: _number_of(model, "any")),
+    "refused for another version, whatever there is": (
+        "KeyModel._mismatch",
+        lambda model, state, call, result: state,
+    ),
+    "refused for another type, whatever there is": ("KeyModel._wrong_type", lambda model, state, call: state),
+}
+
+
+class TestAgainstTheOracle:
+    @pytest.mark.slow
+    @settings(max_examples=300)
+    @given(st.randoms(use_true_random=False))
+    def test_judge_and_oracle_agree(self, rng: random.Random) -> None:
+        assert not judge_and_oracle_differ(any_history(rng))
+
+    @pytest.mark.long
+    def test_they_agree_on_many_more(self) -> None:
+        legal, illegal, reordered = 0, 0, 0
+        for seed in range(RANDOM_COUNT):
+            calls = any_history(random.Random(seed))
+            assert not judge_and_oracle_differ(calls), "\n".join(map(str, calls))
+            is_legal = has_an_order(calls)
+            legal, illegal = legal + is_legal, illegal + (not is_legal)
+            reordered += is_legal and takes_effect_against_invocation(calls)
+        assert min(legal, illegal) > RANDOM_COUNT // 5
+        assert reordered > RANDOM_COUNT // 30, "the order of versions decides, not that of invocations"
+
+    @pytest.mark.slow
+    def test_they_agree_on_keys_that_only_grow(self) -> None:
+        """There the search passes over what is too large for a read to come."""
+        told = {True: 0, False: 0}
+        for seed in range(2 * FAULTY_COUNT):
+            calls = any_history(random.Random(seed), ops=(Op.APPEND, Op.APPEND, Op.GET))
+            assert not judge_and_oracle_differ(calls), "\n".join(map(str, calls))
+            told[has_an_order(calls)] += 1
+        assert min(told.values()) > FAULTY_COUNT // 5
+
+    @pytest.mark.slow
+    def test_they_agree_on_stores_that_were_there_before(self) -> None:
+        """Some of the first calls are not in the history. What a value from before refused to be appended is left out:
+        its type is not looked at."""
+        told = {True: 0, False: 0}
+        for seed in range(FAULTY_COUNT):
+            rng = random.Random(seed)
+            calls = sorted(any_history(rng), key=lambda call: call.invoked)[rng.randrange(3) :]
+            calls = history(*(c for c in calls if not isinstance(c.result, WrongType)))
+            if calls:
+                assert not judge_and_oracle_differ(calls, begins_empty=False), "\n".join(map(str, calls))
+                told[has_an_order(calls, begins_empty=False)] += 1
+        assert min(told.values()) > FAULTY_COUNT // 10
+
+    @pytest.mark.slow
+    @pytest.mark.parametrize("why", FAULTS)
+    def test_a_judge_with_a_fault_differs_from_the_oracle(self, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
+        place, fault = FAULTS[why]
+        monkeypatch.setattr(f"raft_actors.analysis.checker.search.{place}", fault)
+        assert any(judge_and_oracle_differ(any_history(random.Random(seed))) for seed in range(FAULTY_COUNT))

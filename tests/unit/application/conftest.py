@@ -1,0 +1,34 @@
+"""Ray's place, for tests that run the application actor."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from raft_actors.application import actor as actor_module
+from tests.support.application.fake_peer import LONG_S
+from tests.unit.application.running import Context
+
+
+@pytest.fixture
+def context(monkeypatch: pytest.MonkeyPatch) -> Iterator[Context]:
+    """Ray's place, quick retries, and what the constructor changes in its process."""
+    context, interval_s = Context(), sys.getswitchinterval()
+    monkeypatch.setattr(actor_module.ray, "get_runtime_context", lambda: context)
+    monkeypatch.setattr(actor_module, "ATTACH_RETRY_S", (0.001, 0.002))
+    monkeypatch.setattr(actor_module, "PEER_TIMEOUT_S", LONG_S)
+    monkeypatch.setattr(actor_module, "EXPIRE_S", 0.001)
+    monkeypatch.setattr(actor_module.SnapshotTransfer, "meet_peer", nobody)
+    monkeypatch.setattr(actor_module.PeerEnd, "know_others_for_ever", nobody)
+    monkeypatch.setattr(actor_module.PeerEnd, "watch", lambda _, *watched: context.watched.append(watched[:2]))
+    monkeypatch.setattr(actor_module, "BEGIN_TIMES", 0)  # no thread is left behind
+    monkeypatch.setattr(actor_module, "freeze_what_lasts", lambda: None)  # of all that pytest holds
+    monkeypatch.setattr(actor_module, "end_process", context.ended.set)
+    yield context
+    sys.setswitchinterval(interval_s)
+
+
+async def nobody(shell: object) -> None:
+    """There is no Ray to ask."""

@@ -1,0 +1,115 @@
+"""The application actor as a plain class on one loop, beside a peer that a test plays."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any
+
+from raft_actors.application.actor import ApplicationActor
+from raft_actors.application.machine import MachineSource
+from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Applied, Attached
+from raft_actors.protocol.batches import encode_batch
+from raft_actors.protocol.client_messages import (
+    ANSWER,
+    QUERY_ANSWER,
+    Answer,
+    Query,
+    QueryAnswer,
+    encode_query,
+    encode_submit,
+)
+from tests.support.application.builders import Journal, batch
+from tests.support.application.fake_peer import LONG_S, Connection, FakePeer, attached, until
+
+LONG_MS = int(LONG_S * 1000)
+
+
+class Context:
+    """What the actor asks Ray about itself."""
+
+    def __init__(self) -> None:
+        self.run_count = 0
+        self.watched: list[tuple[int, Attached]] = []
+        """Processes whose end would be told."""
+        self.ended = threading.Event()
+        self.current_actor = self
+        self.run = self
+
+    def get_node_id(self) -> str:
+        return "node"
+
+    def get_session_name(self) -> str:
+        return "session"
+
+    def remote(self) -> None:
+        self.run_count += 1
+
+
+class Pair:
+    """An actor, and the peer that it finds."""
+
+    def __init__(self, actor: ApplicationActor, listening: FakePeer) -> None:
+        self.actor = actor
+        self.listening = listening
+
+    async def attached(self, applied_index: int = 0) -> tuple[Connection, application_messages.Attach]:
+        """The next connection, with the attachment accepted; returns when the actor has taken it up."""
+        peer = await self.listening.accept()
+        request = await peer.answer_attach(attached(applied_index))
+        answer = await peer.apply(
+            application_messages.Apply(epoch=request.epoch, first_index=LogIndex(1), entries=()), 10**6
+        )
+        assert isinstance(answer, Applied)
+        return peer, request
+
+    def submit(self, *commands: bytes, timeout_ms: int = LONG_MS) -> asyncio.Task[Answer]:
+        """One batch of these commands."""
+        given = encode_batch(batch(next(_SEQUENCES), *commands, opens=0))
+        data = encode_submit(given, timeout_ms=timeout_ms, attempt=1)
+        return asyncio.create_task(decoded(self.actor.submit(data), ANSWER.decode))
+
+    def query(
+        self, *requests: bytes, linearizable: bool = True, timeout_ms: int = LONG_MS
+    ) -> asyncio.Task[QueryAnswer]:
+        data = encode_query(Query(requests=list(requests), linearizable=linearizable, timeout_ms=timeout_ms))
+        return asyncio.create_task(decoded(self.actor.query(data), QUERY_ANSWER.decode))
+
+    async def error(self) -> Any:
+        return (await self.actor.status())["error"]
+
+
+_SEQUENCES = itertools.count(1)
+
+
+async def decoded(call: Coroutine[Any, Any, bytes], decode: Callable[[bytes], Any]) -> Any:
+    async with asyncio.timeout(LONG_S):
+        return decode(await call)
+
+
+def story(told: Callable[[Pair], Coroutine[Any, Any, None]], machine: MachineSource = Journal) -> None:
+    """Run an actor beside a peer's socket, and `told` with both."""
+
+    @asynccontextmanager
+    async def running() -> AsyncIterator[Pair]:
+        with FakePeer() as listening:
+            actor = ApplicationActor("group", MemberId(0), machine)
+            actor._listener_address = listening.address
+            life = asyncio.create_task(actor.run())
+            try:
+                yield Pair(actor, listening)
+            finally:
+                listening.close()  # as the end of the peer; a transport must not be left to the collector
+                await until(lambda: actor._link is None)
+                life.cancel()
+
+    async def run() -> None:
+        async with running() as pair:
+            await told(pair)
+
+    asyncio.run(run())

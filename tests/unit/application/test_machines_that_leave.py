@@ -1,0 +1,74 @@
+"""A state machine that calls sys.exit(): a failure like any other, which does not end the process of all who ask it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from raft_actors.application.host import ApplicationHost, ApplicationStopped
+from raft_actors.application.machine import create_machine
+from raft_actors.application.settings import SessionLimits, Ticket
+from raft_actors.core.types import DirectoryId, LogIndex
+from raft_actors.protocol.application_messages import Provenance
+from raft_actors.protocol.client_messages import QueryDone
+from tests.support.application.builders import (
+    LATE_MS,
+    Journal,
+    apply,
+    apply_request,
+    attached_host,
+    entry,
+    query_answers,
+)
+
+OWN = Provenance(computed_by=DirectoryId(b"directory-123456"), agreed=None)
+
+
+class Leaving(Journal):
+    """Whatever it is asked."""
+
+    def apply(self, index: int, command: bytes) -> bytes:
+        sys.exit("of a user")
+
+    def query(self, request: bytes) -> bytes:
+        sys.exit("of a user")
+
+    def snapshot(self) -> Iterator[bytes]:
+        yield b"a piece"
+        sys.exit("of a user")
+
+    def restore(self, chunks: Iterator[memoryview]) -> None:
+        sys.exit("of a user")
+
+
+def test_in_a_query_ends_that_query() -> None:
+    host = attached_host(Leaving())
+    host.read(Ticket(1), [b""], LogIndex(0), LATE_MS)
+    answer = query_answers(host)[1]
+    assert isinstance(answer, QueryDone)
+    assert answer.failed[0].why.startswith("SystemExit in query")
+
+
+def test_in_a_command_stops_the_replica() -> None:
+    with pytest.raises(ApplicationStopped, match="SystemExit in apply"):
+        attached_host(Leaving()).apply(apply_request(1, entry(b"a")))
+
+
+def test_in_a_snapshot_ends_that_snapshot() -> None:
+    pieces = attached_host(Leaving()).snapshot(OWN)
+    with pytest.raises(RuntimeError, match="SystemExit"):
+        list(pieces)
+
+
+def test_where_it_goes_on_from_one_it_does_not() -> None:
+    host = attached_host()
+    apply(host, 1, entry(b"a"))
+    with pytest.raises(RuntimeError, match="SystemExit"):
+        ApplicationHost(Leaving(), SessionLimits()).restore(map(memoryview, host.snapshot(OWN)))
+
+
+def test_where_it_is_made_there_is_none() -> None:
+    with pytest.raises(RuntimeError, match="SystemExit"):
+        create_machine(lambda settings: sys.exit("of a user"), b"")

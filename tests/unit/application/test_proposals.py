@@ -1,0 +1,385 @@
+"""Every caller of a batch gets one answer, in time, and a true one; every attempt is proposed at most once."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import replace
+
+import pytest
+
+from raft_actors.application.host import PEER_GONE, ApplicationHost
+from raft_actors.application.proposals import (
+    DEADLINE,
+    DUPLICATE,
+    JOINED_TOO_MANY,
+    PEER_CHANGED,
+    TERM_LOST,
+    Proposal,
+)
+from raft_actors.application.settings import HostLimits, SessionLimits
+from raft_actors.core.types import MemberId
+from raft_actors.errors import ConfigError
+from raft_actors.protocol.application_messages import (
+    LogFull,
+    NotLeader,
+    Overloaded,
+    ProposeRefusal,
+    TermLost,
+)
+from raft_actors.protocol.batches import Fenced, SequenceTaken, WindowExceeded, join_batches
+from raft_actors.protocol.client_messages import TooLarge
+from tests.support.application.builders import (
+    EPOCH,
+    LATE_MS,
+    OTHER_EPOCH,
+    Journal,
+    answers,
+    apply,
+    apply_request,
+    attached_host,
+    attempt,
+    batch,
+    copy_of,
+    done,
+    entry,
+    entry_of,
+    fence,
+    propose,
+    sequences_in,
+    submit,
+)
+
+
+class TestAProposalEnds:
+    def proposed(self, host: ApplicationHost, *sequences: int) -> Proposal:
+        for sequence in sequences:
+            submit(host, sequence, attempt(sequence))
+        return propose(host)
+
+    def test_as_applied_here(self) -> None:
+        host = attached_host()
+        proposal = self.proposed(host, 1, 2)
+        assert answers(host) == {}
+        apply(host, 1, entry_of(proposal))
+        assert answers(host) == {1: done(b"1", 1), 2: done(b"2", 1)}
+
+    def test_but_not_by_a_copy_of_its_batch_that_another_leader_committed(self) -> None:
+        """Schedule 22: that leader's application may be behind, and answer a read by lease without this write."""
+        host = attached_host()
+        proposal = self.proposed(host, 1)
+        apply(host, 1, copy_of(proposal))
+        assert answers(host) == {}
+        host.proposal_refused(proposal.number, NotLeader(leader=MemberId(2)))
+        assert answers(host) == {1: NotLeader(leader=MemberId(2))}
+
+    def test_each_copy_of_a_batch_with_what_became_of_that_copy(self) -> None:
+        """A key would not do: what the first copy is told for certain does not hold for the second."""
+        host = attached_host(sessions=SessionLimits(commands_max=1))
+        apply(host, 1, entry(batch(1, opens=0)))
+        submit(host, 1, attempt(2, number=1))
+        first = propose(host)
+        submit(host, 2, attempt(2, number=2))
+        second = propose(host)
+        apply(host, 2, entry_of(first), entry(fence(3, acked_below=2)), entry_of(second))
+        assert answers(host) == {1: WindowExceeded(), 2: done(b"2", 4)}
+
+    def test_each_with_its_own_result_behind_a_preface(self) -> None:
+        host = attached_host()
+        submit(host, 1, attempt(1))
+        submit(host, 2, attempt(2))
+        proposal = host.next_proposal(b"preface")
+        assert proposal is not None
+        apply(host, 1, entry_of(proposal))
+        assert answers(host) == {1: done(b"2", 1), 2: done(b"3", 1)}
+
+    def test_with_what_the_sessions_say(self) -> None:
+        host = attached_host()
+        apply(host, 1, entry(batch(3, opens=0, acked_below=3)))
+        proposal = self.proposed(host, 2)
+        apply(host, 2, entry_of(proposal))
+        assert answers(host) == {2: Fenced()}
+
+    def test_as_unknown_when_the_peer_no_longer_leads(self) -> None:
+        host = attached_host()
+        proposal = self.proposed(host, 1)
+        host.term_lost(TermLost(epoch=EPOCH, proposals=(proposal.number,)))
+        assert answers(host) == {1: TERM_LOST}
+        apply(host, 1, entry_of(proposal))
+        assert answers(host) == {}
+
+    def test_not_by_what_became_of_another_one_or_in_an_earlier_epoch(self) -> None:
+        host = attached_host()
+        proposal = self.proposed(host, 1)
+        host.term_lost(TermLost(epoch=EPOCH, proposals=(proposal.number + 1,)))
+        host.term_lost(TermLost(epoch=OTHER_EPOCH, proposals=(proposal.number,)))
+        host.proposal_refused(proposal.number + 1, Overloaded())
+        apply(host, 1, entry_of(proposal, term=3))
+        assert answers(host) == {1: done(b"1", 1, term=3)}
+
+    @pytest.mark.parametrize("refusal", [NotLeader(leader=MemberId(2)), Overloaded(), LogFull()])
+    def test_with_the_peers_refusal(self, refusal: ProposeRefusal) -> None:
+        host = attached_host()
+        proposal = self.proposed(host, 1)
+        host.proposal_refused(proposal.number, refusal)
+        assert answers(host) == {1: refusal}
+
+    def test_as_unknown_when_the_peer_changes_and_what_is_queued_goes_to_the_new_one(self) -> None:
+        host = attached_host(limits=HostLimits(proposal_commands_max=1))
+        first, second = self.proposed(host, 1, 2, 3), propose(host)
+        host.attach(OTHER_EPOCH)
+        assert answers(host) == {1: PEER_CHANGED, 2: PEER_CHANGED}
+        host.apply(apply_request(1, entry_of(first), entry_of(second), epoch=OTHER_EPOCH))
+        assert answers(host) == {}
+        assert sequences_in(propose(host)) == [3]
+
+    def test_as_definitely_not_done_when_it_was_not_proposed_and_the_peer_is_gone(self) -> None:
+        host = attached_host(limits=HostLimits(proposal_commands_max=1))
+        self.proposed(host, 1, 2)
+        host.detach()
+        submit(host, 3, attempt(3))
+        assert answers(host) == {1: PEER_GONE, 2: NotLeader(leader=None), 3: NotLeader(leader=None)}
+
+    def test_at_its_deadline_wherever_it_is(self) -> None:
+        host = attached_host(limits=HostLimits(proposal_commands_max=1))
+        for ticket in (1, 2, 3):
+            submit(host, ticket, attempt(ticket), deadline_ms=100 * ticket)
+        first, second = propose(host), propose(host)
+        host.expire(99)
+        assert answers(host) == {}
+        host.expire(100)
+        assert answers(host) == {1: DEADLINE}
+        host.expire(1_000)
+        assert answers(host) == {2: DEADLINE, 3: Overloaded()}
+        assert host.waiting_count == 0
+        assert host.next_proposal() is None, "what was given up before it was proposed is never proposed"
+        apply(host, 1, entry_of(first), entry_of(second))
+        assert answers(host) == {}
+
+    def test_of_one_batch_leaves_its_neighbours_in_the_entry_their_own_answers(self) -> None:
+        host = attached_host()
+        submit(host, 1, attempt(1), deadline_ms=10)
+        submit(host, 2, attempt(2))
+        proposal = propose(host)
+        host.expire(10)
+        apply(host, 1, entry_of(proposal))
+        assert answers(host) == {1: DEADLINE, 2: done(b"2", 1)}
+
+
+class TestAnAttemptIsProposedOnce:
+    def test_a_copy_of_a_waiting_one_waits_with_it(self) -> None:
+        host = attached_host()
+        submit(host, 1, attempt())
+        submit(host, 2, attempt())
+        proposal = propose(host)
+        submit(host, 3, attempt())
+        submit(host, 4, attempt())
+        assert host.next_proposal() is None
+        apply(host, 1, entry_of(proposal))
+        assert answers(host) == dict.fromkeys((1, 2, 3, 4), done(b"1", 1))
+
+    def test_other_commands_under_the_number_of_a_waiting_one_are_no_copy(self) -> None:
+        host = attached_host()
+        submit(host, 1, attempt(1, b"first"))
+        submit(host, 2, attempt(1, b"other"))
+        assert answers(host) == {2: SequenceTaken()}
+        apply(host, 1, entry_of(propose(host)))
+        assert answers(host) == {1: done(b"1", 1)}
+        assert host.next_proposal() is None
+
+    def test_a_copy_of_an_ended_one_is_unknown(self) -> None:
+        host = attached_host()
+        submit(host, 1, attempt())
+        host.proposal_refused(propose(host).number, NotLeader(leader=None))
+        submit(host, 2, attempt())
+        assert answers(host) == {1: NotLeader(leader=None), 2: DUPLICATE}
+        assert host.next_proposal() is None
+
+    def test_a_copy_of_a_refused_one_is_not_proposed_after_all(self) -> None:
+        host = ApplicationHost(Journal(), SessionLimits())
+        submit(host, 1, attempt())
+        host.attach(EPOCH)
+        submit(host, 2, attempt())
+        assert answers(host) == {1: NotLeader(leader=None), 2: DUPLICATE}
+        assert host.next_proposal() is None
+
+    def test_a_copy_keeps_waiting_when_the_first_caller_gave_up(self) -> None:
+        host = attached_host()
+        submit(host, 1, attempt(), deadline_ms=10)
+        submit(host, 2, attempt(), deadline_ms=20)
+        host.expire(10)
+        assert answers(host) == {1: DEADLINE}
+        proposal = propose(host)
+        apply(host, 1, entry_of(proposal))
+        assert answers(host) == {2: done(b"1", 1)}
+
+    def test_the_next_attempt_is_proposed_and_gets_the_first_ones_result(self) -> None:
+        host = attached_host()
+        submit(host, 1, attempt(number=1))
+        first = propose(host)
+        submit(host, 2, attempt(number=2))
+        second = propose(host)
+        apply(host, 1, entry_of(first), entry_of(second))
+        assert answers(host) == {1: done(b"1", 1), 2: done(b"1", 2)}
+
+    def test_as_many_ended_ones_are_remembered_as_the_limit_says(self) -> None:
+        host = attached_host(limits=HostLimits(attempts_remembered_max=2))
+        for sequence in (1, 2, 3):
+            submit(host, sequence, attempt(sequence))
+            host.proposal_refused(propose(host).number, LogFull())
+        submit(host, 4, attempt(2))
+        submit(host, 5, attempt(1))
+        assert answers(host)[4] == DUPLICATE
+        assert sequences_in(propose(host)) == [1]
+
+
+class TestBatchesAndBounds:
+    def test_what_waits_shares_an_entry_oldest_first(self) -> None:
+        host = attached_host(limits=HostLimits(proposal_commands_max=2))
+        for sequence in (1, 2, 3):
+            submit(host, sequence, attempt(sequence))
+        assert sequences_in(propose(host)) == [1, 2]
+        assert sequences_in(propose(host)) == [3]
+        assert host.next_proposal() is None
+
+    def test_an_entry_counts_commands_and_a_batch_with_more_goes_alone(self) -> None:
+        host = attached_host(limits=HostLimits(proposal_commands_max=2))
+        submit(host, 1, attempt(1))
+        submit(host, 2, attempt(2, b"a", b"b", b"c"))
+        submit(host, 3, attempt(3))
+        assert [sequences_in(propose(host)) for _ in range(3)] == [[1], [2], [3]]
+
+    def test_batches_pass_as_they_came(self) -> None:
+        host = attached_host()
+        given = [attempt(1), attempt(2, b"a", b"b")]
+        for ticket, each in enumerate(given):
+            submit(host, ticket, each)
+        assert propose(host).data == join_batches(each.batch for each in given)
+
+    @pytest.mark.parametrize("preface", [None, b"preface"])
+    def test_an_entry_ends_before_its_bytes_are_too_many(self, preface: bytes | None) -> None:
+        host = attached_host(limits=HostLimits(proposal_bytes_max=1_000))
+        for sequence in (1, 2, 3):
+            submit(host, sequence, attempt(sequence, bytes(430)))
+        proposals = [host.next_proposal(preface) for _ in range(2)]
+        sizes = [len(proposal.data) for proposal in proposals if proposal is not None]
+        assert all(size <= 1_000 for size in sizes)
+        assert (sizes[0] > sizes[1]) == (preface is None)
+
+    def test_a_batch_that_does_not_fit_behind_the_preface_is_refused_alone(self) -> None:
+        """The peer would refuse the entry as overloaded, and the client would send the same batch again and again."""
+        host = attached_host(limits=HostLimits(proposal_bytes_max=1_000))
+        submit(host, 1, attempt(1, bytes(889)))
+        submit(host, 2, attempt(2, bytes(888)))
+        proposal = host.next_proposal(b"preface")
+        assert proposal is not None
+        assert (len(proposal.data), sequences_in(proposal)) == (1_000, [0, 2])
+        submit(host, 3, attempt(3, bytes(889)))
+        assert host.next_proposal(b"preface") is None
+        assert answers(host) == {1: TooLarge(bytes_max=933), 3: TooLarge(bytes_max=933)}
+
+    def test_a_batch_that_fits_into_no_entry_is_refused(self) -> None:
+        host = attached_host(limits=HostLimits(proposal_bytes_max=1_000))
+        submit(host, 1, attempt(1, bytes(947)))
+        submit(host, 2, attempt(2, bytes(948)))
+        assert answers(host) == {2: TooLarge(bytes_max=992)}
+        assert len(propose(host).data) == 1_000
+
+    def test_what_nobody_waits_for_keeps_its_place_until_its_fate_is_known(self) -> None:
+        """A leader without a majority would collect them."""
+        host = attached_host(limits=HostLimits(proposals_in_flight_max=1))
+        submit(host, 1, attempt(1), deadline_ms=10)
+        given_up = propose(host)
+        submit(host, 2, attempt(2))
+        host.expire(10)
+        assert answers(host) == {1: DEADLINE}
+        assert host.next_proposal() is None
+        host.term_lost(TermLost(epoch=EPOCH, proposals=(given_up.number,)))
+        assert sequences_in(propose(host)) == [2]
+
+    @pytest.mark.parametrize("end", ["applied", "refused"])
+    def test_an_end_frees_its_own_place_alone(self, end: str) -> None:
+        host = attached_host(limits=HostLimits(proposals_in_flight_max=2, proposal_commands_max=1))
+        for sequence in (1, 2, 3, 4):
+            submit(host, sequence, attempt(sequence))
+        first, _ = propose(host), propose(host)
+        assert host.next_proposal() is None
+        if end == "applied":
+            apply(host, 1, entry_of(first))
+        else:
+            host.proposal_refused(first.number, LogFull())
+        propose(host)
+        assert host.next_proposal() is None
+
+    def test_too_many_callers_are_refused_and_copies_unknown(self) -> None:
+        host = attached_host(limits=HostLimits(attempts_waiting_max=1))
+        submit(host, 1, attempt(1))
+        submit(host, 2, attempt(2))
+        submit(host, 3, attempt(1))
+        assert answers(host) == {2: Overloaded(), 3: JOINED_TOO_MANY}
+
+    def test_too_many_commands_are_refused_until_some_have_ended(self) -> None:
+        host = attached_host(limits=HostLimits(attempts_waiting_commands_max=3))
+        submit(host, 1, attempt(1, b"a", b"b"))
+        submit(host, 2, attempt(2, b"c", b"d"))
+        assert answers(host) == {2: Overloaded()}
+        host.proposal_refused(propose(host).number, LogFull())
+        submit(host, 3, attempt(3, b"c", b"d", b"e"))
+        assert answers(host) == {1: LogFull()}
+
+    def test_too_many_bytes_are_refused_until_some_have_ended(self) -> None:
+        host = attached_host(limits=HostLimits(attempts_waiting_bytes_max=1_000))
+        submit(host, 1, attempt(1, bytes(500)))
+        submit(host, 2, attempt(2, bytes(500)))
+        assert answers(host) == {2: Overloaded()}
+        host.proposal_refused(propose(host).number, LogFull())
+        submit(host, 3, attempt(3, bytes(500)))
+        assert answers(host) == {1: LogFull()}
+
+    @pytest.mark.parametrize(("name", "value"), [("proposal_commands_max", 0), ("proposals_in_flight_max", 0)])
+    def test_limits_that_make_no_sense_are_refused(self, name: str, value: int) -> None:
+        with pytest.raises(ConfigError, match=name):
+            HostLimits(**{name: value})
+
+
+class TestWhatIsUrgent:
+    """Schedule 25: a renewal does not wait behind a load, and is not refused because of it."""
+
+    def test_goes_first_and_shares_no_entry_with_others(self) -> None:
+        host = attached_host()
+        for sequence in (1, 2):
+            submit(host, sequence, attempt(sequence))
+        for sequence in (3, 4):
+            submit(host, sequence, replace(attempt(sequence), is_urgent=True))
+        first, second = propose(host), propose(host)
+        assert (first.is_urgent, sorted(sequences_in(first))) == (True, [3, 4])
+        assert (second.is_urgent, sequences_in(second)) == (False, [1, 2])
+
+    def test_has_the_last_sixteenth_of_the_room(self) -> None:
+        host = attached_host(limits=HostLimits(attempts_waiting_max=32))
+        for sequence in range(1, 32):
+            submit(host, sequence, attempt(sequence))
+        assert answers(host) == {31: Overloaded()}
+        for sequence in (32, 33):
+            submit(host, sequence, replace(attempt(sequence), is_urgent=True))
+        assert answers(host) == {}
+        submit(host, 34, replace(attempt(34), is_urgent=True))
+        assert answers(host) == {34: Overloaded()}
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(["refuse", "apply", "lose"])), ids="-".join)
+def test_whatever_the_peer_says_a_caller_gets_one_answer(order: tuple[str, ...]) -> None:
+    """Of these a peer says one; the first counts."""
+    host = attached_host()
+    submit(host, 1, attempt())
+    proposal = propose(host)
+    for step in order:
+        match step:
+            case "refuse":
+                host.proposal_refused(proposal.number, LogFull())
+            case "apply":
+                apply(host, 1, entry_of(proposal))
+            case _:
+                host.term_lost(TermLost(epoch=EPOCH, proposals=(proposal.number,)))
+    host.expire(LATE_MS)
+    assert answers(host) == {1: {"refuse": LogFull(), "apply": done(b"1", 1), "lose": TERM_LOST}[order[0]]}
+    assert host.waiting_count == 0

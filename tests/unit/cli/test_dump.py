@@ -1,0 +1,145 @@
+"""`raft-kv dump`: a backup as lines of text, and those as values again, with no store and no Ray."""
+
+from __future__ import annotations
+
+import io
+import json
+import stat
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from raft_actors.application.host import STATE_FORMAT
+from raft_actors.kv.backup import QueueName, SavedStore
+from raft_actors.kv.cli.input_files import BadLine, FileLayout, InputFile, dump_lines
+from raft_actors.kv.cli.main import cli
+from raft_actors.kv.config import encode_settings
+from raft_actors.kv.protocol.queues import encode_claim, encode_enqueue
+from raft_actors.protocol.codec import pack_fields
+from raft_actors.storage.backups import BackupReader
+from tests.support.kv.backups import LIMITS, saved, settings_of
+from tests.support.kv.store import Store, to_encoded
+
+HOST_PART = [STATE_FORMAT, 5, 1, bytes(16), bytes(16), 0, bytes(16), -1, 0]
+"""What a member writes before its store's own part: applied up to entry 5, without sessions."""
+VALUES = {"a": (1, b"\xff", float("nan")), "b\n": {"z": 1.0, "a": -0.0}, "é": {1}}
+
+
+@pytest.fixture
+def backup(tmp_path: Path) -> str:
+    """What `raft-kv snapshot save` writes of a store with `VALUES`, the newest of them written last."""
+    store = Store(LIMITS)
+    store.put("gone", 1)
+    store.put_many(dict(reversed(VALUES.items())))
+    store.delete("gone")
+    state = b"".join([*pack_fields(HOST_PART), *store.snapshot()])
+    return saved(tmp_path, settings_of(encode_settings(LIMITS)), state)
+
+
+def run(*words: str) -> Result:
+    result = CliRunner().invoke(cli, ["dump", *words], prog_name="raft-kv")
+    assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
+    return result
+
+
+def read(data: str) -> dict[str, object]:
+    reading = InputFile(io.BytesIO(data.encode()), FileLayout(input_format=None), "in")
+    return {item.key: item.value for item in reading}
+
+
+class TestLines:
+    def test_say_what_they_are_and_one_key_each(self, backup: str) -> None:
+        header, *keys, end = dump_lines(SavedStore(BackupReader(backup)))
+        limits = {name: getattr(LIMITS, name) for name in ("key_bytes_max", "value_bytes_max", "batch_bytes_max")}
+        assert json.loads(header) == {
+            "raft-kv dump": 1,
+            "store": "old",
+            "index": 5,
+            "newest_version": 5,
+            "limits": limits,
+        }
+        assert [(line["key"], line["version"]) for line in map(json.loads, keys)] == [("a", 4), ("b\n", 3), ("é", 2)]
+        assert keys[1] == r'{"key": "b\n", "version": 3, "value": {"z": 1.0, "a": -0.0}}' + "\n"
+        assert json.loads(end) == {"raft-kv dump": "end"}
+
+    def test_have_what_is_in_queues_and_no_key_of_a_lease(self, tmp_path: Path) -> None:
+        """Elsewhere nothing would remove the key of a process that ends, and work would be lost."""
+        store = Store(LIMITS)
+        store.put("engines/3", "address", lease=store.grant())
+        store.put("a", 1)
+        for name, values in {"mail": ["x"], "jobs": [1, {2}]}.items():
+            store.apply(encode_enqueue(name, map(to_encoded, values), 0, limits=LIMITS))
+        store.apply(encode_claim("jobs", 10_000, 5, 0, b"", limits=LIMITS))
+        state = b"".join([*pack_fields(HOST_PART), *store.snapshot()])
+        text = run("--backup", saved(tmp_path, settings_of(encode_settings(LIMITS)), state)).stdout
+        reading = InputFile(io.BytesIO(text.encode()), FileLayout(input_format=None), "in")
+        found = [(type(item.key), item.key, to_encoded(item.value)) for item in reading]
+        assert found == [
+            (str, "a", to_encoded(1)),
+            (QueueName, "jobs", to_encoded(1)),
+            (QueueName, "jobs", to_encoded({2})),
+            (QueueName, "mail", to_encoded("x")),
+        ]
+        assert (reading.keys, reading.queued_count) == ({"a"}, 3)
+
+    def test_give_back_what_was_there_and_open_no_pickle(self, backup: str) -> None:
+        found = read(run("--backup", backup).stdout)
+        assert {key: to_encoded(value) for key, value in found.items()} == {
+            key: to_encoded(value) for key, value in VALUES.items()
+        }
+        assert found["é"] == to_encoded(VALUES["é"])
+
+    @pytest.mark.parametrize(
+        ("change", "why"),
+        [
+            (lambda lines: lines[:-1], "cut off"),
+            (lambda lines: [*lines[:-1], lines[-1][:5]], "not JSON"),
+            (lambda lines: [*lines, *lines], "after the end"),
+            (lambda lines: [lines[0].replace("1", "2", 1), *lines[1:]], "upgrade raft-actors"),
+        ],
+        ids=["last line", "last bytes", "twice", "newer"],
+    )
+    def test_that_are_not_a_whole_dump_are_refused(self, backup: str, change: object, why: str) -> None:
+        lines = run("--backup", backup).stdout.splitlines(keepends=True)
+        with pytest.raises(BadLine, match=why):
+            read("".join(change(lines)))  # type: ignore[operator]
+
+    def test_one_of_them_alone_is_a_json_line_without_a_pickle(self, backup: str) -> None:
+        lines = run("--backup", backup).stdout.splitlines(keepends=True)
+        first, second, pickle = (
+            InputFile(io.BytesIO(line.encode()), FileLayout(input_format="jsonl"), "in") for line in lines[1:4]
+        )
+        assert [item.key for item in (*first, *second)] == ["a", "b\n"]
+        with pytest.raises(BadLine, match="from a whole `raft-kv dump` only"):
+            list(pickle)
+
+
+class TestFiles:
+    def test_one_is_for_its_owner_and_replaced_only_if_asked(self, backup: str, tmp_path: Path) -> None:
+        file = tmp_path / "old.jsonl"
+        assert run(str(file), "--backup", backup).exit_code == 0
+        assert stat.S_IMODE(file.stat().st_mode) == 0o600
+        whole = file.read_text("utf-8")
+        assert whole == run("--backup", backup).stdout
+        refused = run(str(file), "--backup", backup)
+        assert (refused.exit_code, refused.stdout) == (1, "")
+        assert "exists: give another name, or --force" in refused.stderr
+        file.write_text("another")
+        assert run(str(file), "--backup", backup, "--force").exit_code == 0
+        assert file.read_text("utf-8") == whole
+        assert {path.name for path in tmp_path.iterdir()} == {"file", "old.jsonl"}
+
+    def test_a_damaged_backup_leaves_none(self, backup: str, tmp_path: Path) -> None:
+        data = bytearray(Path(backup).read_bytes())
+        data[-1] ^= 1
+        Path(backup).write_bytes(data)
+        refused = run(str(tmp_path / "old.jsonl"), "--backup", backup)
+        assert refused.exit_code == 1
+        assert "is damaged" in refused.stderr
+        assert {path.name for path in tmp_path.iterdir()} == {"file"}
+
+    def test_a_disk_that_refuses_is_one_sentence(self, backup: str, tmp_path: Path) -> None:
+        refused = run(str(tmp_path / "none" / "old.jsonl"), "--backup", backup)
+        assert refused.exit_code == 1
+        assert "cannot be written: No such file or directory; check the disk" in refused.stderr

@@ -1,0 +1,126 @@
+"""Engines of several clients against one group, at random: calls lost, held up, failed, copied; sessions that end.
+
+What must be true whatever happens: an operation with a result was applied once, one that was not done never, one of
+unknown outcome once at most; and when all is well again, the next operation ends soon.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+
+import pytest
+
+from raft_actors.application.settings import SessionLimits
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.operation import OperationKind, ServerCall
+from raft_actors.protocol.application_messages import Overloaded
+from tests.support.client.world import FakeGroup, Rig, applied
+
+FATES = ("deliver", "lose", "mute", "fail", "break", "refuse", "hold")
+STEPS = 40
+SOON_MS = 8_000
+"""Enough for a call that is silent to be doubted, whatever the client has learned of how slow the group is."""
+
+
+class Story:
+    """Some clients of one group, and what became of all that they asked for."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = rng = random.Random(seed)
+        self.sessions = SessionLimits(
+            commands_max=rng.choice((1, 4, 16, 32_768)),
+            result_bytes_max=rng.choice((1, 10, 8 << 20)),
+            sessions_max=rng.choice((1, 2, 3, 100_000)),
+            idle_ms_max=rng.choice((500, 5_000, 3_600_000)),
+        )
+        self.group = FakeGroup(rng.choice((1, 3, 5)), sessions=self.sessions)
+        self.rigs = [
+            Rig(self.group, limits=self._limits(), seed=seed, first_id=1 + number * 1_000_000)
+            for number in range(rng.choice((1, 2, 3)))
+        ]
+        self.asked: list[tuple[bytes, Rig, int]] = []
+        """Command, client, number of the operation."""
+        self.left: list[ServerCall] = []
+        """Calls with commands, of which the network may have a copy."""
+
+    def _limits(self) -> ClientLimits:
+        return ClientLimits(
+            window_commands_max=self.rng.choice((self.sessions.commands_max, 32_768)),
+            batch_count_max=self.rng.choice((1, 3, 1024)),
+            calls_in_flight_max=self.rng.choice((1, 2, 4)),
+            session_idle_ms=self.rng.choice((400, 3_000, 1_800_000)),
+        )
+
+    def ask(self, rig: Rig, timeout_ms: int) -> int:
+        command = b"%d" % len(self.asked)
+        number = rig.submit(command, timeout_ms)
+        self.asked.append((command, rig, number))
+        return number
+
+    def suffer(self, rig: Rig) -> None:
+        """Fates are drawn anew, each with another weight."""
+        weights = [3, *(self.rng.choice((0, 1, 5)) for _ in FATES[1:])]
+
+        def fate(call: ServerCall) -> str:
+            [drawn] = self.rng.choices(FATES, weights)
+            if call.kind is OperationKind.COMMAND and drawn != "refuse":
+                self.left.append(call)
+            return drawn
+
+        rig.fate = fate
+
+    def go_on(self) -> None:
+        rng, group, rig = self.rng, self.group, self.rng.choice(self.rigs)
+        match rng.choice(("ask", "ask", "ask", "elect", "wait", "refuse", "deliver", "copy", "suffer")):
+            case "ask":
+                for _ in range(rng.choice((1, 1, 3, 12))):
+                    self.ask(rig, rng.choice((200, 1_000, 5_000, 60_000)))
+            case "elect":
+                group.elect(rng.choice([None, *group.members]))
+            case "wait":
+                group.stamp_ms += rng.choice((10, 400, 4_000, 3_600_000))
+            case "refuse":
+                group.refusal = rng.choice((None, Overloaded()))
+            case "deliver":
+                rng.shuffle(rig.held)
+                rig.deliver_held()
+            case "copy" if self.left:
+                copied = rng.choice(self.left)
+                group.submit(copied.member_id, copied.data)
+            case _:
+                self.suffer(rig)
+        for each in self.rigs if rng.random() < 0.6 else ():
+            each.pass_time(rng.choice((1, 20, 100, 500, 2_000, 11_000)))
+
+    def heal(self) -> None:
+        """There is a leader, and all calls that are open end."""
+        self.group.refusal = None
+        self.group.elect(0)
+        for rig in self.rigs:
+            rig.fate = lambda _: "deliver"
+            for number in rig.engine._calls.keys() - {call.number for call in rig.held}:
+                rig.engine.answered(number, None, rig.now_ms)
+            rig.deliver_held()
+
+
+@pytest.mark.parametrize("first", range(0, 60, 20))
+def test_each_operation_ends_and_its_outcome_is_true(first: int) -> None:
+    for seed in range(first, first + 20):
+        story = Story(seed)
+        for _ in range(STEPS):
+            story.go_on()
+        story.heal()
+        for rig in story.rigs:
+            number = story.ask(rig, 60_000)
+            rig.pass_time(SOON_MS)
+            assert number in rig.outcomes, f"seed {seed}: all is well, and a client stands still"
+        for rig in story.rigs:
+            rig.pass_time(70_000)
+        for call in story.left:
+            story.group.submit(call.member_id, call.data)
+        times = Counter(applied(story.rigs[0]))
+        for command, rig, number in story.asked:
+            result = rig.result(number)
+            expected = {1} if isinstance(result, bytes) else {0, 1} if result.outcome == "unknown" else {0}
+            assert times[command] in expected, f"seed {seed}: {command!r} ended as {result!r}"

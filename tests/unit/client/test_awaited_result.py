@@ -1,0 +1,318 @@
+"""Coroutines that wait for operations, in event loops of their own: results, cancellations, loops that end."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from raft_actors.client.futures import TURN_BYTES_MAX, Deliveries
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.operation import Operation, OperationKind, OperationReport, Result
+from raft_actors.client.sender import NOT_SENT, SENT, GroupClient, Observe
+from raft_actors.errors import ClientClosed, OperationError, Overloaded
+from tests.support.application.builders import Journal
+from tests.support.client.world import FakeServers
+
+LONG_S = 30.0
+
+
+@pytest.fixture
+def servers() -> FakeServers:
+    return FakeServers()
+
+
+@pytest.fixture
+def client(servers: FakeServers) -> Iterator[GroupClient]:
+    """Its session is open, so that what is sent next leaves at once."""
+    given = GroupClient("test", servers, limits=ClientLimits(commands_max=2_000))
+    given.submit(b"first", LONG_S).result(LONG_S)
+    yield given
+    given.close()
+
+
+def put(
+    client: GroupClient, command: bytes, timeout_s: float = LONG_S, observe: Observe | None = None
+) -> Coroutine[Any, Any, bytes]:
+    return client.perform(OperationKind.COMMAND, command, timeout_s, bytes, observe=observe)
+
+
+def applied(servers: FakeServers) -> list[bytes]:
+    journal = servers.group.machines[0]
+    assert isinstance(journal, Journal)
+    return journal.commands
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(LONG_S):
+        while not condition():
+            await asyncio.sleep(0.001)
+
+
+async def lose_the_leader(client: GroupClient, servers: FakeServers) -> None:
+    """From now on nothing is sent."""
+    servers.group.elect(None)
+    with pytest.raises(OperationError):  # its refusal tells the client
+        await put(client, b"lost", timeout_s=0.1)
+
+
+async def cancelled(task: asyncio.Task[bytes]) -> list[str]:
+    """Cancel it; what the error's notes say."""
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError) as error:
+        await task
+    return error.value.__notes__
+
+
+class TestResults:
+    def test_come_to_the_coroutine_and_are_decoded_in_its_thread(self, client: GroupClient) -> None:
+        async def main() -> tuple[str, str]:
+            decode = lambda result: (result.decode(), threading.current_thread().name)  # noqa: E731
+            return await client.perform(OperationKind.READ, b"?", LONG_S, decode)
+
+        assert asyncio.run(main()) == ("?:first", threading.current_thread().name)
+
+    def test_wake_a_loop_once_for_all_that_ended_together(
+        self, client: GroupClient, servers: FakeServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        async def main() -> int:
+            woken = 0
+            loop = asyncio.get_running_loop()
+            wake = loop.call_soon_threadsafe
+
+            def counted(*arguments: Any) -> asyncio.Handle:
+                nonlocal woken
+                woken += 1
+                return wake(*arguments)
+
+            monkeypatch.setattr(loop, "call_soon_threadsafe", counted)
+            results = await asyncio.gather(*[put(client, b"x") for _ in range(500)])
+            assert sorted(map(int, results)) == list(range(2, 502))
+            return woken
+
+        servers.group.batches.clear()
+        assert asyncio.run(main()) <= len(servers.group.batches) < 100
+
+    def test_of_what_a_loop_began_in_one_turn_come_from_one_call(
+        self, client: GroupClient, servers: FakeServers
+    ) -> None:
+        async def main() -> None:
+            for _ in range(10):
+                await asyncio.gather(*[put(client, b"x") for _ in range(300)])
+
+        servers.group.batches.clear()
+        asyncio.run(main())
+        assert servers.group.batches == [(0, 300)] * 10
+
+    def test_that_are_large_leave_the_loop_turns_for_others(self) -> None:
+        async def main() -> int:
+            deliveries, turns = Deliveries(), 0
+            results = [asyncio.get_running_loop().create_future() for _ in range(8)]
+            for result in results:
+                outcome = bytes(TURN_BYTES_MAX)
+                deliveries.tell(Operation(OperationKind.READ, b"", 1, 1, waiter=result, outcome=outcome))
+            deliveries.hand_over()
+            while not all(result.done() for result in results):
+                turns += 1
+                await asyncio.sleep(0)
+            return turns
+
+        assert asyncio.run(main()) >= 8
+
+    def test_may_be_failures(self, client: GroupClient, servers: FakeServers) -> None:
+        async def main() -> None:
+            servers.answering = False
+            with pytest.raises(OperationError) as late:
+                await put(client, b"x", timeout_s=0.05)
+            assert late.value.outcome == "unknown"
+            waiting = asyncio.create_task(put(client, b"x"))
+            await asyncio.sleep(0)
+            await asyncio.to_thread(client.close)
+            with pytest.raises(ClientClosed):
+                await waiting
+            with pytest.raises(ClientClosed):
+                await put(client, b"y")
+
+        asyncio.run(main())
+
+    def test_come_though_another_coroutine_tries_again_and_again(self) -> None:
+        async def insist() -> bytes:
+            while True:
+                try:
+                    return await put(client, b"x")
+                except Overloaded:
+                    pass
+
+        async def main() -> list[bytes]:
+            async with asyncio.timeout(LONG_S):
+                return await asyncio.gather(*[insist() for _ in range(5)])
+
+        client = GroupClient("test", FakeServers(), limits=ClientLimits(commands_max=1))
+        assert sorted(asyncio.run(main())) == [b"1", b"2", b"3", b"4", b"5"]
+        client.close()
+
+    def test_come_to_three_loops_in_three_threads(self, client: GroupClient) -> None:
+        async def main(thread: int) -> list[bytes]:
+            return await asyncio.gather(*[put(client, b"%d" % thread) for _ in range(300)])
+
+        with ThreadPoolExecutor(3) as pool:
+            results = list(pool.map(lambda thread: asyncio.run(main(thread)), range(3)))
+        assert sorted(int(result) for each in results for result in each) == list(range(2, 902))
+
+    def test_leave_nobody_waiting_when_the_sender_fails(self) -> None:
+        class Broken(FakeServers):
+            def begin(self, *args: object) -> bool:
+                raise AssertionError("a fault of ours")
+
+        client = GroupClient("test", Broken())
+        with pytest.raises(ClientClosed) as failure:
+            asyncio.run(put(client, b"x"))
+        assert failure.value.outcome == "unknown"
+        client.close()
+
+
+class TestACancellation:
+    def test_withdraws_what_was_not_sent(self, client: GroupClient, servers: FakeServers) -> None:
+        async def main() -> None:
+            await lose_the_leader(client, servers)
+            seen: list[Result] = []
+            task = asyncio.create_task(put(client, b"withdrawn", observe=lambda result, _: seen.append(result)))
+            await asyncio.sleep(0.05)
+            assert await cancelled(task) == [NOT_SENT]
+            servers.group.elect(1)
+            await put(client, b"next")
+            assert [isinstance(result, OperationError) and result.outcome for result in seen] == ["not_done"]
+
+        asyncio.run(main())
+        assert b"withdrawn" not in applied(servers)
+        assert applied(servers)[-1] == b"next"
+
+    def test_gives_its_place_back_at_once(self) -> None:
+        servers = FakeServers()
+        servers.group.elect(None)
+        client = GroupClient("test", servers, limits=ClientLimits(commands_max=3, queries_max=1, waiting_bytes_max=40))
+
+        async def main() -> None:
+            for _ in range(20):
+                tasks = [asyncio.create_task(put(client, bytes(10))) for _ in range(3)]
+                tasks.append(asyncio.create_task(client.perform(OperationKind.READ, bytes(10), LONG_S, bytes)))
+                await asyncio.sleep(0)
+                with pytest.raises(Overloaded):
+                    await put(client, b"too many")
+                refused = asyncio.create_task(put(client, b"too many"))
+                await asyncio.sleep(0)
+                assert await cancelled(refused) == [NOT_SENT]
+                for task in tasks:
+                    assert await cancelled(task) == [NOT_SENT]
+
+        asyncio.run(main())
+        servers.group.elect(0)
+        assert client.submit(b"x", LONG_S).result(LONG_S) == b"1"
+        assert client._begun == client._over
+        client.close()
+
+    def test_lets_go_on_what_was_sent(self, client: GroupClient, servers: FakeServers) -> None:
+        async def main() -> None:
+            servers.holding = True
+            task = asyncio.create_task(put(client, b"sent"))
+            await until(lambda: not servers._held.empty())
+            assert await cancelled(task) == [SENT]
+            servers.release()
+            await until(lambda: applied(servers) == [b"first", b"sent"])
+
+        asyncio.run(main())
+
+    def test_at_any_moment_says_the_truth(self, client: GroupClient, servers: FakeServers) -> None:
+        """Whether a command was withdrawn is decided between two threads: none is lost, and none is sent after all."""
+        rng = random.Random(1)
+
+        async def one(number: int) -> str:
+            task = asyncio.create_task(put(client, b"%d" % number))
+            for _ in range(rng.randrange(4)):
+                await asyncio.sleep(0)
+            if number % 10 == 0:  # a loop that never rests may withdraw all before the sender has had a turn
+                await asyncio.sleep(rng.random() / 1_000)
+            if number % 100 == 0:
+                await task
+            task.cancel()
+            try:
+                await task
+            except asyncio.CancelledError as error:
+                return getattr(error, "__notes__", [NOT_SENT])[0]  # one that had not begun has none
+            return SENT
+
+        async def main() -> dict[bytes, str]:
+            said: dict[bytes, str] = {}
+            for begin in range(0, 3_000, 100):
+                numbers = range(begin, begin + rng.randrange(1, 100))
+                notes = await asyncio.gather(*[one(number) for number in numbers])
+                said |= {b"%d" % number: note for number, note in zip(numbers, notes, strict=True)}
+            return said
+
+        said = asyncio.run(main())
+        client.submit(b"last", LONG_S).result(LONG_S)
+        sent = {command for command, note in said.items() if note == SENT}
+        assert set(applied(servers)) == sent | {b"first", b"last"}
+        assert len(applied(servers)) == len(sent) + 2
+        assert 0 < len(sent) < len(said)
+
+    @pytest.mark.parametrize("is_sent", [True, False])
+    def test_by_a_time_limit_says_so_in_its_cause(
+        self, client: GroupClient, servers: FakeServers, is_sent: bool
+    ) -> None:
+        async def with_timeout() -> None:
+            async with asyncio.timeout(0.1):
+                await put(client, b"x")
+
+        async def main() -> None:
+            if is_sent:
+                servers.answering = False
+            else:
+                await lose_the_leader(client, servers)
+            for limited in (with_timeout(), asyncio.wait_for(put(client, b"y"), 0.1)):
+                with pytest.raises(TimeoutError) as late:
+                    await limited
+                assert late.value.__cause__ is not None
+                assert late.value.__cause__.__notes__ == [SENT if is_sent else NOT_SENT]
+
+        asyncio.run(main())
+
+
+class TestALoopThatEnds:
+    def test_under_way_harms_nobody(self, client: GroupClient, servers: FakeServers) -> None:
+        loop = asyncio.new_event_loop()
+        servers.holding = True
+        tasks = [loop.create_task(put(client, b"x")) for _ in range(5)]
+        loop.run_until_complete(until(lambda: not servers._held.empty()))
+        loop.close()
+        servers.holding = False
+        while not servers._held.empty():
+            servers.release()
+        assert int(client.submit(b"y", LONG_S).result(LONG_S)) > 1
+        assert not any(task.done() for task in tasks)
+        assert not client._deliveries._told
+        for task in tasks:
+            task._log_destroy_pending = False  # type: ignore[attr-defined]
+
+    def test_by_asyncio_run_withdraws_or_leaves_behind(self, client: GroupClient, servers: FakeServers) -> None:
+        reports: list[OperationReport] = []
+
+        async def main() -> None:
+            servers.holding = True
+            for _ in range(5):
+                task = asyncio.create_task(put(client, b"x", observe=lambda _, report: reports.append(report)))
+            await asyncio.sleep(0)
+            assert not task.done()
+
+        asyncio.run(main())
+        servers.holding = False
+        while len(reports) < 5:
+            if not servers._held.empty():
+                servers.release()
+        assert client.submit(b"y", LONG_S).result(LONG_S)
+        assert client._begun == client._over

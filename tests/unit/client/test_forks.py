@@ -1,0 +1,157 @@
+"""What a forked child has of a process that talked to a group: no connection, no threads, and a named error at once."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+import signal
+import socket
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+
+import pytest
+
+import raft_actors
+import raft_actors.network.actors
+from raft_actors import kv
+from raft_actors.client import shared_client
+from raft_actors.client.sender import GroupClient
+from raft_actors.cluster import recorder
+from raft_actors.cluster.recorder import RemoteRecorder
+from raft_actors.errors import ForkedProcess
+from raft_actors.faults.control import Faults
+from raft_actors.kv.config import Limits
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.process import keep_from_forks
+from raft_actors.recording.recorder import RunClock
+from tests.support.client.world import FakeGroup, FakeServers
+
+pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")  # it is meant
+
+LONG_S = 30.0
+STUCK_S = 10
+"""A child that has not answered by then waits for a thread that it does not have."""
+
+
+def in_a_child(do: Callable[[], object]) -> str:
+    """What it returned in a fork of this process, or the name of what it raised."""
+    reader, writer = os.pipe()
+    child = os.fork()
+    if child == 0:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(STUCK_S)
+        try:
+            said = str(do())
+        except BaseException as failure:
+            said = type(failure).__name__
+        os.write(writer, said.encode())
+        os._exit(0)
+    os.close(writer)
+    with open(reader, "rb") as answer:
+        said = answer.read().decode()
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0, "it was stuck"
+    return said
+
+
+def test_a_child_keeps_no_connection_open_that_its_parent_has_ended() -> None:
+    """A worker that a machine or a user has started: the server would not be missed while it lives."""
+    ours, other = socket.socketpair()
+    keep_from_forks(ours)
+    begun, begin = os.pipe()
+    child = os.fork()
+    if child == 0:
+        os.write(begin, b"!")
+        signal.pause()
+    try:
+        os.read(begun, 1)
+        ours.close()
+        other.settimeout(LONG_S)
+        assert other.recv(1) == b""
+    finally:
+        os.kill(child, signal.SIGKILL)
+        os.waitpid(child, 0)
+        for descriptor in (begun, begin):
+            os.close(descriptor)
+        other.close()
+
+
+@pytest.fixture
+def connected(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """As far as a fork can tell."""
+    driver = SimpleNamespace(mode=None)
+    context = SimpleNamespace(get_session_name=lambda: "session", get_worker_id=lambda: "worker", worker=driver)
+    ray = SimpleNamespace(is_initialized=lambda: True, get_runtime_context=lambda: context)
+    monkeypatch.setattr(raft_actors.network.actors, "ray", ray)
+    yield
+    shared_client.close_all()
+
+
+CLIENT = kv.Client("prod")
+CALLS: dict[str, Callable[[], object]] = {
+    "a client of the parent": lambda: CLIENT.get("a"),
+    "the same in a coroutine": lambda: asyncio.run(CLIENT.aio.get("a")),
+    "connect": lambda: kv.connect("prod"),
+    "start": lambda: kv.start("prod"),
+    "status": lambda: kv.status("prod"),
+    "a group of the parent": lambda: raft_actors.Group("prod").query(b""),
+    "its peers": lambda: raft_actors.Group("prod").peers,
+    "its members": lambda: kv.membership("prod").list(),
+    "its faults": lambda: Faults("prod", None).followers(),
+}
+
+
+@pytest.mark.usefixtures("connected")
+@pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
+def test_where_the_parent_was_connected_all_calls_are_refused(call: Callable[[], object]) -> None:
+    assert in_a_child(call) == "ForkedProcess"
+
+
+@pytest.mark.usefixtures("connected")
+def test_a_client_that_records_can_be_unpickled_there() -> None:
+    """`multiprocessing.Pool` never answers when its child cannot read an argument."""
+    rows = RemoteRecorder("prod", None, RunClock.start())
+    data = pickle.dumps(kv.Client("prod", record=rows))
+    rows.close()
+    assert in_a_child(lambda: pickle.loads(data)) == repr(CLIENT)
+
+
+def test_where_it_was_not_a_child_may_connect() -> None:
+    assert in_a_child(lambda: CLIENT.get("a")) == "RayNotInitialised"
+
+
+def test_an_operation_of_the_parent_does_not_end_there() -> None:
+    servers = FakeServers()
+    caller = GroupClient("test", servers)
+    ended = caller.submit(b"x", LONG_S)
+    assert ended.result(LONG_S) == b"1"
+    servers.answering = False
+    pending = caller.submit(b"x", LONG_S)
+    assert in_a_child(ended.result) == str(b"1")
+    assert in_a_child(pending.result) == in_a_child(pending.exception) == ForkedProcess.__name__
+    caller.close()
+
+
+def test_a_coroutine_of_the_parent_goes_on_there_and_a_child_has_coroutines_of_its_own() -> None:
+    def ask(client: kv.Client) -> object:
+        return asyncio.run(client.aio.get("a", "nothing"))
+
+    async def main() -> object:
+        waiting = asyncio.create_task(parent.aio.get("a", "nothing"))
+        await asyncio.sleep(0)
+        assert in_a_child(lambda: ask(parent)) == "nothing"
+        return await waiting
+
+    servers = FakeServers(FakeGroup(machine=lambda: KVMachine(Limits())))
+    parent = kv.Client("test", make_client=lambda: GroupClient("test", servers))
+    assert ask(parent) == "nothing"
+    assert asyncio.run(main()) == "nothing"
+    parent.close()
+
+
+def test_a_child_that_ends_leaves_the_rows_to_the_parent() -> None:
+    """The parent may be sending them, and the child would wait for that for ever."""
+    rows = RemoteRecorder("g", None, RunClock.start())
+    with rows._sending:
+        assert in_a_child(recorder._tell_the_rest) == "None"
+    rows.close()

@@ -1,0 +1,275 @@
+"""The socket between a client and a server of one node: both real ends, and ends that a test plays."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Coroutine, Iterator
+from concurrent.futures import Future
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from raft_actors.application import client_listener
+from raft_actors.application.client_listener import CALLS_MAX, ClientListener
+from raft_actors.client import server_link
+from raft_actors.client.server_link import LinkEnded, NoAnswer, ServerLink, is_link_thread
+from raft_actors.protocol.frames import FrameReader, IpcKind, encode_frame
+from tests.support.peer.running import wait_for
+
+LONG_S = 30.0
+
+
+class Server:
+    """A listener on a loop of its own. SUBMIT answers at once, QUERY when `gate` opens, WATCH raises."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.new_event_loop()
+        self.begun: list[bytes] = []
+        self.gate = asyncio.Event()
+        self.listener = ClientListener(
+            {IpcKind.SUBMIT: self._echo, IpcKind.QUERY: self._wait, IpcKind.WATCH: self._fail}
+        )
+        self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
+        self._thread.start()
+        self._life = asyncio.run_coroutine_threadsafe(self.listener.listen_for_ever(), self.loop)
+
+    def do(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(LONG_S)
+
+    @property
+    def address(self) -> str:
+        return str(self.do(self.listener.address()))
+
+    def open_gate(self) -> None:
+        self.loop.call_soon_threadsafe(self.gate.set)
+
+    def close(self) -> None:
+        self.open_gate()
+        with closing(ServerLink(self.address)) as last:  # once it is served, nobody is just being accepted
+            last.call(IpcKind.SUBMIT, b"").result(LONG_S)
+        self._life.cancel()
+        self.do(self._end())
+        self.loop.call_soon_threadsafe(self.loop.stop)
+        self._thread.join(LONG_S)
+        self.loop.close()
+
+    async def _end(self) -> None:
+        for connection in tuple(self.listener._connections):
+            connection._transport.abort()
+        await asyncio.sleep(0)
+
+    async def _echo(self, data: bytes) -> bytes:
+        self.begun.append(data)
+        return data[::-1]
+
+    async def _wait(self, data: bytes) -> bytes:
+        self.begun.append(data)
+        await self.gate.wait()
+        return data
+
+    async def _fail(self, data: bytes) -> bytes:
+        raise ValueError(data)
+
+
+@pytest.fixture
+def server() -> Iterator[Server]:
+    with closing(Server()) as server:
+        yield server
+
+
+@pytest.fixture
+def link(server: Server) -> Iterator[ServerLink]:
+    with closing(ServerLink(server.address)) as link:
+        yield link
+
+
+def failure(answer: Future[bytes]) -> type[BaseException]:
+    return type(answer.exception(LONG_S))
+
+
+class TestCalls:
+    def test_each_has_its_own_answer_whenever_that_comes(self, server: Server, link: ServerLink) -> None:
+        slow, quick = link.call(IpcKind.QUERY, b"slow"), link.call(IpcKind.SUBMIT, b"abc")
+        assert quick.result(LONG_S) == b"cba"
+        assert not slow.done()
+        server.open_gate()
+        assert slow.result(LONG_S) == b"slow"
+
+    def test_they_begin_in_the_order_in_which_they_were_made(self, server: Server, link: ServerLink) -> None:
+        calls = [link.call(IpcKind.SUBMIT, b"%d" % number) for number in range(500)]
+        assert calls[-1].result(LONG_S) == b"994"
+        assert server.begun == [b"%d" % number for number in range(500)]
+
+    def test_a_method_that_fails_costs_its_caller_the_answer_and_nobody_else(self, link: ServerLink) -> None:
+        assert failure(link.call(IpcKind.WATCH, b"")) is NoAnswer
+        assert link.call(IpcKind.SUBMIT, b"ab").result(LONG_S) == b"ba"
+
+    def test_none_waits_for_a_server_that_reads_nothing(self) -> None:
+        """It is stopped, or takes a snapshot; the thread that calls it serves all other servers too."""
+        payload = bytes(3_000_000)
+        with played() as (link, other):
+            calls = [link.call(IpcKind.SUBMIT, payload) for _ in range(3)]
+            reader, found = FrameReader(), []
+            while len(found) < 3:
+                found += reader.feed(other.recv(1 << 20))
+            assert [(frame.number, len(frame.payload)) for frame in found] == [
+                (number, len(payload)) for number in (1, 2, 3)
+            ]
+            wait_for(lambda: link._rests_written == link._rests_begun)
+            last = link.call(IpcKind.SUBMIT, b"direct again")
+            assert next(reader.feed(other.recv(1 << 20))).payload == b"direct again"
+            other.sendall(encode_frame(IpcKind.ANSWER, 4, b"yes"))
+            assert last.result(LONG_S) == b"yes"
+            assert not any(call.done() for call in calls)
+            assert link._rests_written == link._rests_begun == 3
+
+    def test_the_threads_that_bring_answers_are_known(self, server: Server, link: ServerLink) -> None:
+        """A user's `__del__` that runs there must not wait for an answer."""
+        told: list[bool] = []
+        link.call(IpcKind.QUERY, b"").add_done_callback(lambda _: told.append(is_link_thread()))
+        server.open_gate()
+        wait_for(lambda: told)
+        assert (told, is_link_thread()) == ([True], False)
+
+
+class TestTheEnd:
+    def test_of_the_server_is_told_to_all_who_wait_and_then_to_who_calls(self) -> None:
+        with played() as (link, other):
+            calls = [link.call(IpcKind.SUBMIT, bytes(size)) for size in (1, 3_000_000, 1)]
+            other.close()
+            assert {failure(call) for call in calls} == {LinkEnded}
+            link.ended.result(LONG_S)
+            with pytest.raises(LinkEnded, match="nothing was sent"):
+                link.call(IpcKind.SUBMIT, b"")
+
+    def test_leaves_a_program_alone_that_would_end_by_sigpipe(self) -> None:
+        """As many command-line tools ask for."""
+        before = signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+        try:
+            with played() as (link, other):
+                other.shutdown(socket.SHUT_RD)  # the reader thread hears nothing, and writing fails
+                with pytest.raises(LinkEnded, match="nothing was sent"):
+                    link.call(IpcKind.SUBMIT, b"")
+                assert not link._calls
+                link._rests_begun += 1  # as behind a frame that had no room
+                call = link.call(IpcKind.SUBMIT, b"")
+                assert failure(call) is LinkEnded
+        finally:
+            signal.signal(signal.SIGPIPE, before)
+
+    @pytest.mark.parametrize(
+        "answer",
+        [encode_frame(IpcKind.ANSWER, 9, b""), encode_frame(IpcKind.APPLY, 1, b""), bytes(100)],
+        ids=["an answer to nobody", "no answer", "no frame"],
+    )
+    def test_comes_with_what_no_server_says(self, answer: bytes) -> None:
+        with played() as (link, other):
+            call = link.call(IpcKind.SUBMIT, b"")
+            other.sendall(answer)
+            assert failure(call) is LinkEnded
+
+    def test_of_the_client_leaves_no_thread(self, server: Server) -> None:
+        link = ServerLink(server.address)
+        call = link.call(IpcKind.QUERY, b"")
+        link.close()
+        assert failure(call) is LinkEnded
+        link.ended.result(LONG_S)
+        wait_for(lambda: not any(thread.name.startswith("raft-server-link") for thread in threading.enumerate()))
+        wait_for(lambda: not server.listener._connections)
+
+
+class TestConnecting:
+    def test_to_another_node_fails_at_once(self) -> None:
+        with pytest.raises(OSError, match="refused"):
+            ServerLink("\0raft-actors-of-another-node")
+
+    def test_to_another_user_fails(self, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+        address = server.address
+        with monkeypatch.context() as patch:
+            patch.setattr(server_link, "same_user", lambda _: False)
+            with pytest.raises(PermissionError, match="another user"):
+                ServerLink(address)
+
+
+class TestListener:
+    def test_it_ends_the_connection_of_another_user(self, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+        address = server.address
+        with monkeypatch.context() as patch:
+            patch.setattr(client_listener, "same_user", lambda _: False)
+            with closing(ServerLink(address)) as link:
+                link.ended.result(LONG_S)
+
+    @pytest.mark.parametrize("frame", [encode_frame(IpcKind.ATTACH, 1, b""), bytes(100)], ids=["no call", "no frame"])
+    def test_it_ends_a_connection_on_which_comes_what_no_client_says(self, server: Server, frame: bytes) -> None:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as other:
+            other.settimeout(LONG_S)
+            other.connect(server.address)
+            other.sendall(frame)
+            assert other.recv(1) == b""
+
+    def test_it_has_no_more_connections_than_it_may(self, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+        address = server.address
+        with monkeypatch.context() as patch, closing(ServerLink(address)) as link:
+            patch.setattr(client_listener, "CONNECTIONS_MAX", 1)
+            link.call(IpcKind.SUBMIT, b"").result(LONG_S)
+            with closing(ServerLink(address)) as second:
+                second.ended.result(LONG_S)
+            assert link.call(IpcKind.SUBMIT, b"ab").result(LONG_S) == b"ba"
+
+    def test_calls_beyond_a_number_wait_in_the_socket(self, server: Server, link: ServerLink) -> None:
+        calls = [link.call(IpcKind.QUERY, bytes(300_000)) for _ in range(CALLS_MAX + 20)]  # more than one read holds
+        wait_for(lambda: len(server.begun) >= CALLS_MAX)
+        time.sleep(0.05)
+        assert len(server.begun) == CALLS_MAX
+        server.open_gate()
+        assert all(len(call.result(LONG_S)) == 300_000 for call in calls)
+
+    def test_who_takes_no_answers_is_not_read_from(self, server: Server) -> None:
+        """Or his answers would fill the server's memory."""
+        calls = b"".join(encode_frame(IpcKind.SUBMIT, number, bytes(1_000_000)) for number in range(20))
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as other:
+            other.connect(server.address)
+            other.settimeout(0.3)
+            with pytest.raises(TimeoutError):
+                other.sendall(calls)
+            assert len(server.begun) < 5
+
+    def test_where_it_cannot_listen_it_says_so_and_tries_again(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        names = iter(["too long" * 100, "fits"])  # as where no descriptor is left: an `OSError` too
+        monkeypatch.setattr(client_listener, "RETRY_S", 0.1)
+        monkeypatch.setattr(client_listener.secrets, "token_hex", lambda _: next(names))
+
+        async def story() -> None:
+            listener = ClientListener({})
+            life = asyncio.create_task(listener.listen_for_ever())
+            assert await listener.address() == ""
+            async with asyncio.timeout(LONG_S):
+                while not await listener.address():
+                    await asyncio.sleep(0.01)
+            life.cancel()
+
+        asyncio.run(story())
+
+
+class played:
+    """A link, and the server's end of it in the test's hand."""
+
+    def __enter__(self) -> tuple[ServerLink, socket.socket]:
+        address = f"\0raft-actors-test-{os.urandom(8).hex()}"
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
+            listener.bind(address)
+            listener.listen(1)
+            self._link = ServerLink(address)
+            self._other = listener.accept()[0]
+        self._other.settimeout(LONG_S)
+        return self._link, self._other
+
+    def __exit__(self, *_: object) -> None:
+        self._link.close()
+        self._other.close()

@@ -1,0 +1,104 @@
+"""Sequences of a session: what each batch says to the rules of application/sessions.py."""
+
+from __future__ import annotations
+
+import pytest
+
+from raft_actors.client.operation import ClientSession
+from tests.support.application.builders import client
+
+
+def session() -> ClientSession:
+    return ClientSession(client("c"), opens=7)
+
+
+class TestOpens:
+    def test_is_sent_with_every_batch_until_the_first_answer(self) -> None:
+        given = session()
+        assert [given.cut([b""]).opens for _ in range(2)] == [7, 7]
+        given.answered()
+        assert given.cut([b""]).opens is None
+
+    def test_is_the_first_index_learned_and_never_a_later_one(self) -> None:
+        given = ClientSession(client("c"))
+        given.learn(3)
+        given.learn(9)
+        assert given.cut([b""]).opens == 3
+
+    def test_is_learned_anew_only_while_no_batch_is_unfinished(self) -> None:
+        given = session()
+        given.end(given.cut([b""]).sequence)
+        given.answered()
+        given.begin_anew()
+        given.learn(9)
+        batch = given.cut([b""])
+        assert (batch.opens, batch.acked_below) == (9, batch.sequence)
+        with pytest.raises(AssertionError, match="with two indexes"):
+            given.begin_anew()
+
+    def test_without_it_no_batch_may_be_cut(self) -> None:
+        with pytest.raises(AssertionError, match="before an applied index is known"):
+            ClientSession(client("c")).cut([b""])
+
+
+class TestAckedBelow:
+    def test_stands_at_the_oldest_batch_without_an_outcome(self) -> None:
+        given = session()
+        first, second, _ = (given.cut([b""]).sequence for _ in range(3))
+        given.end(second)
+        assert given.cut([b""]).acked_below == first
+        given.end(first)
+        assert given.cut([b""]).acked_below == second + 1
+
+    def test_and_so_does_the_window_which_counts_commands(self) -> None:
+        given = session()
+        first, second = given.cut([b""] * 5).sequence, given.cut([b""] * 3).sequence
+        given.end(second)
+        assert given.unacknowledged_count == 8, "the results of the second are kept as long as the first is unfinished"
+        given.end(first)
+        assert given.unacknowledged_count == 0
+
+
+class TestTheFence:
+    def test_is_owed_for_what_was_given_up_and_may_still_happen(self) -> None:
+        given = session()
+        given.end(given.cut([b""]).sequence)
+        assert not given.owes_fence
+        given.end(given.cut([b""]).sequence, needs_fence=True)
+        assert given.owes_fence
+
+    def test_waits_for_older_batches_without_an_outcome(self) -> None:
+        given = session()
+        first, second = given.cut([b""]).sequence, given.cut([b""]).sequence
+        given.end(second, needs_fence=True)
+        assert not given.owes_fence, "`acked_below` cannot pass it yet"
+        given.end(first)
+        assert given.owes_fence
+
+    def test_is_carried_by_any_later_batch_and_paid_when_the_group_has_applied_that(self) -> None:
+        given = session()
+        given.end(given.cut([b""]).sequence, needs_fence=True)
+        later = given.cut([b""])
+        assert not given.owes_fence
+        given.end(later.sequence)
+        assert given.owes_fence, "it ended, but the group may not have heard of it"
+        given.told(later.acked_below)
+        assert not given.owes_fence
+
+    def test_is_owed_when_the_group_keeps_too_many_results(self) -> None:
+        given = session()
+        given.end(given.cut([b""]).sequence)
+        given.acknowledge()
+        assert given.owes_fence
+
+    def test_is_owed_then_too_while_a_later_one_cannot_be_fenced_yet(self) -> None:
+        given = session()
+        done, refused, given_up = (given.cut([b""]).sequence for _ in range(3))
+        given.end(given_up, needs_fence=True)
+        given.end(done)
+        given.acknowledge()
+        assert given.owes_fence, "else the one that was refused is so for ever"
+        given.told(refused)
+        assert not given.owes_fence
+        given.end(refused)
+        assert given.owes_fence

@@ -1,0 +1,29 @@
+"""Options of a group whose members a test plays."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.config import RaftConfig
+from tests.support.application.builders import Journal
+
+
+def options_of(members: int, **others: Any) -> GroupOptions:
+    """Of group "g"; nothing is ever opened."""
+    options: dict[str, Any] = {
+        "config": RaftConfig(),
+        "data_dir": "/data",
+        "placement": None,
+        "allow_unsafe_data_dir": False,
+        "machine": lambda settings: Journal(),
+        "application": object,
+        "settings": b"",
+        "open_storage": _no_storage,
+        "record_dir": None,
+    }
+    return GroupOptions(group="g", members=members, **{**options, **others})
+
+
+def _no_storage(*_: Any, **__: Any) -> Any:
+    raise AssertionError("no member is opened here")

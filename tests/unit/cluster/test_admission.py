@@ -1,0 +1,76 @@
+"""What a keeper refuses before it creates a member. Without Ray: the nodes' reports are given."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from raft_actors.cluster import admission
+from raft_actors.cluster.nodes import NodeReport, RayNode
+from raft_actors.core.entries import Configuration, Member
+from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
+from raft_actors.errors import OptionsDiffer
+from raft_actors.storage.inspection import Holds
+from tests.simulation.rig.disks import directory_id
+from tests.unit.cluster.options import options_of
+
+
+def holds(members: int, index: int = 9, cluster: str = "c") -> Holds:
+    lines = (Member(member_id=MemberId(each), directory_id=directory_id(each), voter=True) for each in range(members))
+    return Holds(
+        cluster=cluster,
+        last=EntryId(Term(1), LogIndex(index)),
+        snapshot_index=LogIndex(0),
+        configuration=Configuration(members=tuple(lines)),
+        settings=b"\x01",
+        stopped=None,
+    )
+
+
+def node(address: str, **labels: str) -> NodeReport:
+    return NodeReport(node=RayNode(node_id=address, address=address, labels=labels), found=(), trouble=None)
+
+
+def judged(expected: dict[str, Any], contents: list[Holds | str], *members: int) -> object:
+    found = dict(zip(map(directory_id, members), contents, strict=True))
+    return admission.judge_data(options_of(3, expected=expected), found)
+
+
+class TestStoppedData:
+    def test_with_the_named_options_is_resumed(self) -> None:
+        assert judged({"members": 3, "settings": "01"}, [holds(3)] * 3, 0, 1, 2) is None
+
+    def test_with_others_is_refused_without_a_word_of_running(self) -> None:
+        refusal = judged({"members": 1, "settings": "02"}, [holds(3)] * 2, 0, 1)
+        assert isinstance(refusal, OptionsDiffer)
+        assert refusal.differences[0] == "members: given 1, stored 3"
+        assert refusal.differences[1].startswith("settings:")
+        assert str(refusal).startswith("group 'g' was not started")
+
+    def test_is_judged_by_its_newest_log(self) -> None:
+        """Member 2 was removed, and its directory still counts three."""
+        contents: list[Holds | str] = [holds(2), holds(2), holds(3, index=8)]
+        assert judged({"members": 2}, contents, 0, 1, 2) is None
+        assert isinstance(judged({"members": 3}, contents, 0, 1, 2), OptionsDiffer)
+
+    def test_of_a_minority_refuses_nothing_and_starts_nothing(self) -> None:
+        assert "most of it is on no live node" in str(wait := judged({"members": 2}, [holds(3)], 2))
+        assert isinstance(wait, str)
+
+    def test_that_cannot_be_read_or_is_of_two_clusters_is_left_to_the_members(self) -> None:
+        assert judged({"members": 1}, ["it is damaged"] * 3, 0, 1, 2) is None
+        assert judged({"members": 4}, ["it is in use", "it is in use", holds(3)], 0, 1, 2) is None
+        assert judged({"members": 1}, [holds(3), holds(3), holds(3, cluster="d")], 0, 1, 2) is None
+
+
+class TestANewGroup:
+    def test_needs_only_the_nodes_that_get_a_member(self) -> None:
+        reports = [node("head"), node("a", raft="a"), replace(node("b", raft="b"), answered=False)]
+        options = options_of(3, placement=({"raft": "a"}, {"raft": "b"}, {"raft": "c"}))
+        assert admission.first_nodes(options, reports) == {0: reports[1].node}
+
+    def test_is_refused_with_each_reason_once(self) -> None:
+        nodes = admission.first_nodes(options_of(3), [node("a"), node("b"), node("c")])
+        refusal = admission.unfit_nodes("g", nodes, {"a": "it is tmpfs", "c": "it is tmpfs"})
+        assert str(refusal) == "group 'g' was not started: on a, c, it is tmpfs"
+        assert refusal.waiting_for == {0: "it is tmpfs", 2: "it is tmpfs"}

@@ -1,0 +1,351 @@
+"""Schedule 6: when the keeper begins a group, and with which record. Without Ray: the members' answers are given.
+
+The whole start, on a real cluster, is in tests/integration/cluster/test_start.py and
+tests/integration/cluster/test_nodes.py.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raft_actors.cluster import keeper
+from raft_actors.cluster.keeper import Keeper
+from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
+from raft_actors.cluster.plan import ALIVE, blocking_failures, newest_configuration, of_the_present_cluster, record_of
+from raft_actors.core.entries import Configuration, Genesis, Member
+from raft_actors.core.types import VACANT, DirectoryId, MemberId
+from raft_actors.errors import NothingToResume
+from raft_actors.protocol.entries import cluster_id_of, decode_genesis, encode_genesis, successor_cluster_id
+from tests.simulation.rig.disks import directory_id
+from tests.unit.cluster.options import options_of
+
+SETTINGS = b"limits"
+
+
+class HandDriven(Keeper):
+    """Looks when the test says so; `says` is what each member says of itself, `handed` what it was given."""
+
+    def __init__(self, says: dict[MemberId, dict[str, Any] | None], *, must_exist: bool = False) -> None:
+        self.says = says
+        self.holds = True
+        """Whether they hold anything."""
+        self.handed: dict[MemberId, bytes] = {}
+        self.lies_there: dict[MemberId, DirectoryId] = {}
+        """Directories on live nodes."""
+        super().__init__(replace(options_of(len(says), settings=SETTINGS), must_exist=must_exist))
+
+        self.ended: list[MemberId] = []
+        self._actors.end = self.ended.append
+
+    def _run(self) -> None:
+        """No rounds of its own."""
+
+    def _hand(self, member_id: MemberId, record: bytes) -> str | None:
+        self.handed[member_id] = record
+        return None
+
+    def look(self) -> dict[MemberId, bytes]:
+        """One round; what was handed to whom."""
+        self._take_note(self.says)
+        self._bootstrap(self.says)
+        return self.handed
+
+    def _survey(self) -> list[NodeReport]:
+        lines = tuple(
+            FoundDirectory(member_id=number, directory_id=directory, path="/data", empty=not self.holds)
+            for number, directory in self.lies_there.items()
+        )
+        return [NodeReport(node=RayNode(node_id="n", address="10.0.0.1", labels={}), found=lines, trouble=None)]
+
+
+def empty(number: int, wipes: int = 0) -> dict[str, Any]:
+    return {
+        "state": "uninitialised",
+        "directory_id": directory_id(number, wipes),
+        "genesis": None,
+        "configuration": None,
+        "error": None,
+    }
+
+
+def holding(number: int, record: bytes) -> dict[str, Any]:
+    return {
+        "state": "running",
+        "directory_id": directory_id(number),
+        "genesis": record,
+        "configuration": None,
+        "error": None,
+    }
+
+
+def record_of_directories(*directories: DirectoryId) -> bytes:
+    members = tuple(
+        Member(member_id=MemberId(number), directory_id=directory, voter=True)
+        for number, directory in enumerate(directories)
+    )
+    return encode_genesis(
+        Genesis(
+            cluster_id=cluster_id_of("g", members, SETTINGS),
+            group="g",
+            configuration=Configuration(members=members),
+            settings=SETTINGS,
+        )
+    )
+
+
+ALL = record_of_directories(directory_id(0), directory_id(1), directory_id(2))
+MEMBERS = (MemberId(0), MemberId(1), MemberId(2))
+
+
+@pytest.fixture(autouse=True)
+def our_logger_stays_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keeper, "log_to_stderr", lambda: None)
+
+
+def test_all_empty_make_the_group_of_just_these_directories() -> None:
+    handed = HandDriven({number: empty(number) for number in MEMBERS}).look()
+    assert handed == dict.fromkeys(MEMBERS, ALL)
+    assert decode_genesis(ALL).configuration.members[2].directory_id == directory_id(2)
+
+
+@pytest.mark.parametrize("silent", MEMBERS)
+def test_a_majority_of_empty_ones_makes_none(silent: MemberId) -> None:
+    """The third may hold the group's data, and be on its way."""
+    looking = HandDriven({number: None if number == silent else empty(number) for number in MEMBERS})
+    assert looking.look() == {}
+    assert looking.progress()["waiting_for"] == {int(silent): "it does not answer"} | {
+        int(number): "it is uninitialised" for number in MEMBERS if number != silent
+    }
+
+
+def test_two_that_were_wiped_make_none_beside_one_that_has_the_record() -> None:
+    """6 (a): a new group of two empty disks would be obeyed by the third, and its log truncated."""
+    looking = HandDriven({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: empty(1, 1), MEMBERS[2]: empty(2, 1)})
+    assert looking.look() == {}, "the record names other directories"
+    progress = looking.progress()
+    assert (progress["created"], progress["started"]) == (False, False)
+    assert "`raft-kv --name g member replace 1`" in progress["waiting_for"][1]
+
+
+def test_who_was_missed_by_a_bootstrap_gets_the_record_that_the_others_have() -> None:
+    """6 (b): the starter was killed in the middle of it."""
+    assert HandDriven({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: empty(1), MEMBERS[2]: None}).look() == {MEMBERS[1]: ALL}
+
+
+def test_data_that_came_with_a_node_is_opened_before_a_new_group_is_made() -> None:
+    """6 (d): all are empty, and the directory of one of them lies on a node that has just come."""
+    looking = HandDriven({number: empty(number) for number in MEMBERS})
+    looking.lies_there[MEMBERS[1]] = directory_id(1, 1)
+    assert (looking.look(), looking.ended) == ({}, [MEMBERS[1]])
+    assert not looking.progress()["created"]
+    looking.lies_there.clear()
+    assert looking.look() == dict.fromkeys(MEMBERS, ALL)
+
+
+def test_members_that_lost_their_directories_together_make_no_new_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All their nodes were replaced at once by others with the same labels, and the keeper was on one of them."""
+    looking = HandDriven({number: empty(number) for number in MEMBERS})
+    looking._actors.nodes = [RayNode(node_id="new", address="ten", labels={})]
+    ran_on = dict.fromkeys(MEMBERS, frozenset({"old", "new"}))
+    monkeypatch.setattr(
+        looking._actors,
+        "state",
+        lambda member_id: ActorState(state=ALIVE, node_id="new", pin={}, ran_on=ran_on[member_id]),
+    )
+    assert looking.look() == {}
+    assert all("it ran before" in why for why in looking.progress()["waiting_for"].values())
+    ran_on[MEMBERS[2]] = frozenset({"new"})
+    assert looking.look() == dict.fromkeys(MEMBERS, ALL), "one has its first node, so there was no group"
+
+
+def test_a_keeper_that_knows_a_group_makes_no_other_one() -> None:
+    looking = HandDriven({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: empty(1, 1), MEMBERS[2]: empty(2, 1)})
+    looking.look()
+    looking.says[MEMBERS[0]] = empty(0, 1)
+    assert looking.look() == {}
+    assert not looking.progress()["created"]
+
+
+def test_a_node_that_does_not_answer_may_hold_the_only_data_there_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Once a member's is found elsewhere it does not: then the others of a group that was restarted come up."""
+    first, second = (RayNode(node_id=name, address=name, labels={}) for name in ("one", "two"))
+    full = FoundDirectory(member_id=MEMBERS[0], directory_id=directory_id(0), path="/data", empty=False)
+
+    def seen(found: FoundDirectory, *, answered: bool) -> list[NodeReport]:
+        """By a keeper, beside a node that is not well."""
+        ill = NodeReport(node=second, found=(), trouble="node two is not well", answered=answered)
+        monkeypatch.setattr(keeper, "survey", lambda *_: [NodeReport(node=first, found=(found,), trouble=None), ill])
+        return Keeper._survey(HandDriven({MEMBERS[0]: None}))
+
+    monkeypatch.setattr(keeper, "live_nodes", list)
+    assert [report.node for report in seen(full, answered=False)] == [first, second]
+    for found, answered in ((replace(full, empty=True), False), (full, True)):
+        with pytest.raises(RuntimeError, match="two is not well"):
+            seen(found, answered=answered)
+
+
+def test_a_leftover_of_an_earlier_attempt_stays_outside() -> None:
+    left = HandDriven({number: empty(number) for number in (*MEMBERS, MemberId(3))})
+    left._options = replace(left._options, members=3)
+    assert left.look() == dict.fromkeys(MEMBERS, ALL)
+
+
+def test_a_group_runs_though_one_disk_was_lost() -> None:
+    """Its members are a majority; who lost it waits to be replaced."""
+    looking = HandDriven({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: holding(1, ALL), MEMBERS[2]: empty(2, 1)})
+    looking.look()
+    assert looking.progress()["started"]
+    assert "`raft-kv --name g member replace 2`" in looking.progress()["waiting_for"][2]
+
+
+class TestWhatMustExist:
+    """`must_exist`: no new group is made, whoever is there."""
+
+    @pytest.fixture(autouse=True)
+    def never_ended_by_ray(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """The thread that ends a forgotten keeper would ask Ray two minutes later, in the midst of another test."""
+        monkeypatch.setattr(keeper, "end_forgotten", lambda _: None)
+
+    def test_empty_members_make_none(self) -> None:
+        looking = HandDriven({number: empty(number) for number in MEMBERS}, must_exist=True)
+        looking._reports = [
+            NodeReport(node=RayNode(node_id="n", address="ten", labels={}), found=(), trouble=None, place="/d")
+        ]
+        with pytest.raises(NothingToResume, match="no data"):
+            looking.look()
+        assert (looking.handed, looking.ended) == ({}, [*MEMBERS])
+        assert looking.progress()["refusal"][1].looked_in == ["ten:/d"]
+
+    @pytest.mark.parametrize("holds", [True, False])
+    def test_members_are_made_only_where_there_is_data(self, monkeypatch: pytest.MonkeyPatch, holds: bool) -> None:
+        """An empty directory of an earlier start is none."""
+        looking = HandDriven(dict.fromkeys(MEMBERS), must_exist=True)
+        made: list[MemberId] = []
+        monkeypatch.setattr(looking._actors, "create", lambda member_id, _: made.append(member_id))
+        looking.lies_there = {MEMBERS[1]: directory_id(1)}
+        looking.holds = holds
+        with contextlib.suppress(NothingToResume):
+            looking._begin({})
+        assert made == ([MEMBERS[1]] if holds else [])
+        assert (looking.progress()["refusal"] is None) == holds
+
+
+def test_a_restarted_keeper_does_not_hold_its_group_to_the_members_of_its_start(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Members were added since, and all actors are gone."""
+    monkeypatch.setattr("ray.get_runtime_context", lambda: SimpleNamespace(was_current_actor_reconstructed=True))
+    looking = HandDriven(dict.fromkeys(MEMBERS))
+    looking._options = replace(looking._options, expected={"members": 2})
+    looking.lies_there = {number: directory_id(number) for number in MEMBERS}
+    monkeypatch.setattr(keeper, "contents_of", lambda *_: pytest.fail("the data is judged again"))
+    assert looking._admits(looking._survey())
+
+
+class TestWhoFailed:
+    """A start ends as soon as it cannot succeed any more, and not before."""
+
+    VOTERS = decode_genesis(ALL).configuration
+
+    @staticmethod
+    def failed(number: int, wipes: int = 0, *, for_good: bool = True) -> dict[str, Any]:
+        why = "its disk is full of holes"
+        return {**empty(number, wipes), "state": "failed", "error": why, "failure": why, "for_good": for_good}
+
+    def test_a_majority_of_the_voters_is_needed(self) -> None:
+        said = {MEMBERS[0]: self.failed(0), MEMBERS[1]: holding(1, ALL), MEMBERS[2]: None}
+        assert blocking_failures(said, (), self.VOTERS, 3) == [], "the third may come"
+        said[MEMBERS[2]] = self.failed(2)
+        assert blocking_failures(said, (), self.VOTERS, 3) == [0, 2]
+        assert blocking_failures(said, (), None, 3) == [0, 2], "also while nobody knows the group's record"
+
+    def test_who_only_waits_or_is_on_another_directory_has_not_failed(self) -> None:
+        waits = {**empty(2), "state": "starting", "error": "its directory is in use", "failure": None}
+        for other in (waits, self.failed(2, 1)):
+            said = {MEMBERS[0]: self.failed(0), MEMBERS[1]: holding(1, ALL), MEMBERS[2]: other}
+            assert blocking_failures(said, (), self.VOTERS, 3) == []
+
+    def test_who_fails_again_and_again_or_cannot_say_so_has_failed(self) -> None:
+        said = {MEMBERS[0]: self.failed(0, for_good=False), MEMBERS[1]: holding(1, ALL)}
+        assert blocking_failures(said, (), self.VOTERS, 3) == []
+        assert blocking_failures(said, [MEMBERS[2]], self.VOTERS, 3) == [0, 2]
+
+    def test_a_new_group_needs_all(self) -> None:
+        said = {MEMBERS[0]: self.failed(0), MEMBERS[1]: empty(1)}
+        assert blocking_failures(said, (), None, 3) == [], "the third may hold the group's data"
+        assert blocking_failures({**said, MEMBERS[2]: empty(2)}, (), None, 3) == [0]
+
+    def test_the_keeper_says_so_until_it_sees_them_again(self) -> None:
+        looking = HandDriven({number: self.failed(number) for number in MEMBERS})
+        looking.look()
+        assert (looking.progress()["failed"], looking.progress()["looks"]) == ([0, 1, 2], 1)
+        looking.says[MEMBERS[0]] = None
+        looking.look()
+        assert (looking.progress()["failed"], looking.progress()["looks"]) == ([1, 2], 2)
+        looking.says[MEMBERS[1]] = None
+        looking.look()
+        assert looking.progress()["failed"] == []
+
+
+class TestTwoClusters:
+    """ADR 14: what was recovered goes on, and what it took the place of is refused for ever."""
+
+    OLD = decode_genesis(ALL)
+    LINES = (
+        Member(member_id=MEMBERS[0], directory_id=directory_id(0, 1), voter=True),
+        Member(member_id=MEMBERS[1], directory_id=VACANT, voter=False),
+    )
+    NEW = encode_genesis(
+        Genesis(
+            cluster_id=successor_cluster_id(OLD.cluster_id, "g", LINES, SETTINGS),
+            group="g",
+            configuration=Configuration(members=LINES),
+            settings=SETTINGS,
+        )
+    )
+
+    def test_a_majority_of_the_old_one_is_no_start(self) -> None:
+        """Two nodes came back with disks that were given up for lost; those of the new cluster are yet to come."""
+        lines = tuple(Member(member_id=member, directory_id=directory_id(member, 1), voter=True) for member in MEMBERS)
+        new = Genesis(
+            cluster_id=successor_cluster_id(self.OLD.cluster_id, "g", lines, SETTINGS),
+            group="g",
+            configuration=Configuration(members=lines),
+            settings=SETTINGS,
+        )
+        said = {number: holding(number, ALL) for number in MEMBERS[1:]} | {MEMBERS[0]: holding(0, encode_genesis(new))}
+        looking = HandDriven(dict(of_the_present_cluster(said)))
+        looking.look()
+        assert not looking.progress()["started"]
+
+    def test_members_of_the_old_one_have_no_say(self) -> None:
+        """Two of them would be a majority of it."""
+        said = {MEMBERS[1]: holding(1, ALL), MEMBERS[2]: holding(2, ALL), MEMBERS[0]: holding(0, self.NEW)}
+        present = of_the_present_cluster(said)
+        assert record_of(present) == self.NEW
+        assert newest_configuration(present) == decode_genesis(self.NEW).configuration
+        assert of_the_present_cluster({MEMBERS[1]: holding(1, ALL)}) == {MEMBERS[1]: holding(1, ALL)}
+
+    def test_of_two_strangers_the_one_with_a_majority_counts(self) -> None:
+        """A group was deleted while a node was away, and another one was made under its name. That node is back."""
+        old = record_of_directories(directory_id(0, 2), directory_id(1, 2), directory_id(2, 2))
+        stray = {**holding(2, old), "directory_id": directory_id(2, 2)}
+        said = of_the_present_cluster({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: holding(1, ALL), MEMBERS[2]: stray})
+        assert record_of(said) == ALL
+        assert newest_configuration(said) == decode_genesis(ALL).configuration
+        looking = HandDriven(dict(said))
+        looking.look()
+        assert looking.progress()["started"]
+
+    def test_of_two_strangers_none_is_chosen_while_neither_has_a_majority_of_all_places(self) -> None:
+        """The old one had a single member, which is a majority of itself; of the other one two may be on their way."""
+        alone = {**holding(0, record_of_directories(directory_id(0, 2))), "directory_id": directory_id(0, 2)}
+        said = {MEMBERS[0]: alone, MEMBERS[1]: holding(1, ALL)}
+        with pytest.raises(RuntimeError, match="nothing to do with each other"):
+            of_the_present_cluster(said)
+        assert record_of(of_the_present_cluster({**said, MEMBERS[2]: holding(2, ALL)})) == ALL

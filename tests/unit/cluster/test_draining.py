@@ -1,0 +1,68 @@
+"""Who leaves a node that is being drained, and who may lead instead."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from raft_actors.cluster.nodes import RayNode
+from raft_actors.cluster.reconciler import leaves
+from raft_actors.core.entries import Configuration, Member
+from raft_actors.core.types import MemberId
+from raft_actors.peer.status import PeerState
+from tests.simulation.rig.disks import directory_id
+
+MEMBERS = (MemberId(0), MemberId(1), MemberId(2))
+
+
+def configuration(voters: Collection[int] = MEMBERS) -> Configuration:
+    lines = (Member(member_id=each, directory_id=directory_id(each), voter=each in voters) for each in MEMBERS)
+    return Configuration(members=tuple(lines))
+
+
+def nodes(*draining: int) -> list[RayNode]:
+    """One for each member, with its number."""
+    return [RayNode(node_id=str(each), address=str(each), labels={}, draining=each in draining) for each in MEMBERS]
+
+
+def said(member: MemberId, state: PeerState = PeerState.RUNNING) -> dict[str, Any]:
+    return {"node_id": str(member), "directory_id": directory_id(member), "state": state.value}
+
+
+def test_nobody_leaves_a_node_that_stays() -> None:
+    assert leaves({each: said(each) for each in MEMBERS}, nodes(), configuration())[0] == []
+
+
+def test_a_member_leaves_and_any_voter_that_stays_may_lead() -> None:
+    going, heirs = leaves({each: said(each) for each in MEMBERS}, nodes(1), configuration())
+    assert going == [1]
+    assert heirs == [directory_id(MemberId(0)), directory_id(MemberId(2))]
+
+
+def test_who_is_silent_or_failed_or_does_not_vote_does_not_lead() -> None:
+    answers = {MEMBERS[0]: said(MEMBERS[0]), MEMBERS[1]: None, MEMBERS[2]: said(MEMBERS[2], PeerState.FAILED)}
+    assert leaves(answers, nodes(0), configuration())[1] == []
+    assert leaves({each: said(each) for each in MEMBERS}, nodes(0), configuration(voters=(0, 2)))[1] == [
+        directory_id(MEMBERS[2])
+    ]
+
+
+def test_all_leave_where_all_nodes_go() -> None:
+    assert leaves({each: said(each) for each in MEMBERS}, nodes(*MEMBERS), configuration()) == ([0, 1, 2], [])
+
+
+def test_voters_stay_while_others_are_away_without_whom_there_is_no_majority() -> None:
+    """Node 0 is away for a moment, and node 1 goes in two minutes: until then the group works."""
+    one_away = {MEMBERS[0]: None, MEMBERS[1]: said(MEMBERS[1]), MEMBERS[2]: said(MEMBERS[2])}
+    assert leaves(one_away, nodes(1), configuration())[0] == []
+    assert leaves(one_away, nodes(1), configuration(voters=(0, 2)))[0] == [1], "it does not vote"
+    assert leaves({each: said(each) for each in MEMBERS}, nodes(1), configuration())[0] == [1], "the other one is back"
+
+
+def test_they_leave_where_too_many_nodes_go_whoever_comes_back() -> None:
+    one_away = {MEMBERS[0]: None, MEMBERS[1]: said(MEMBERS[1]), MEMBERS[2]: said(MEMBERS[2])}
+    assert leaves(one_away, nodes(1, 2), configuration())[0] == [1, 2]
+
+
+def test_an_empty_member_leaves_before_there_is_a_group() -> None:
+    assert leaves({MEMBERS[0]: said(MEMBERS[0], PeerState.UNINITIALISED)}, nodes(0), None) == ([0], [])

@@ -1,0 +1,181 @@
+"""What actors would inherit from who makes them, and what the starter's variables mean: decided without Ray."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raft_actors.application.actor import application_actor_options
+from raft_actors.cluster import actors, lifecycle
+from raft_actors.cluster.actors import from_pieces, packed
+from raft_actors.cluster.keeper import keeper_actor_options
+from raft_actors.cluster.nodes import own_variables, pin_to_address
+from raft_actors.cluster.recorder import recorder_options
+from raft_actors.core.types import MemberId
+from raft_actors.errors import ConfigError
+from raft_actors.faults.injector import injector_actor_options
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.network import actors as connection
+from raft_actors.network.actors import create_or_find, in_pieces
+from raft_actors.peer.actor import peer_actor_options
+from raft_actors.storage.inspection import root_without
+from tests.unit.cluster.options import options_of
+
+
+class TestNamesThatAreTaken:
+    """Ray's `ValueError` says so, and much else."""
+
+    @pytest.fixture
+    def actors(self, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+        """Those that Ray finds."""
+        found: dict[str, str] = {}
+        monkeypatch.setattr(connection, "find_actor", found.get)
+        monkeypatch.setattr(connection, "CREATE_PAUSE_S", 0.0)
+        return found
+
+    @staticmethod
+    def refused(times: int, why: str) -> Callable[[], str]:
+        """Makes an actor after so many refusals."""
+        left = iter(range(times))
+
+        def create() -> str:
+            if next(left, None) is not None:
+                raise ValueError(why)
+            return "made"
+
+        return create
+
+    def test_who_was_first_is_found(self, actors: dict[str, str]) -> None:
+        actors["name"] = "theirs"
+        assert create_or_find("name", self.refused(1, "the name is taken")) == ("theirs", False)
+
+    def test_a_name_that_is_free_again_is_taken(self, actors: dict[str, str]) -> None:
+        assert create_or_find("name", self.refused(2, "the name is taken")) == ("made", True)
+
+    def test_another_refusal_is_said(self, actors: dict[str, str]) -> None:
+        with pytest.raises(ValueError, match="no bundle has node:"):
+            create_or_find("name", self.refused(1000, "no bundle has node:10.0.0.1"))
+
+
+@pytest.mark.parametrize(
+    "options_of_actor",
+    [
+        keeper_actor_options,
+        peer_actor_options,
+        application_actor_options,
+        recorder_options,
+        injector_actor_options,
+    ],
+)
+def test_actors_that_outlive_their_makers_stay_out_of_placement_groups(
+    options_of_actor: Callable[[str], dict[str, Any]],
+) -> None:
+    assert options_of_actor("g")["scheduling_strategy"] == "DEFAULT"
+
+
+class Actor:
+    """Remembers what it was made with."""
+
+    def __init__(self, number: int, code: bytes) -> None:
+        self.made_with = number, code
+
+
+def test_what_an_actor_is_made_with_goes_into_arguments_that_ray_keeps() -> None:
+    """Those above 100 kB die with who passes them."""
+    pieces = in_pieces(packed(7, bytes(300_000)))
+    assert max(map(len, pieces)) < 100_000
+    assert from_pieces(Actor).__name__ == "Actor"
+    assert from_pieces(Actor)(*pieces).made_with == (7, bytes(300_000))
+
+
+def test_what_ray_would_not_keep_is_refused_with_its_size() -> None:
+    with pytest.raises(ConfigError, match=r"takes 9\.0 MiB as code"):
+        packed(bytes(9 * 1024 * 1024))
+
+
+@pytest.mark.parametrize("value", ["in(a, b)", "!in(a, b)", "!a", "exists()", "", " a", "a,b", None, 3])
+def test_a_placement_takes_values_and_no_operators(value: Any) -> None:
+    with pytest.raises(ConfigError, match=r"placement: rack=.* is not a plain label value"):
+        options_of(1, placement=({"rack": value},))
+
+
+def test_a_placement_takes_what_a_label_can_be() -> None:
+    labels = {"topology.kubernetes.io/zone": "eu-west_1.a", "rack": "7"}
+    assert options_of(1, placement=(labels,)).placement == (labels,)
+
+
+@pytest.mark.parametrize("runtime_env", [{"working_dir": "/here"}, {"py_modules": ["./mine"]}, {"pip": 3}])
+def test_an_environment_that_ray_takes_for_no_actor_is_refused_at_once(runtime_env: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match=r"runtime_env=.*Ray does not take it"):
+        options_of(1, runtime_env=runtime_env)
+
+
+@pytest.mark.parametrize(
+    ("data_dir", "variables", "root"),
+    [
+        (None, {}, None),
+        (None, {"OTHER": "/x"}, None),
+        (None, {"RAFT_ACTORS_HOME": "/mnt/$DISK"}, "/mnt/$DISK"),
+        ("~/data", {"RAFT_ACTORS_HOME": "/mnt"}, "~/data"),
+        ("$DISK/${DISK}s/$DISKS", {"DISK": "/mnt"}, "/mnt//mnts/$DISKS"),
+        ("$DISK/data", {"OTHER": "/x"}, "$DISK/data"),
+    ],
+)
+def test_a_data_dir_means_the_same_without_the_jobs_variables(
+    data_dir: str | None, variables: dict[str, str], root: str | None
+) -> None:
+    assert root_without(variables, data_dir) == root
+
+
+def test_what_looks_for_data_has_its_nodes_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    inherited: dict[str, Any] = {}
+    monkeypatch.setattr("raft_actors.cluster.nodes.inherited_environment", lambda: inherited)
+    assert own_variables() == {}
+    inherited["env_vars"] = {"RAFT_ACTORS_HOME": "/job", "OTHER": "x"}
+    assert own_variables() == {"runtime_env": {"env_vars": {"RAFT_ACTORS_HOME": "${RAFT_ACTORS_HOME}"}}}
+
+
+def test_a_peer_keeps_its_data_where_it_is_looked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The members' environment may have another $HOME, in which `~` would be another place."""
+    made: dict[str, dict[str, Any]] = {}
+    monkeypatch.setattr(actors, "niceness", lambda: 0)
+    monkeypatch.setattr("raft_actors.cluster.nodes.inherited_environment", lambda: {"env_vars": {"HOME": "/members"}})
+    monkeypatch.setattr(actors, "_created", lambda _, options, *__: made.setdefault(options["name"], options))
+    actors.Actors(options_of(1)).create(MemberId(0), pin_to_address("a"))
+    assert made["raft:g:peer:0"]["runtime_env"] == own_variables()["runtime_env"]
+    assert "runtime_env" not in made["raft:g:server:0"]
+
+
+@pytest.mark.parametrize(
+    ("keepers", "named", "asked"), [(15, None, True), (0, None, False), (5, {"RAY_worker_niceness": "5"}, False)]
+)
+def test_members_ask_for_normal_priority_where_ray_would_lower_it(
+    monkeypatch: pytest.MonkeyPatch, keepers: int, named: dict[str, str] | None, asked: bool
+) -> None:
+    """Unless the store's own runtime environment names a niceness, which they inherit."""
+    made: list[dict[str, Any]] = []
+    monkeypatch.setattr(actors, "niceness", lambda: keepers)
+    monkeypatch.setattr(connection, "inherited_environment", lambda: {"env_vars": named})
+    monkeypatch.setattr(actors, "_created", lambda _, options, *__: made.append(options))
+    actors.Actors(options_of(1)).create(MemberId(0), pin_to_address("a"))
+    expected = {"env_vars": {"RAY_worker_niceness": "0"}} if asked else None
+    assert [options.get("runtime_env") for options in made] == [expected] * 2
+
+
+def test_code_that_is_installed_nowhere_is_warned_of(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Beside a script it works, until it is moved."""
+    (tmp_path / "beside_a_script.py").write_text("class Machine: pass\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    lifecycle.warn_of_loose_code(importlib.import_module("beside_a_script").Machine)
+    assert f"{tmp_path / 'beside_a_script.py'} is not installed" in caplog.text
+    caplog.clear()
+    installed = KVMachine.from_settings, pytest.Item, type("Machine", (), {"__module__": "__main__"})
+    for machine in installed:
+        lifecycle.warn_of_loose_code(machine)
+    assert caplog.text == ""

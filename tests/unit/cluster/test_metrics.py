@@ -1,0 +1,69 @@
+"""What members say of themselves, as metrics; and counters that go on when a process is a new one."""
+
+from __future__ import annotations
+
+import pytest
+from ray.util.metrics import Counter, Gauge
+
+from raft_actors.cluster import metrics
+from raft_actors.cluster.actors import MemberAnswers
+from raft_actors.cluster.metrics import METRICS, MetricsExport, samples
+from raft_actors.core.types import MemberId
+from raft_actors.failures import Failures
+from tests.support.cluster.metrics import answers, labels_by_name
+
+
+def found(*rows: MemberAnswers) -> dict[tuple[str, ...], float]:
+    return {(name, *labels.values()): value for name, labels, value in samples([*rows])}
+
+
+class TestSamples:
+    def test_a_group_with_a_leader_and_a_majority_has_quorum(self) -> None:
+        silent = MemberAnswers(member_id=MemberId(2), peer=None, server=None)
+        said = found(answers(0, "leader"), answers(1, "follower"), silent)
+        assert said["raft_has_quorum",] == 1
+        assert said["raft_members",] == 3
+        assert [said["raft_up", member] for member in "012"] == [1, 1, 0]
+        assert [said["raft_is_leader", member] for member in "01"] == [1, 0]
+        assert said["raft_state", "0", "keys"] == 5
+
+    def test_without_one_of_them_it_has_none(self) -> None:
+        assert found(answers(0, "follower"), answers(1, "follower"))["raft_has_quorum",] == 0
+        assert found(answers(0, "leader"), answers(1, None, "failed"))["raft_has_quorum",] == 0
+        assert found()["raft_has_quorum",] == 0
+
+    def test_buckets_count_all_that_took_no_longer(self) -> None:
+        said = found(answers(0, "leader"))
+        buckets = [value for name, value in said.items() if name[0] == "raft_request_seconds_bucket_total"]
+        assert buckets == [0, *[2] * 11, 3]
+        assert said["raft_requests_total", "0", "submit"] == 3
+
+    def test_all_that_is_told_is_described(self) -> None:
+        assert labels_by_name().keys() == METRICS.keys()
+
+
+def test_counters_rise_by_what_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
+    risen: list[float] = []
+    monkeypatch.setattr(Counter, "inc", lambda self, value, tags: risen.append(value))
+    monkeypatch.setattr(Gauge, "set", lambda self, value, tags: pytest.fail("a counter"))
+    export = MetricsExport("g", Failures())
+    for value in (100, 105, 105, 3):  # the last one is of a process that has just begun
+        export.take("raft_log_syncs_total", {"member": "0"}, value)
+    assert risen == [5, 3]
+
+
+def test_a_look_that_fails_is_followed_by_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    looks: list[str] = []
+
+    def members_with_actors(group: str) -> list[MemberId]:
+        looks.append(group)
+        if len(looks) == 3:
+            export.stop()
+        raise RuntimeError("Ray's head is away")
+
+    monkeypatch.setattr(metrics, "PERIOD_S", 0.001)
+    monkeypatch.setattr(metrics, "members_with_actors", members_with_actors)
+    export = MetricsExport("g", Failures())
+    export.start()
+    export._thread.join(20.0)
+    assert looks == ["g"] * 3

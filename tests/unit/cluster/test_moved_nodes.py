@@ -1,0 +1,370 @@
+"""Nodes that come back under other addresses, and where the keeper brings their members. Ray is played.
+
+The same on real nodes is in tests/integration/cluster/test_moved_nodes.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any, Self
+
+import pytest
+
+from raft_actors.cluster import actors, backup, keeper, reconciler
+from raft_actors.cluster.keeper import Keeper
+from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
+from raft_actors.cluster.placement import waits_in_vain
+from raft_actors.cluster.plan import ALIVE, Descriptions
+from raft_actors.core.entries import Configuration, Member
+from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
+from raft_actors.errors import CannotRecover
+from raft_actors.network.names import member_of, recorder_name
+from raft_actors.peer.membership import MemberLine, Membership
+from tests.simulation.rig.disks import directory_id
+from tests.unit.cluster.options import options_of
+
+MEMBERS = (MemberId(0), MemberId(1), MemberId(2))
+CONFIGURATION = Configuration(
+    members=tuple(Member(member_id=member, directory_id=directory_id(member), voter=True) for member in MEMBERS)
+)
+
+
+class Handle(str):
+    """Of the actor of this name."""
+
+    kill = SimpleNamespace(remote=lambda: None)
+
+
+class PlayedRay:
+    """Live nodes by their addresses, each with the disks of some members; and actors by name, pinned as they were."""
+
+    def __init__(self) -> None:
+        self.disks: dict[str, list[MemberId]] = {}
+        self.actors: dict[str, ActorState] = {}
+        self.killed: list[str] = []
+        self.silent: list[str] = []
+        """Nodes that do not answer a survey."""
+        self.last_index = 0
+        """Of the log in every directory."""
+
+    @property
+    def nodes(self) -> list[RayNode]:
+        return [RayNode(node_id=f"id of {address}", address=address, labels={}) for address in sorted(self.disks)]
+
+    def survey(self, *_: object) -> list[NodeReport]:
+        def found(address: str) -> tuple[FoundDirectory, ...]:
+            return tuple(
+                FoundDirectory(
+                    member_id=member,
+                    directory_id=directory_id(member),
+                    path="/data",
+                    empty=False,
+                    inode=f"on {address}",
+                )
+                for member in self.disks[address]
+            )
+
+        return [
+            NodeReport(node=node, found=(), trouble=f"node {node.address} did not answer", answered=False)
+            if node.address in self.silent
+            else NodeReport(node=node, found=found(node.address), trouble=None)
+            for node in self.nodes
+        ]
+
+    # -- as an actor class --------------------------------------------------------------------------------------------
+
+    def options(self, *, name: str, **options: Any) -> Self:
+        self.next = name, {key: options[key] for key in ("resources", "label_selector") if key in options}
+        return self
+
+    def remote(self, *_: object) -> str:
+        name, pin = self.next
+        assert name not in self.actors, "Ray gives a name once"
+        self.actors[name] = ActorState(state="PENDING_CREATION", node_id=None, pin=pin)
+        return name
+
+    def kill(self, name: str, *, no_restart: bool) -> None:
+        assert no_restart
+        self.killed.append(name)
+        del self.actors[name]
+
+    def place(self) -> None:
+        """Start whatever can be started, and begin to start again what ran on a node that is gone."""
+        for name, actor in self.actors.items():
+            waiting = replace(actor, state="RESTARTING" if actor.node_id else "PENDING_CREATION")
+            if waits_in_vain(waiting, self.nodes):
+                self.actors[name] = waiting
+            else:
+                (address,) = (resource.removeprefix("node:") for resource in actor.pin["resources"])
+                self.actors[name] = replace(actor, state=ALIVE, node_id=f"id of {address}")
+
+
+class Looking(Keeper):
+    """Looks when the test says so; members answer what it says, and else nothing."""
+
+    def __init__(self, played: PlayedRay) -> None:
+        super().__init__(options_of(len(MEMBERS)))
+        self._played = played
+        self._actors._application = played
+
+    def _run(self) -> None:
+        """No rounds of its own."""
+
+    def look(
+        self, configuration: Configuration | None = CONFIGURATION, said: Descriptions | None = None
+    ) -> dict[int, str]:
+        """One round, and what Ray makes of it; on which node each peer runs."""
+        self._actors.look()
+        if configuration is None:
+            self._begin(said or {})
+        else:
+            self._bring_back(configuration, said or {})
+        self._played.place()
+        return {
+            int(member): str(actor.node_id).removeprefix("id of ")
+            for name, actor in self._played.actors.items()
+            if (member := member_of(name, "g", "peer")) is not None and actor.state == ALIVE
+        }
+
+    def waits_for(self) -> Mapping[int, str]:
+        found: Mapping[int, str] = self.progress()["waiting_for"]
+        return found
+
+
+@pytest.fixture
+def played(monkeypatch: pytest.MonkeyPatch) -> PlayedRay:
+    """Three members run, on nodes a, b and c."""
+    ray = PlayedRay()
+    monkeypatch.setattr(keeper, "log_to_stderr", lambda: None)
+    monkeypatch.setattr(keeper, "survey", ray.survey)
+    monkeypatch.setattr(
+        keeper, "last_entries", lambda held, _: [EntryId(Term(1), LogIndex(ray.last_index)) for _ in held]
+    )
+    monkeypatch.setattr(actors, "find_actor", lambda name: Handle(name) if name in ray.actors else None)
+    monkeypatch.setattr(actors, "state_of", lambda name: ray.actors[name])
+    monkeypatch.setattr(actors, "RAFT_PEER", ray)
+    monkeypatch.setattr(actors.ray, "kill", ray.kill)
+    monkeypatch.setattr(actors.ray, "get", lambda *_, **__: None)
+    monkeypatch.setattr(
+        actors, "members_with_actors", lambda _: [each for each in MEMBERS if f"raft:g:peer:{each}" in ray.actors]
+    )
+    for module in (actors, keeper):
+        monkeypatch.setattr(module, "live_nodes", lambda: ray.nodes)
+    ray.disks = {address: [member] for address, member in zip("abc", MEMBERS, strict=True)}
+    assert Looking(ray).look() == {0: "a", 1: "b", 2: "c"}
+    return ray
+
+
+@pytest.mark.parametrize("configuration", [CONFIGURATION, None])
+def test_a_member_follows_its_directory_to_another_address(
+    played: PlayedRay, configuration: Configuration | None
+) -> None:
+    """Whether this keeper has ever seen the group, or was started only now."""
+    played.disks["d"] = played.disks.pop("c")
+    played.place()
+    assert Looking(played).look(configuration) == {0: "a", 1: "b", 2: "d"}
+    assert sorted(played.killed) == ["raft:g:peer:2", "raft:g:server:2"]
+
+
+@pytest.mark.parametrize("configuration", [CONFIGURATION, None])
+def test_all_of_them_do(played: PlayedRay, configuration: Configuration | None) -> None:
+    played.disks = {address: [member] for address, member in zip("xyz", MEMBERS, strict=True)}
+    played.place()
+    assert Looking(played).look(configuration) == {0: "x", 1: "y", 2: "z"}
+
+
+@pytest.mark.parametrize("configuration", [CONFIGURATION, None])
+def test_while_no_node_has_its_directory_it_waits_and_nothing_empty_is_made(
+    played: PlayedRay, configuration: Configuration | None
+) -> None:
+    """Three empty ones would be a new group, in the place of one whose disks are only away."""
+    played.disks = {"x": []}
+    played.place()
+    looking = Looking(played)
+    assert looking.look(configuration) == {}
+    assert played.killed == []
+    assert all("is on no live node" in looking.waits_for()[member] for member in MEMBERS)
+    played.disks |= {"c": [MEMBERS[2]]}  # as it was: Ray starts it by itself
+    assert looking.look(configuration) == {2: "c"}
+
+
+def test_who_was_removed_is_waited_for_no_more(played: PlayedRay) -> None:
+    """Its node is gone for good; else `raft-kv status` would show it for ever."""
+    del played.disks["c"]
+    played.place()
+    looking = Looking(played)
+    looking.look()
+    assert "is on no live node" in looking.waits_for()[2]
+    looking._configuration = Configuration(members=CONFIGURATION.members[:2])
+    looking._take_note({})
+    assert sorted(looking.waits_for()) == [0, 1]
+
+
+@pytest.mark.parametrize("configuration", [CONFIGURATION, None])
+def test_of_two_copies_none_is_started(played: PlayedRay, configuration: Configuration | None) -> None:
+    played.disks |= {"d": played.disks.pop("c"), "e": [MEMBERS[2]]}
+    played.place()
+    looking = Looking(played)
+    assert looking.look(configuration) == {0: "a", 1: "b"}
+    assert "(d:/data and e:/data)" in looking.waits_for()[2]
+    del played.disks["e"]
+    assert looking.look(configuration) == {0: "a", 1: "b", 2: "d"}
+
+
+@pytest.mark.parametrize("configuration", [CONFIGURATION, None])
+def test_what_may_be_a_copy_of_a_silent_nodes_directory_is_not_started(
+    played: PlayedRay, configuration: Configuration | None
+) -> None:
+    """Of a moved disk and its older image, the image was found first: it would vote again where the disk has voted."""
+    played.disks |= {"d": played.disks.pop("c"), "e": [MEMBERS[2]]}
+    played.silent = ["d"]
+    played.place()
+    looking = Looking(played)
+    assert looking.look(configuration) == {0: "a", 1: "b"}
+    assert "node d did not answer" in looking.waits_for()[2]
+    played.silent = []
+    looking._surveyed = keeper.NEVER  # some seconds later
+    assert looking.look(configuration) == {0: "a", 1: "b"}
+    assert "(d:/data and e:/data)" in looking.waits_for()[2]
+
+
+@pytest.mark.parametrize("configuration", [CONFIGURATION, None])
+def test_nobody_waits_for_a_silent_node_for_ever(
+    played: PlayedRay, configuration: Configuration | None, monkeypatch: pytest.MonkeyPatch, caplog: Any
+) -> None:
+    played.disks |= {"d": played.disks.pop("c"), "x": []}
+    played.silent = ["x"]
+    played.place()
+    looking = Looking(played)
+    assert looking.look(configuration) == {0: "a", 1: "b"}
+    assert not caplog.text
+    looking._surveyed = keeper.NEVER  # half a minute later
+    monkeypatch.setattr(keeper, "SILENT_NODES_S_MAX", 0.0)
+    assert looking.look(configuration) == {0: "a", 1: "b", 2: "d"}
+    assert "member=2 opens the directory that was found, though node x did not answer" in caplog.text
+
+
+def test_who_is_on_another_directory_waits_no_longer(played: PlayedRay, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It runs meanwhile, and its own directory may lie on the silent node, too."""
+    played.disks = {"c": [], "a": [MEMBERS[0]], "b": [MEMBERS[1]], "d": [MEMBERS[2]], "x": []}
+    played.silent = ["x"]
+    empty = {"directory_id": directory_id(2, 1), "node_id": "id of c", "state": "uninitialised", "genesis": None}
+    looking = Looking(played)
+    assert looking.look(said={MEMBERS[2]: empty})[2] == "c"
+    began_s = looking._doubted[MEMBERS[2]]
+    looking._surveyed = keeper.NEVER
+    assert looking.look(said={MEMBERS[2]: empty})[2] == "c"
+    assert looking._doubted == {MEMBERS[2]: began_s}
+    looking._surveyed = keeper.NEVER
+    monkeypatch.setattr(keeper, "SILENT_NODES_S_MAX", 0.0)
+    assert looking.look(said={MEMBERS[2]: empty})[2] == "d"
+
+
+def test_a_node_that_ray_holds_for_dead_is_not_waited_for(played: PlayedRay) -> None:
+    played.disks |= {"d": played.disks.pop("c"), "x": []}
+    played.silent = ["x"]
+    played.place()
+    looking = Looking(played)
+    assert looking.look() == {0: "a", 1: "b"}
+    del played.disks["x"]
+    assert looking.look() == {0: "a", 1: "b", 2: "d"}
+
+
+def test_an_old_copy_is_not_started_in_the_place_of_what_is_gone(played: PlayedRay) -> None:
+    """It would vote, and acknowledge, as one who has forgotten what the others count on."""
+    played.disks["d"] = played.disks.pop("c")
+    played.place()
+    played.last_index = 7
+    looking = Looking(played)
+    looking._reconciler.held = {directory_id(2): 8}
+    assert looking.look() == {0: "a", 1: "b"}
+    assert "ends at entry 7" in looking.waits_for()[2]
+    played.last_index = 8
+    looking._surveyed = keeper.NEVER  # some seconds later
+    assert looking.look() == {0: "a", 1: "b", 2: "d"}
+
+
+def test_nor_is_it_by_a_keeper_that_was_just_started(played: PlayedRay, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The one before was on that node, and what it knew went with it. The leader tells it again."""
+    played.disks["d"] = played.disks.pop("c")
+    played.place()
+    played.last_index = 7
+    lines = tuple(
+        MemberLine(member_id=member, directory_id=directory_id(member), voter=True, lag=0, silent_ms=0, heard=True)
+        for member in MEMBERS
+    )
+    view = Membership(
+        leader=MEMBERS[0], term=Term(1), index=LogIndex(0), committed=True, commit_index=LogIndex(8), lines=lines
+    )
+    monkeypatch.setattr(reconciler, "ask_membership", lambda _: view)
+    assert Looking(played).look() == {0: "a", 1: "b"}
+
+
+def test_a_member_on_a_live_node_stays_whatever_copies_there_are(played: PlayedRay) -> None:
+    """It does not answer here: it is slow, or stands still."""
+    played.disks["d"] = [MEMBERS[2]]
+    assert Looking(played).look() == {0: "a", 1: "b", 2: "c"}
+    assert played.killed == []
+
+
+def test_an_address_that_another_machine_has_now_does_not_keep_a_member_there(played: PlayedRay) -> None:
+    """Ray starts it where its old address is, on an empty directory; its own lies elsewhere."""
+    played.disks = {"c": [], "a": [MEMBERS[0]], "b": [MEMBERS[1]], "d": [MEMBERS[2]]}
+    empty = {"directory_id": directory_id(2, 1), "node_id": "id of c", "state": "uninitialised", "genesis": None}
+    assert Looking(played).look(said={MEMBERS[2]: empty}) == {0: "a", 1: "b", 2: "d"}
+
+
+@pytest.mark.parametrize("configuration", [CONFIGURATION, None])
+def test_a_server_on_another_machine_than_its_peer_comes_beside_it(
+    played: PlayedRay, configuration: Configuration | None
+) -> None:
+    """Where both were pinned to labels of several nodes, or a keeper died between the two: it never finds the peer."""
+    server = played.actors["raft:g:server:2"]
+    played.actors["raft:g:server:2"] = replace(server, node_id="id of a", pin={"label_selector": {"zone": "z"}})
+    Looking(played).look(configuration)
+    assert played.killed == ["raft:g:server:2"]
+    assert played.actors["raft:g:server:2"].node_id == "id of c"
+
+
+def test_where_ray_does_not_tell_what_an_actor_waits_for_it_is_left_alone(
+    played: PlayedRay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As with a version of Ray that has no such call."""
+    played.disks["d"] = played.disks.pop("c")
+    played.place()
+    monkeypatch.setattr(actors, "state_of", lambda _: None)
+    Looking(played).look()
+    assert played.killed == []
+
+
+def test_what_would_wait_for_the_same_again_is_not_made_anew(played: PlayedRay) -> None:
+    """A member whose labels no node has yet: Ray starts it when one comes."""
+    played.disks = {"a": [], "b": []}
+    played.place()
+    looking = Looking(played)
+    looking._actors.look()
+    looking._actors.create(MEMBERS[2], pin_to_address("c"))
+    assert played.killed == []
+
+
+def test_a_recorder_whose_node_went_before_it_began_gives_its_name_free(played: PlayedRay) -> None:
+    name = recorder_name("g")
+    played.options(name=name, **pin_to_address("c")).remote()
+    actors.end_if_in_vain(name)
+    assert name in played.actors
+    del played.disks["c"]
+    actors.end_if_in_vain(name)
+    actors.end_if_in_vain(name)
+    assert played.killed == [name]
+
+
+def test_a_backup_is_not_restored_to_labels_that_no_node_has(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What founds the directory there has the keeper's name, and would wait with it."""
+    nodes = [RayNode(node_id="n", address="a", labels={"rack": "a"})]
+    monkeypatch.setattr(backup, "live_nodes", lambda: nodes)
+    placement = tuple({"rack": rack} for rack in "zab")
+    with pytest.raises(CannotRecover, match="'rack': 'z'"):
+        backup._where(replace(options_of(3), placement=placement))
+    assert backup._where(replace(options_of(3), placement=placement[::-1][1:] + placement[:1]))

@@ -1,0 +1,201 @@
+"""Where the keeper brings members that come and go. The actors, the nodes and the leader are played, without Ray."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raft_actors.cluster import reconciler
+from raft_actors.cluster.actors import Actors
+from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
+from raft_actors.cluster.reconciler import Reconciler
+from raft_actors.core.events import AddMember, ChangeRequested, Promote, RemoveMember
+from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
+from raft_actors.failures import Failures
+from raft_actors.peer.membership import MemberLine, Membership
+from tests.simulation.rig.disks import directory_id
+from tests.unit.cluster.options import options_of
+
+REPLACE_AFTER_S = 10.0
+LOOKS = 8
+"""More than any replacement takes."""
+
+
+def machine(letter: str) -> RayNode:
+    return RayNode(node_id=f"node-{letter}", address=f"machine-{letter}", labels={})
+
+
+class Played(Actors):
+    """A group whose leader does at once what it is asked, on nodes whose disks keep what was written."""
+
+    def __init__(self, nodes: Sequence[RayNode]) -> None:
+        self.nodes = list(nodes)
+        self.where = {MemberId(number): node for number, node in enumerate(nodes)}
+        """Nodes of the peers that answer."""
+        self.silent: set[MemberId] = set()
+        self.ill: list[RayNode] = []
+        """Of the nodes, those that cannot run a member."""
+        self.lines = [self.voter(number, directory_id(number)) for number in range(len(nodes))]
+        self.disks = {(node.node_id, member): directory_id(member) for member, node in self.where.items()}
+        self.joined = set(self.disks.values())
+        """Directories that belong to the group, or did."""
+        self.fresh = 0
+        options = options_of(len(nodes), replace_after_s=REPLACE_AFTER_S)
+        self.reconciler = Reconciler(options, self, Failures())
+
+    @staticmethod
+    def voter(number: int, directory: DirectoryId) -> MemberLine:
+        return MemberLine(
+            member_id=MemberId(number), directory_id=directory, voter=True, lag=0, silent_ms=0, heard=True
+        )
+
+    # -- what the caretaker sees and does -----------------------------------------------------------------------------
+
+    @property
+    def members(self) -> list[MemberId]:
+        return sorted(self.where)
+
+    @property
+    def peers(self) -> dict[MemberId, Any]:
+        return dict.fromkeys(self.where, "a peer")
+
+    def end(self, member_id: MemberId) -> None:
+        del self.where[member_id]
+
+    def create(self, member_id: MemberId, pin: Any) -> None:
+        (address,) = (name.removeprefix("node:") for name in pin["resources"])
+        self.where[member_id] = next(node for node in self.nodes if node.address == address)
+        self.fresh += 1
+        self.disks[self.where[member_id].node_id, member_id] = directory_id(member_id, self.fresh)
+
+    def set_aside(self, node: RayNode, group: str, found: FoundDirectory) -> str:
+        del self.disks[node.node_id, found.member_id]
+        return "aside"
+
+    def survey(self, *_: object) -> list[NodeReport]:
+        def lies_there(node: RayNode) -> tuple[FoundDirectory, ...]:
+            return tuple(
+                FoundDirectory(member_id=member, directory_id=directory, empty=False, path="/data")
+                for (node_id, member), directory in self.disks.items()
+                if node_id == node.node_id
+            )
+
+        return [
+            NodeReport(node=node, found=lies_there(node), trouble="it does not answer" if node in self.ill else None)
+            for node in self.nodes
+        ]
+
+    def membership(self, *_: object) -> Membership:
+        lines = tuple(
+            replace(line, silent_ms=60_000) if line.member_id in self.silent and line.voter else line
+            for line in self.lines
+        )
+        return Membership(
+            leader=MemberId(0), term=Term(1), index=LogIndex(1), committed=True, commit_index=LogIndex(1), lines=lines
+        )
+
+    def change(self, leader: object, method: str, question: Callable[..., ChangeRequested], timeout_s: float) -> None:
+        assert method == "ask"
+        match question(question_id=1, now_ms=0).change:
+            case AddMember(member=member):
+                self.joined.add(member.directory_id)
+                self.lines[member.member_id] = replace(self.voter(member.member_id, member.directory_id), voter=False)
+            case Promote(directory_id=directory):
+                self.lines = [
+                    replace(each, voter=True) if each.directory_id == directory else each for each in self.lines
+                ]
+            case RemoveMember(directory_id=directory):
+                (gone,) = (each for each in self.lines if each.directory_id == directory)
+                self.vacate(gone.member_id)
+
+    # -- the story ----------------------------------------------------------------------------------------------------
+
+    def vacate(self, member_id: int) -> None:
+        """As somebody asked for it: `raft-kv member replace`."""
+        self.lines[member_id] = replace(
+            self.lines[member_id], directory_id=None, voter=False, lag=None, silent_ms=None, heard=False
+        )
+
+    def lose(self, member_id: int) -> None:
+        """With its machine."""
+        self.nodes.remove(self.where[MemberId(member_id)])
+        self.silent.add(MemberId(member_id))
+
+    def look(self) -> dict[int, str]:
+        """Until nothing moves; on which machine each voter is."""
+        for _ in range(LOOKS):
+            said = {member: None if member in self.silent else self.says(member) for member in self.where}
+            self.reconciler.look(said)
+            self.silent -= {line.member_id for line in self.lines if line.directory_id is None}
+        return {line.member_id: self.where[line.member_id].address for line in self.lines if line.voter}
+
+    def says(self, member: MemberId) -> dict[str, Any]:
+        node = self.where[member]
+        directory = self.disks[node.node_id, member]
+        return {
+            "state": "running" if directory in self.joined else "uninitialised",
+            "directory_id": directory,
+            "node_id": node.node_id,
+            "node": node.address,
+            "error": None,
+            "genesis": None,
+        }
+
+
+A, B, C, D = map(machine, "abcd")
+
+
+@pytest.fixture
+def play(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """A group with a member on each of these nodes."""
+
+    def begin(*nodes: RayNode) -> Played:
+        played = Played(nodes)
+        monkeypatch.setattr(reconciler, "live_nodes", lambda: played.nodes)
+        monkeypatch.setattr(reconciler, "survey", played.survey)
+        monkeypatch.setattr(reconciler, "set_aside_on", played.set_aside)
+        monkeypatch.setattr(reconciler, "ask_membership", played.membership)
+        monkeypatch.setattr(reconciler, "begin", played.change)
+        return played
+
+    return begin
+
+
+def test_a_replaced_member_stays_where_it_was_however_often(play: Any) -> None:
+    """Its node was no bad one: the second newcomer would have gone to another member's machine."""
+    group = play(A, B, C)
+    for _ in range(2):
+        group.vacate(2)
+        assert group.look() == {0: A.address, 1: B.address, 2: C.address}
+
+
+class TestUnasked:
+    def test_a_lost_voter_is_replaced_on_a_machine_that_is_free(self, play: Any) -> None:
+        group = play(A, B, C)
+        group.nodes.append(D)
+        group.lose(2)
+        assert group.look() == {0: A.address, 1: B.address, 2: D.address}
+
+    def test_but_not_beside_another(self, play: Any) -> None:
+        """With that machine a majority would be gone, and what only the two of them acknowledged."""
+        group = play(A, B, C)
+        group.lose(2)
+        group.look()
+        assert group.lines[2].directory_id == directory_id(2), "it waits for its machine, or another one"
+        group.nodes.append(D)
+        assert group.look() == {0: A.address, 1: B.address, 2: D.address}
+
+    def test_nor_because_of_a_machine_that_ray_has_not_given_up_yet(self, play: Any) -> None:
+        group = play(A, B, C)
+        group.silent.add(MemberId(2))
+        group.ill.append(C)
+        group.look()
+        assert group.lines[2].directory_id == directory_id(2)
+
+    def test_members_that_share_machines_anyway_go_on_doing_so(self, play: Any) -> None:
+        group = play(A, A, B)
+        group.lose(2)
+        assert group.look() == {0: A.address, 1: A.address, 2: A.address}

@@ -1,0 +1,207 @@
+"""What is done to processes and disks, on real ones: a fault holds while it lasts, for whom it is, and no longer."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import signal
+import subprocess
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import psutil
+import pytest
+
+import raft_actors.faults.node_agent
+from raft_actors.core.types import MemberId
+from raft_actors.errors import DirectoryLocked, FaultFailed, TargetGone
+from raft_actors.faults.node_agent import CHUNK_BYTES, NodeAgent
+from raft_actors.storage.directory import open_data_directory
+from raft_actors.storage.files import Files
+from raft_actors.storage.inspection import member_path
+from tests.support.peer.running import wait_for
+
+LONG_S = 61 + os.getpid() % 1000 / 1000
+"""By which the guards of this process are told from those of others."""
+"""So long nothing lasts here; a `sleep` of this length is a guard's."""
+
+
+@pytest.fixture
+def agent(tmp_path: Path) -> Iterator[NodeAgent]:
+    found = NodeAgent("g", str(tmp_path))
+    yield found
+    found.let_go()
+
+
+@pytest.fixture
+def start() -> Iterator[Callable[[], psutil.Process]]:
+    """Processes that look like actors of Ray."""
+    started: list[subprocess.Popen[bytes]] = []
+
+    def run() -> psutil.Process:
+        process = subprocess.Popen(["ray::echo"], executable="/bin/cat", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        started.append(process)
+        assert process.stdin is not None
+        assert process.stdout is not None
+        process.stdin.write(b"?\n")
+        process.stdin.flush()
+        assert process.stdout.readline() == b"?\n", "it does not run"
+        return psutil.Process(process.pid)
+
+    yield run
+    for process in started:
+        process.kill()
+        process.communicate()
+
+
+Start = Callable[[], psutil.Process]
+
+
+class TestPauses:
+    def test_who_is_paused_twice_stands_still_until_the_second_ends(self, agent: NodeAgent, start: Start) -> None:
+        process = start()
+        for _ in range(2):
+            assert agent.stop(LONG_S, process.pid)
+            assert process.status() == psutil.STATUS_STOPPED
+        assert agent.end("run", process.pid) == 0
+        assert process.status() != psutil.STATUS_STOPPED
+
+    def test_a_member_whose_server_is_killed_stands_still(self, agent: NodeAgent, start: Start) -> None:
+        peer, server = start(), start()
+        assert agent.stop(LONG_S, peer.pid, server.pid)
+        assert agent.kill(server.pid)
+        assert peer.status() == psutil.STATUS_STOPPED
+        assert agent.end("run", peer.pid) == 0
+
+    def test_a_slow_one_that_is_paused_stands_still_for_good(self, agent: NodeAgent, start: Start) -> None:
+        process = start()
+        assert agent.slow(LONG_S, 10, 5, process.pid)
+        assert agent.stop(LONG_S, process.pid)
+        assert {process.status() for _ in range(200)} == {psutil.STATUS_STOPPED}
+
+    def test_a_pause_that_ended_leaves_no_process_behind(self, agent: NodeAgent, start: Start) -> None:
+        process = start()
+        agent.stop(LONG_S, process.pid)
+        deadline_s = time.monotonic() + 10
+        while not (guard := guards()):
+            assert time.monotonic() < deadline_s, "nobody would let it go on if the hand died"
+        agent.end("run", process.pid)
+        _, alive = psutil.wait_procs(guard, timeout=10)
+        assert alive == []
+
+
+class TestWhoeverIsFaster:
+    def test_a_process_that_is_ending_is_nobody_to_hit(self, agent: NodeAgent, start: Start) -> None:
+        """It is there still, and has no name any more."""
+        process = start()
+        process.kill()
+        wait_for(lambda: process.status() == psutil.STATUS_ZOMBIE)
+        for hit in (agent.kill, partial(agent.stop, LONG_S), partial(agent.fail_disk, LONG_S)):
+            with pytest.raises(TargetGone):
+                hit(process.pid)
+        assert not guards()
+
+    def test_a_process_that_ended_of_its_disk_at_once_was_hit(
+        self, agent: NodeAgent, start: Start, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        process, limit = start(), psutil.Process.rlimit
+
+        def and_write(self: psutil.Process, *arguments: Any) -> Any:
+            if len(arguments) == 1:
+                return limit(self, *arguments)
+            limit(self, *arguments)
+            os.kill(self.pid, signal.SIGXFSZ)
+            os.waitpid(self.pid, 0)
+
+        monkeypatch.setattr(psutil.Process, "rlimit", and_write)
+        assert agent.fail_disk(LONG_S, process.pid)
+
+
+def guards() -> list[psutil.Process]:
+    """Processes that sleep until the time of a pause is over."""
+    return [each for each in psutil.process_iter(["cmdline"]) if each.info["cmdline"] == ["sleep", f"{LONG_S:.3f}"]]
+
+
+class TestDisks:
+    def test_a_disk_that_failed_twice_is_mended(self, agent: NodeAgent, start: Start) -> None:
+        process = start()
+        before = process.rlimit(psutil.RLIMIT_FSIZE)
+        for _ in range(2):
+            assert agent.fail_disk(LONG_S, process.pid)
+            assert process.rlimit(psutil.RLIMIT_FSIZE)[0] == 0
+        assert agent.end("disk", process.pid) == 0
+        assert process.rlimit(psutil.RLIMIT_FSIZE) == before
+
+    def test_a_disk_is_mended_in_time_though_the_agent_died(
+        self, agent: NodeAgent, start: Start, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Else the process would end at its next write, long after the fault. The agent's own timer is left out."""
+        never = SimpleNamespace(start=lambda: None, cancel=lambda: None)
+        monkeypatch.setattr(raft_actors.faults.node_agent.threading, "Timer", lambda *_: never)
+        process = start()
+        before = process.rlimit(psutil.RLIMIT_FSIZE)
+        agent.fail_disk(0.1, process.pid)
+        wait_for(lambda: process.rlimit(psutil.RLIMIT_FSIZE) == before)
+
+    def test_who_is_kept_down_and_killed_again_is_killed_and_kept_down(
+        self, agent: NodeAgent, start: Start, tmp_path: Path
+    ) -> None:
+        for _ in range(2):
+            process = start()
+            assert agent.kill_and_lock(0, process.pid)
+            assert not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
+        waits = start()
+        assert agent.wipe(0, waits.pid)
+        assert not waits.is_running() or waits.status() == psutil.STATUS_ZOMBIE
+        with pytest.raises(DirectoryLocked):
+            open_member_0(tmp_path)
+        assert agent.unlock(0)
+        open_member_0(tmp_path)()
+
+    def test_the_snapshot_that_is_damaged_is_the_newest(self, agent: NodeAgent, start: Start, tmp_path: Path) -> None:
+        """A start reads no other one behind it."""
+        open_member_0(tmp_path)()
+        path = Path(member_path(str(tmp_path), "g", MemberId(0)))
+        names = [f"snap-{index:020d}-00000000.snap" for index in (3, 20, 100)]
+        for name in names:
+            (path / name).write_bytes(b"x" * 100)
+        agent.kill_and_lock(0, start().pid)
+        assert {agent.damage(0, "snapshot", seed, start().pid).split()[0] for seed in range(8)} == {names[-1]}
+
+    def test_nobody_is_killed_where_there_is_nothing_to_damage(
+        self, agent: NodeAgent, start: Start, tmp_path: Path
+    ) -> None:
+        open_member_0(tmp_path)()
+        process = start()
+        with pytest.raises(FaultFailed, match="nothing was damaged"):
+            agent.damage(0, "snapshot", 1, process.pid)
+        assert process.is_running()
+        assert process.status() != psutil.STATUS_ZOMBIE
+
+
+def open_member_0(data_dir: Path) -> Callable[[], None]:
+    """Open its directory; how it is closed."""
+    path = member_path(str(data_dir), "g", MemberId(0))
+    return open_data_directory(path, group="g", member_id=MemberId(0), allow_unsafe_data_dir=True, files=Files()).close
+
+
+def test_an_object_store_that_is_let_go_while_it_fills_is_free(
+    agent: NodeAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held: list[weakref.ref[object]] = []
+
+    def put(value: pickle.PickleBuffer) -> pickle.PickleBuffer:
+        held.append(weakref.ref(value))
+        if len(held) == 3:
+            agent.let_go()
+        return value
+
+    monkeypatch.setattr(raft_actors.faults.node_agent.ray, "put", put)
+    monkeypatch.setattr(raft_actors.faults.node_agent.ray, "get", lambda value, timeout: value)
+    assert not agent.fill_object_store(LONG_S, 8 * CHUNK_BYTES, 1)
+    assert [each() for each in held] == [None] * 3

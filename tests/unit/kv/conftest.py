@@ -1,0 +1,35 @@
+"""A store of servers in memory, with a clock that a test moves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.client.sender import GroupClient
+from raft_actors.kv.recipes import lease, renewal
+from tests.support.kv.clocks import ByHand, Clocks
+from tests.support.kv.waiters import LONG_S
+from tests.support.kv.watched import WatchedServers
+
+
+@pytest.fixture
+def servers() -> WatchedServers:
+    return WatchedServers()
+
+
+@pytest.fixture
+def clocks(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
+    clocks = Clocks(servers)
+    for module in ("renewal", "lease"):
+        monkeypatch.setattr(f"raft_actors.kv.recipes.{module}.clock_s", lambda: clocks.now_s)
+    monkeypatch.setattr(renewal, "_renewer", ByHand())
+    lease._unsettled.clear()
+    return clocks
+
+
+@pytest.fixture
+def store(servers: WatchedServers, clocks: Clocks) -> Iterator[kv.Client]:
+    with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as given:
+        yield given

@@ -1,0 +1,91 @@
+"""Counters, rate limiters and transactions with a fence, as their users call them."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.analysis.checker.by_version import judge_by_version
+from raft_actors.analysis.checker.history import calls_of
+from raft_actors.analysis.checker.search import Judgement
+from raft_actors.client.sender import GroupClient
+from tests.support.kv.clocks import Clocks
+from tests.support.kv.rows import Rows
+from tests.support.kv.waiters import LONG_S
+from tests.support.kv.watched import WatchedServers
+
+
+class TestCountersAndLimiters:
+    def test_a_counter_loses_no_call(self, store: kv.Client) -> None:
+        counter = store.counter("n")
+        with ThreadPoolExecutor(8) as threads:
+            values = [each.result(LONG_S) for each in [threads.submit(counter.add) for _ in range(100)]]
+        assert sorted(values) == list(range(1, 101))
+        assert (counter.add(-50), counter.get(), store.get("n")) == (50, 50, 50)
+        assert asyncio.run(store.aio.counter("n").add(1)) == 51
+        assert asyncio.run(store.aio.counter("m").get()) == 0
+        for amount in (1.5, "1", 2**63, True):
+            with pytest.raises(kv.ArgumentInvalid):
+                counter.add(amount)  # type: ignore[arg-type]
+        store.put("n", "12")
+        for call in (counter.add, counter.get):
+            with pytest.raises(kv.NotANumber):
+                call()
+
+    def test_a_judge_understands_its_record(self, servers: WatchedServers, clocks: Clocks) -> None:
+        rows = Rows()
+        with kv.Client("test", make_client=lambda: GroupClient("test", servers), record=rows) as store:
+            store.counter("n").add(2)
+            store.put("n", 5)
+            store.counter("n").add(2)
+            store.put("s", "x")
+            with pytest.raises(kv.NotANumber):
+                store.counter("s").add(1)
+            assert store.get("n") == 7
+        verdict = judge_by_version(calls_of(rows.rows))
+        assert (verdict.judgement, verdict.undecided_keys) == (Judgement.OK, ())
+        added = next(row for row in rows.rows if row["op"] == "add")
+        broken = [{**row, "if_version": 7} if row["op_id"] == added["op_id"] else row for row in rows.rows]
+        assert judge_by_version(calls_of(broken)).judgement is Judgement.ILLEGAL
+
+    def test_a_limiter_lets_a_burst_through_and_then_waits(self, store: kv.Client) -> None:
+        limiter = store.rate_limiter("x", per_s=50, burst=2)
+        began_s = time.monotonic()
+        limiter.take(2)
+        assert time.monotonic() - began_s < 0.5
+        for _ in range(3):
+            limiter.take()  # log time stands still in this test
+        assert time.monotonic() - began_s >= 0.02 + 0.04 + 0.06
+        with pytest.raises(TimeoutError) as exceeded:
+            limiter.take(timeout_s=0)
+        assert isinstance(exceeded.value, kv.RateExceeded)
+        asyncio.run(store.aio.rate_limiter("y", per_s=0.5).take())
+        for bad in ({"per_s": 0}, {"per_s": "1"}, {"per_s": float("nan")}, {"per_s": 1e-300}, {"per_s": 1, "burst": 0}):
+            with pytest.raises(kv.ArgumentInvalid):
+                store.rate_limiter("x", **bad).take()  # type: ignore[arg-type]
+        store.rate_limiter("fast", per_s=2_000_000).take()
+        with pytest.raises(kv.ArgumentInvalid, match="3 tokens"):
+            limiter.take(3)
+
+
+class TestAFencedTransaction:
+    def test_is_refused_when_its_holder_is_not_in(self, store: kv.Client) -> None:
+        with store.lock("x") as held:
+            token = pickle.loads(pickle.dumps(held))
+            store.transact(lambda t: t.put("a", t.get("a", 0) + 1), fence=held)
+            with store.transaction(fence=held) as t:
+                t.put("a", t.get("a") + 1)
+            with store.transaction(fence=held) as t:
+                assert t.get("a") == 2
+        with pytest.raises(kv.NotHeld):
+            store.transact(lambda t: t.put("a", 7), fence=token)
+        with pytest.raises(kv.NotHeld), store.transaction(fence=token) as t:
+            t.get("a")
+        with pytest.raises(ZeroDivisionError):
+            store.transact(lambda t: 1 / 0, fence=token)
+        assert store.get("a") == 2

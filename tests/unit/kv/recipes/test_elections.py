@@ -1,0 +1,210 @@
+"""Elections and barriers as their users call them."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.recipes.lease import HeldLease
+from raft_actors.protocol.application_messages import LogFull
+from tests.support.kv.clocks import Clocks
+from tests.support.kv.waiters import LONG_S, standing, until
+from tests.support.kv.watched import WatchedServers
+
+
+class TestAnElection:
+    def test_the_next_one_leads_when_the_first_gives_way(self, store: kv.Client) -> None:
+        election, terms = store.election("x"), list[int]()
+        begun, may_end = threading.Event(), threading.Event()
+
+        def lead(term: kv.Permit) -> int:
+            terms.append(term.fence)
+            begun.set()
+            assert may_end.wait(LONG_S)
+            return len(terms)
+
+        with ThreadPoolExecutor(3) as threads:
+            candidates = [threads.submit(store.election("x").run, lead) for _ in range(3)]
+            assert begun.wait(LONG_S)
+            until(lambda: standing(store) == 3)
+            assert len(terms) == 1
+            may_end.set()
+            assert sorted(each.result(LONG_S) or 0 for each in candidates) == [1, 2, 3]
+        assert terms == sorted(set(terms))
+        with election.lead() as term:
+            store.put("a", 1, fence=term)
+
+    def test_cancel_ends_those_who_wait_and_it_can_be_used_again(self, store: kv.Client) -> None:
+        """After `cancel()` kazoo's next `run()` returns at once without leading."""
+        election = store.election("x")
+        election.cancel()
+        with store.lock("x"), ThreadPoolExecutor(2) as threads:
+            running = threads.submit(election.run, lambda _: "led")
+            leading = threads.submit(election.lead().acquire)
+            until(lambda: standing(store) == 3)
+            election.cancel()
+            assert running.result(LONG_S) is None
+            with pytest.raises(kv.Cancelled):
+                leading.result(LONG_S)
+            until(lambda: standing(store) == 1)
+        assert election.run(lambda _: "led") == "led"
+
+    def test_cancel_reaches_who_has_lost_its_place_at_this_moment(
+        self, store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        election = store.election("x")
+        withdraw = HeldLease.withdraw
+
+        def cancelled_meanwhile(lease: HeldLease) -> None:
+            monkeypatch.setattr(HeldLease, "withdraw", withdraw)
+            withdraw(lease)
+            election.cancel()
+
+        with store.lock("x"), ThreadPoolExecutor(1) as threads:
+            running = threads.submit(election.run, lambda _: "led")
+            until(lambda: standing(store) == 2)
+            monkeypatch.setattr(HeldLease, "withdraw", cancelled_meanwhile)
+            store.end_lease(store.contenders()[1].lease_id)
+            clocks.pass_time(6)  # its renewal hears of it
+            try:
+                assert running.result(LONG_S) is None
+            finally:
+                election.cancel()
+
+    def test_a_standby_outlives_a_store_that_is_out_of_order(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("raft_actors.kv.recipes.lock.PAUSE_S", 0.01)
+        store.put("a", 1)
+        servers.group.refusal = LogFull()
+        with pytest.raises(kv.LogFull):  # who has a time hears why
+            store.lock("x").acquire()
+        with ThreadPoolExecutor(2) as threads:
+            running = threads.submit(store.election("x").run, lambda _: "led")
+            cancelled = store.election("x")
+            ended = threads.submit(cancelled.run, lambda _: "led")
+            until(lambda: bool(cancelled.lead()._attempts))
+            cancelled.cancel()
+            assert ended.result(LONG_S) is None
+            assert not running.done()
+            servers.group.refusal = None
+            assert running.result(LONG_S) == "led"
+
+    def test_others_see_who_leads(self, store: kv.Client) -> None:
+        seen = store.election("x").observe()
+        assert next(seen) is None
+        with ThreadPoolExecutor(1) as threads:
+            for _ in range(3):
+                waiting = threads.submit(next, seen)
+                with store.election("x").lead() as term:
+                    leader = waiting.result(LONG_S)
+                    assert leader is not None
+                    assert (leader.fence, leader.holder.process is not None) == (term.fence, True)
+                    waiting = threads.submit(next, seen)
+                assert waiting.result(LONG_S) is None
+        seen.close()  # type: ignore[attr-defined]
+
+    def test_in_coroutines(self, store: kv.Client) -> None:
+        async def main() -> None:
+            election = store.aio.election("x")
+
+            async def lead(term: kv.AsyncPermit) -> int:
+                return term.fence
+
+            first = await election.run(lead)
+            async with election.lead() as term:
+                assert first is not None
+                assert term.fence > first
+                waiting = asyncio.create_task(election.run(lead))
+                await asyncio.sleep(0.02)
+                election.cancel()
+                assert await waiting is None
+                async for leader in election.observe():
+                    assert leader is not None
+                    assert leader.fence == term.fence
+                    break
+
+        asyncio.run(main())
+
+
+class TestABarrier:
+    def test_lets_all_go_when_they_are_there(self, store: kv.Client) -> None:
+        barrier = store.barrier("x", parties=3)
+        with ThreadPoolExecutor(6) as threads:
+            meetings = [each.result(LONG_S) for each in [threads.submit(barrier.wait) for _ in range(6)]]
+        groups = {meeting.number for meeting in meetings}
+        assert len(groups) == 2
+        for group in groups:
+            assert sorted(rank for rank, number in meetings if number == group) == [0, 1, 2]
+        until(lambda: standing(store) == 0)
+
+    def test_who_gives_up_does_not_count(self, store: kv.Client) -> None:
+        with pytest.raises(kv.Timeout, match="fewer than 2 came"):
+            store.barrier("x", parties=2).wait(timeout_s=0.05)
+        until(lambda: standing(store) == 0)
+        with ThreadPoolExecutor(1) as threads:
+            waiting = threads.submit(store.barrier("x", parties=2).wait)
+            until(lambda: standing(store) == 1)
+            assert store.contenders()[0].permits == 0
+            with pytest.raises(kv.PermitsDiffer):
+                store.barrier("x", parties=3).wait()
+            with store.lock("x"):  # another thing with the same name
+                pass
+            assert not waiting.done()
+            assert asyncio.run(store.aio.barrier("x", parties=2).wait()).number == waiting.result(LONG_S).number
+
+    def test_who_gives_up_and_tries_again_counts_once(self, store: kv.Client, servers: WatchedServers) -> None:
+        store.put("a", 1)
+        servers.holding = True
+        with pytest.raises(kv.Timeout, match="has not answered"):
+            store.barrier("x", parties=2).wait(timeout_s=0.01)
+        with ThreadPoolExecutor(1) as threads:
+            again = threads.submit(store.barrier("x", parties=2).wait, timeout_s=0.3)
+            time.sleep(0.05)
+            servers.holding = False
+            while not servers._held.empty():
+                servers.release()
+            with pytest.raises(kv.Timeout, match="fewer than 2 came"):
+                again.result(LONG_S)
+        for _ in range(50):
+            with pytest.raises(kv.Timeout):
+                store.barrier("x", parties=2).wait(timeout_s=0.002)
+
+    def test_a_party_that_died_and_came_back_counts_once(self, store: kv.Client) -> None:
+        """Its old place stays until its time is over; the others must neither go with that nor wait for it."""
+        store._calls.wait(store._requests.enter("x", 15, 3, b"", is_barrier=True), None)
+        with ThreadPoolExecutor(3) as threads:
+            waiting = [threads.submit(store.barrier("x", parties=3).wait) for _ in range(2)]
+            until(lambda: standing(store) == 3)
+            time.sleep(0.1)
+            assert not any(each.done() for each in waiting)
+            meeting = store.barrier("x", parties=3).wait()
+            assert {each.result(LONG_S).number for each in waiting} == {meeting.number}
+        until(lambda: standing(store) == 1)
+
+    def test_who_hears_late_has_passed_all_the_same(
+        self, store: kv.Client, servers: WatchedServers, clocks: Clocks, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Without news for longer than `ttl_s`: the others count on it, and it must not wait for the next meeting."""
+        monkeypatch.setattr("raft_actors.kv.recipes.watch_hub.HOLD_MS", 0)
+        monkeypatch.setattr("raft_actors.kv.recipes.watch_hub.LATE_S", 0.1)  # it soon asks again
+        machine: Any = servers.group.machines[0]
+        other = store._calls.wait(store._requests.enter("x", 15, 3, b"", is_barrier=True), None)
+        with ThreadPoolExecutor(1) as threads:
+            waiting = threads.submit(store.barrier("x", parties=3).wait)
+            until(lambda: standing(store) == 2)
+            store._calls.wait(store._requests.enter("x", 15, 3, b"", is_barrier=True), None)
+            until(lambda: len(machine._leases._lines[b"\xffx"].confirmed) == 2)
+            servers.silence(*servers.group.members)
+            passed = store._calls.wait(store._requests.confirm(other.lease_id), None)
+            assert passed.holds
+            clocks.now_s += 16
+            time.sleep(1.2)  # it looks at the clock
+            servers.silence()
+            assert waiting.result(LONG_S).number == passed.cohort

@@ -1,0 +1,102 @@
+"""Ctrl-C at any line of a call that acquires leaves no lock, claim or waiter behind."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import linecache
+import sys
+import traceback
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv import calls
+from raft_actors.kv.recipes import lease, queue, renewal
+from raft_actors.kv.recipes import lock as locks
+from raft_actors.kv.recipes import subscription as subscriptions
+from raft_actors.kv.recipes.watch_hub import hub_of
+from tests.support.kv.clocks import Clocks
+from tests.support.kv.waiters import standing, until
+
+FILES = {module.__file__ for module in (lease, locks, queue, renewal, subscriptions, calls)}
+
+
+def interrupt(call: Callable[[], Any], logic: str, line_number: int) -> tuple[Any, bool]:
+    """Raises Ctrl-C at the nth line that runs under the function `logic`. Returns the result or the error, which keeps
+    its frames alive as a notebook does, and whether that line was reached."""
+    count, is_inside = 0, False
+
+    def trace(frame: FrameType, event: str, _: object) -> Any:
+        nonlocal count, is_inside
+        if frame.f_code.co_filename not in FILES:
+            return None
+        if frame.f_code.co_name == logic and event in ("call", "return"):
+            is_inside = event == "call"
+        line = linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip()
+        # Python handles no signal at `try`, nor between the end of a `with` block's body and its `__exit__`.
+        if is_inside and event == "line" and not line.startswith(("try:", "with ")):
+            count += 1
+            if count == line_number:
+                raise KeyboardInterrupt
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        return call(), False
+    except KeyboardInterrupt as interrupted:
+        return interrupted, True
+    finally:
+        sys.settrace(before)
+
+
+def nothing_is_left(store: kv.Client, clocks: Clocks) -> None:
+    assert renewal._renewer.held() == []
+    store.put("a", 1)  # the request that was interrupted has arrived by now
+    clocks.pass_time(16, awake=False)  # a request whose future was not stored yet can only expire
+    store.put("a", 1)
+    until(lambda: standing(store) == 0)
+
+
+@pytest.mark.parametrize("is_contended", [False, True], ids=["free", "contended"])
+def test_a_lock(store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch, is_contended: bool) -> None:
+    lock, wait_for_turn = store.lock("x"), locks.WaitQueue._wait_for_turn
+    hub, holders = hub_of(store._calls.shared.get()), list[int]()
+
+    def release_and_wait(*arguments: Any) -> Any:
+        store._calls.submit(store._requests.end_lease(holders[-1]), None).result()
+        return wait_for_turn(*arguments)
+
+    monkeypatch.setattr(locks.WaitQueue, "_wait_for_turn", release_and_wait)
+    for line_number in itertools.count(1):
+        if is_contended:
+            holders.append(store._calls.wait(store._requests.enter("x", 15, 1, b""), None).lease_id)
+        outcome, was_interrupted = interrupt(lock.acquire, "_acquire", line_number)
+        if not was_interrupted:
+            break
+        assert not lock._attempts
+        if hub._inboxes:  # Ctrl-C hit the closing of the subscription, which now ends with its traceback
+            assert {"__exit__", "close"} & {frame.name for frame in traceback.extract_tb(outcome.__traceback__)}
+            del outcome
+            gc.collect()
+            assert not hub._inboxes
+        nothing_is_left(store, clocks)
+    assert outcome.alive
+    assert line_number > 50
+
+
+def test_a_claim(store: kv.Client, clocks: Clocks) -> None:
+    jobs = store.queue("jobs", tries=255)
+    jobs.put("job")
+    for line_number in itertools.count(1):
+        outcome, was_interrupted = interrupt(jobs.claim, "_try_claim", line_number)
+        if not was_interrupted:
+            break
+        nothing_is_left(store, clocks)
+        assert jobs.qsize() == 1
+    assert outcome.value == "job"
+    assert line_number > 30

@@ -1,0 +1,569 @@
+"""Locks and semaphores that let go: served in order, by log time, with a fence that rises (schedules 24, 25 and 28)."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import pickle
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from raft_actors import kv
+from raft_actors.analysis.checker.by_version import judge_by_version
+from raft_actors.analysis.checker.history import calls_of
+from raft_actors.analysis.checker.search import Judgement
+from raft_actors.client.sender import GroupClient
+from raft_actors.kv.recipes import lock as locks
+from raft_actors.kv.recipes import renewal
+from tests.support.kv.clocks import Clocks
+from tests.support.kv.rows import Rows
+from tests.support.kv.waiters import LONG_S, standing, until
+from tests.support.kv.watched import WatchedServers
+
+
+class TestALock:
+    def test_lets_one_in_and_the_next_when_it_is_released(self, store: kv.Client) -> None:
+        order, lock = [], store.lock("x")
+
+        def work(number: int) -> None:
+            with lock as held:
+                order.append((number, held.fence))
+
+        with lock as first:
+            threads = [threading.Thread(target=work, args=(number,)) for number in range(5)]
+            for count, thread in enumerate(threads, 2):
+                thread.start()
+                while standing(store) < count:
+                    time.sleep(0.001)
+            assert order == []
+        for thread in threads:
+            thread.join(LONG_S)
+        assert [number for number, _ in order] == [0, 1, 2, 3, 4]
+        fences = [first.fence, *(fence for _, fence in order)]
+        assert fences == sorted(set(fences))
+        assert standing(store) == 0
+
+    def test_may_be_waited_for_as_long_as_it_takes(self, store: kv.Client) -> None:
+        lock = store.lock("x")
+        with ThreadPoolExecutor(3) as threads:
+            with lock:
+                waiting = threads.submit(lock.acquire, timeout_s=math.inf)
+                key = threads.submit(store.wait_for, "a", timeout_s=math.inf)
+                meeting = threads.submit(store.barrier("b", parties=2).wait, timeout_s=math.inf)
+                until(lambda: standing(store) == 3)
+            waiting.result(LONG_S).release()
+            store.put("a", 1)
+            assert key.result(LONG_S) == 1
+            store.rate_limiter("c", per_s=1).take(timeout_s=math.inf)
+            assert store.barrier("b", parties=2).wait().number == meeting.result(LONG_S).number
+
+    def test_raises_timeout_and_leaves_no_place_behind(self, store: kv.Client) -> None:
+        with store.lock("x"):
+            with pytest.raises(kv.Timeout, match="no permit of 'x' was free within") as late:
+                store.lock("x", timeout_s=0.1).acquire()
+            assert late.value.outcome == "not_done"
+            until(lambda: standing(store) == 1)
+
+    def test_a_time_limit_of_the_caller_counts_as_his_own(self, store: kv.Client, servers: WatchedServers) -> None:
+        """As many set one: by an alarm, which rings once."""
+
+        class TooLate(TimeoutError):
+            pass
+
+        def ring(*_: object) -> None:
+            raise TooLate
+
+        before = signal.signal(signal.SIGALRM, ring)
+        try:
+            with store.lock("x"):
+                signal.setitimer(signal.ITIMER_REAL, 0.05)
+                with pytest.raises(TooLate):
+                    store.lock("x", timeout_s=LONG_S).acquire()  # waits in the line
+            servers.answering = False
+            signal.setitimer(signal.ITIMER_REAL, 0.05)
+            with pytest.raises(TooLate):
+                store.lock("x", timeout_s=2 * renewal.POLL_S).acquire()  # waits for an answer
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.signal(signal.SIGALRM, before)
+            servers.answering = True
+
+    def test_a_coroutine_is_told_where_its_lock_is(self, store: kv.Client) -> None:
+        async def main() -> None:
+            async with store.lock("a"):
+                pass
+
+        with pytest.raises(kv.UseAio, match="`async with store"):
+            asyncio.run(main())
+
+    def test_is_had_at_once_or_not_at_all(self, store: kv.Client) -> None:
+        with store.lock("a", timeout_s=0):
+            began_s = time.monotonic()
+            with pytest.raises(kv.Timeout, match="no permit of 'a' was free") as failure:
+                store.lock("a").acquire(timeout_s=0)
+            assert failure.value.outcome == "not_done"
+            assert time.monotonic() - began_s < LONG_S / 2
+        assert standing(store) == 0
+
+    def test_that_was_taken_from_its_holder_says_so_at_the_end_of_the_block(self, store: kv.Client) -> None:
+        with pytest.raises(kv.LeaseEnded, match="before its block did") as failure, store.lock("a") as held:
+            assert store.end_lease(held.id)
+        assert failure.value.outcome == "unknown"
+
+        async def main() -> None:
+            async with store.aio.lock("a") as held:
+                assert await store.aio.end_lease(held.id)
+
+        with pytest.raises(kv.LeaseEnded, match="before its block did"):
+            asyncio.run(main())
+
+    def test_goes_to_the_next_one_when_its_holder_stands_still(self, store: kv.Client, clocks: Clocks) -> None:
+        hung = store.lock("x").acquire()
+        renewal._renewer.drop(hung._held)
+        clocks.pass_time(15.5, awake=False)
+        store.put("a", 1)  # any entry will do
+        with store.lock("x") as held:
+            assert held.fence > hung.fence
+            store.put("a", 2, fence=held)
+            assert not hung.alive
+            with pytest.raises(kv.LeaseEnded):
+                store.put("a", 3, fence=hung)
+            with pytest.raises(kv.NotHeld):  # a holder that does not know the time
+                store.put("a", 3, fence=pickle.loads(pickle.dumps(hung)))
+        assert store.get("a") == 2
+
+    def test_all_keep_their_places_in_an_outage(self, store: kv.Client, clocks: Clocks) -> None:
+        """Log time stood still: nobody else was in, and nobody came before."""
+        lock = store.lock("x")
+        with ThreadPoolExecutor(1) as threads, lock as held:
+            waiting = threads.submit(lock.acquire)
+            until(lambda: standing(store) == 2)
+            before = [place.lease_id for place in store.contenders()]
+            clocks.pass_outage(2 * held.ttl_s)
+            assert [place.lease_id for place in store.contenders()] == before
+            store.put("a", 1, fence=held)
+            held.release()
+            store.put("a", 2, fence=waiting.result(LONG_S))
+
+    def test_an_acquire_right_after_an_outage_ends_no_other_permit(self, store: kv.Client, clocks: Clocks) -> None:
+        """Only its holder's own look at the clock ends a permit that the store still has."""
+        semaphore = store.semaphore("x", permits=2)
+        held = semaphore.acquire()
+        clocks.now_s += 2 * held.ttl_s  # log time stood still, and the renewal has not come yet
+        with ThreadPoolExecutor(1) as threads:
+            threads.submit(semaphore.acquire).result(LONG_S)
+        clocks.pass_outage(0)
+        assert held.alive
+
+    def test_every_write_takes_a_fence(self, store: kv.Client) -> None:
+        held = store.lock("x").acquire()
+        waiting = store._calls.wait(store._requests.enter("x", 15, 1, b"", resize=False), None)
+        late = kv.LeaseToken("test", waiting.lease_id)
+        for fence, may in ((held, True), (late, False)):
+            for write in (
+                lambda fence=fence: store.put("a", "1", fence=fence),
+                lambda fence=fence: store.append("a", "1", fence=fence),
+                lambda fence=fence: store.delete("a", fence=fence),
+                lambda fence=fence: store.put_many({"a": "1"}, fence=fence),
+                lambda fence=fence: store.commit(then={"a": "1"}, fence=fence),
+                lambda fence=fence: store.submit_put("a", "1", fence=fence).result(),
+                lambda fence=fence: store.counter("count").add(fence=fence),
+                lambda fence=fence: store.queue("jobs").put("1", fence=fence),
+            ):
+                if may:
+                    write()
+                else:
+                    before = store.get_versioned("a")
+                    with pytest.raises(kv.NotHeld):
+                        write()
+                    assert store.get_versioned("a") == before
+        held.release()
+        store.put("a", 2, fence=late)  # it is its turn now
+        store._calls.wait(store._requests.end_lease(late.id), None)
+        with pytest.raises(kv.NotHeld):  # also when nobody else is in
+            store.put("a", 3, fence=late)
+
+    def test_a_judge_understands_the_record_of_fenced_writes(self, servers: WatchedServers, clocks: Clocks) -> None:
+        rows = Rows()
+        with kv.Client("test", make_client=lambda: GroupClient("test", servers), record=rows) as store:
+            with store.lock("x") as held:
+                store.put("a", "1", fence=held, lease=held)
+                store.append("a", "2", fence=held)
+                store.put_many({"b": "1", "c": "1"}, fence=held)
+                store.commit(then={"b": "2", "c": kv.MISSING}, fence=held)
+                token = pickle.loads(pickle.dumps(held))
+                assert token.fence == held.fence
+            for refused in (store.put, store.append):
+                with pytest.raises(kv.NotHeld):
+                    refused("a", "3", fence=token)
+            with pytest.raises(kv.NotHeld):
+                store.commit(then={"b": "3"}, fence=token)
+            assert store.scan() == {"a": "12", "b": "2"}
+        verdict = judge_by_version(calls_of(rows.rows))
+        assert (verdict.judgement, verdict.undecided_keys) == (Judgement.OK, ())
+
+    def test_an_error_of_the_body_is_not_hidden(self, store: kv.Client, clocks: Clocks) -> None:
+        def hold() -> float:
+            with store.lock("x"):
+                clocks.pass_time(20, awake=False)
+                return 1 / 0
+
+        with pytest.raises(ZeroDivisionError):
+            hold()
+
+    def test_a_place_that_is_over_lets_nobody_in(self, store: kv.Client, clocks: Clocks) -> None:
+        """Nor is a turn lost by the clock alone. Without a majority log time stands still, and the holder may be the
+        first to reach the store again: its release then comes before the renewals of those who wait."""
+        holder = store._calls.wait(store._requests.enter("x", 15, 1, b"", resize=False), None)
+        with ThreadPoolExecutor(2) as threads:
+            first = threads.submit(store.lock("x").acquire)
+            until(lambda: standing(store) == 2)
+            second = threads.submit(store.lock("x").acquire)
+            until(lambda: standing(store) == 3)
+            _, ended, kept = (place.lease_id for place in store.contenders())
+            clocks.now_s += 16
+            store.end_lease(holder.lease_id)
+            time.sleep(0.2)
+            assert not first.done()
+            store.end_lease(ended)
+            renewal._renewer._poll()
+            held = second.result(LONG_S)
+            assert held.id == kept
+            store.put("a", 1, fence=held)
+            held.release()
+            held = first.result(LONG_S)
+            assert held.id > kept
+            store.put("a", 2, fence=held)
+            held.release()
+        assert standing(store) == 0
+
+    @pytest.mark.parametrize("ttl_s", [np.int64(20), np.float32(20)])
+    def test_lasts_for_as_long_as_numpy_says(self, store: kv.Client, clocks: Clocks, ttl_s: Any) -> None:
+        clocks.store = store
+        with store.lock("x", ttl_s=ttl_s) as held:
+            clocks.pass_time(60)
+            with pytest.raises(kv.Timeout):
+                store.lock("x", ttl_s=ttl_s, timeout_s=0).acquire()
+            until(lambda: standing(store) == 1)  # who gave up is in nobody's way
+            assert held.alive
+
+    def test_one_that_nobody_waits_for_is_given_back_when_its_answer_comes(
+        self, store: kv.Client, servers: WatchedServers
+    ) -> None:
+        """Schedule 24: where the store is slower than callers are patient, each try would lock out the next ones."""
+        store.put("a", 1)
+        servers.holding = True
+        for _ in range(3):
+            with pytest.raises(kv.Timeout, match="has not answered") as late:
+                store.lock("x").acquire(timeout_s=0.01)
+            assert late.value.outcome == "unknown"
+        servers.holding = False
+        while not servers._held.empty():
+            servers.release()
+        until(lambda: servers.group.machines[0].write_count == 1 + 3 + 3)  # as many ends as places
+        assert standing(store) == 0
+
+    def test_who_waits_at_the_end_of_its_process_does_not_enter_again(self, store: kv.Client) -> None:
+        store._calls.wait(store._requests.enter("x", 15, 1, b"", resize=False), None)
+        with ThreadPoolExecutor(2) as threads:
+            waiting = [threads.submit(store.lock("x").acquire) for _ in range(2)]
+            until(lambda: standing(store) == 3 and len(renewal._renewer.held()) == 2)
+            store._leases.end_all()
+            for each in waiting:
+                with pytest.raises(kv.ClientClosed):
+                    each.result(LONG_S)
+        assert standing(store) == 1
+
+    def test_who_waits_when_its_client_is_closed_finds_nothing_in_its_log(
+        self, store: kv.Client, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        store.lock("x").acquire()
+        with ThreadPoolExecutor(8) as threads:
+            waiting = [threads.submit(store.lock("x").acquire) for _ in range(8)]
+            until(lambda: len(renewal._renewer.held()) == 9)
+            store.close()
+            for each in waiting:
+                with pytest.raises(kv.ClientClosed):
+                    each.result(LONG_S)
+        assert not caplog.records
+
+    def test_is_released_as_a_lock_of_threading_is(self, store: kv.Client) -> None:
+        lock = store.lock("x")
+        with lock, pytest.raises(kv.ArgumentInvalid, match="'x' is not held by an acquire"):
+            lock.release()  # the block does that
+        for _ in range(2):
+            lock.acquire()
+            lock.release()
+        lock.acquire().release()
+        lock.acquire()
+        with ThreadPoolExecutor(1) as threads:
+            threads.submit(lock.release).result(LONG_S)
+        assert standing(store) == 0
+
+    def test_whoever_has_lost_it_releases_nobody_elses(self, store: kv.Client) -> None:
+        lock = store.lock("x")
+        with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+            store.end_lease(first.submit(lock.acquire).result(LONG_S).id)  # as if this process had stood still
+            held = second.submit(lock.acquire).result(LONG_S)
+            first.submit(lock.release).result(LONG_S)
+            assert held.alive
+            second.submit(lock.release).result(LONG_S)
+        assert standing(store) == 0
+
+    def test_forgets_what_nobody_will_release(self, store: kv.Client) -> None:
+        semaphore = store.semaphore("x", permits=2)
+
+        def lose() -> None:
+            permit = semaphore.acquire()
+            store.end_lease(permit.id)
+            permit._held.mark_ended()  # as a renewal tells
+
+        for _ in range(5):
+            lose()
+            thread = threading.Thread(target=lose)
+            thread.start()
+            thread.join(LONG_S)
+            del thread
+        semaphore.acquire().release()
+        held = [semaphore.acquire(), semaphore.acquire()]
+        assert len(semaphore._acquired._permits) == 2 + 2
+        for _ in held:
+            semaphore.release()
+        assert not any(permit.alive for permit in held)
+
+    def test_a_permit_that_another_thread_gets_meanwhile_is_not_forgotten(self) -> None:
+        """Its release would give back somebody else's, and let one more in."""
+        given = locks._PermitsByOwner()
+        threads = [threading.Thread(), threading.Thread()]
+        held = [
+            SimpleNamespace(_held=SimpleNamespace(is_released=False, should_renew=lambda: True), name=name)
+            for name in "ab"
+        ]
+
+        class GivenBack:
+            def should_renew(self) -> bool:
+                return False
+
+            @property
+            def is_released(self) -> bool:
+                if not hasattr(self, "was_read"):
+                    self.was_read = True
+                    given.add(threads[1], held[1])
+                    given.prune(threads[1], 2)
+                return True
+
+        given.add(threads[0], SimpleNamespace(_held=GivenBack()))
+        given.add(threads[0], held[0])
+        given.prune(threads[0], 2)
+        assert [given.take(thread) for thread in reversed(threads)] == [held[1], held[0]]
+        assert not given._permits
+
+    def test_a_task_that_ended_gives_back_before_one_that_goes_on(self, store: kv.Client) -> None:
+        """So it is behind `asyncio.wait_for(semaphore.acquire(), 1)` before Python 3.12."""
+        semaphore = store.aio.semaphore("x", permits=2)
+
+        async def acquire_and_stay(entered: asyncio.Event, left: asyncio.Event) -> bool:
+            permit = await semaphore.acquire()
+            entered.set()
+            await left.wait()
+            is_mine_still = permit.alive
+            await semaphore.release()
+            return is_mine_still
+
+        async def run() -> bool:
+            entered, left = asyncio.Event(), asyncio.Event()
+            acquired = await asyncio.create_task(semaphore.acquire())
+            staying = asyncio.create_task(acquire_and_stay(entered, left))
+            await entered.wait()
+            await semaphore.release()
+            assert not acquired.alive
+            left.set()
+            return await staying
+
+        assert asyncio.run(asyncio.wait_for(run(), LONG_S))
+        assert standing(store) == 0
+
+    def test_may_be_left_in_another_thread(self, store: kv.Client) -> None:
+        lock = store.lock("x")
+        lock.__enter__()
+        with ThreadPoolExecutor(1) as threads:
+            threads.submit(lock.__exit__, None, None, None).result(LONG_S)
+        assert standing(store) == 0
+
+
+class TestASemaphore:
+    def test_a_release_wakes_only_who_gets_in(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Else each of 1,500 that wait would ask at each release."""
+        asked, ask, count = [], store._requests.position, 30
+        monkeypatch.setattr(type(store._requests), "position", lambda _, place: (asked.append(place), ask(place))[1])
+        semaphore = store.semaphore("gpu", permits=2)
+
+        def work() -> None:
+            with semaphore:
+                pass
+
+        held = [semaphore.acquire(), semaphore.acquire()]
+        with ThreadPoolExecutor(count) as threads:
+            working = [threads.submit(work) for _ in range(count)]
+            until(lambda: len(set(asked)) == count)
+            for permit in held:
+                permit.release()
+            for each in working:
+                each.result(LONG_S)
+        assert len(asked) <= 4 * count
+
+    def test_never_lets_in_more_than_it_has_permits(self, store: kv.Client) -> None:
+        inside, most, lock = 0, 0, threading.Lock()
+        semaphore = store.semaphore("gpu", permits=3)
+
+        def work() -> None:
+            nonlocal inside, most
+            for _ in range(5):
+                with semaphore:
+                    with lock:
+                        inside += 1
+                        most = max(most, inside)
+                    time.sleep(0.001)
+                    with lock:
+                        inside -= 1
+
+        threads = [threading.Thread(target=work) for _ in range(8)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join(LONG_S)
+        assert (most <= 3, inside, standing(store)) == (True, 0, 0)
+        for _ in range(3):
+            semaphore.acquire()
+        with pytest.raises(kv.Timeout):
+            semaphore.acquire(timeout_s=0.05)
+
+    def test_another_number_of_permits_is_refused_or_changes_it(self, store: kv.Client) -> None:
+        held = store.semaphore("gpu", permits=1).acquire()
+        with pytest.raises(kv.PermitsDiffer) as differs:
+            store.semaphore("gpu", permits=2).acquire()
+        assert (differs.value.permits, differs.value.given) == (1, 2)
+        with store.semaphore("gpu", permits=2, resize=True):
+            pass
+        held.release()
+        for permits in (0, -1, 1.5, "2"):
+            with pytest.raises(kv.ArgumentInvalid, match="permits"):
+                store.semaphore("gpu", permits=permits).acquire()  # type: ignore[arg-type]
+        for name in ("", "\ud800", "x" * 10_000, None):
+            with pytest.raises(kv.ArgumentInvalid, match="a name"):
+                store.lock(name).acquire()  # type: ignore[arg-type]
+
+
+class TestInCoroutines:
+    def test_ten_tasks_share_one_object(self, store: kv.Client) -> None:
+        async def main() -> list[int]:
+            lock, order, inside = store.aio.lock("x"), [], []
+
+            async def work(number: int) -> None:
+                async with lock as held:
+                    inside.append(number)
+                    await asyncio.sleep(0)
+                    assert inside == [number]
+                    inside.clear()
+                    order.append(held.fence)
+
+            await asyncio.gather(*map(work, range(10)))
+            return order
+
+        order = asyncio.run(main())
+        assert order == sorted(set(order))
+        assert standing(store) == 0
+
+    def test_a_cancellation_at_any_step_leaves_no_place(self, store: kv.Client) -> None:
+        """Schedule 24, and an accident that stopped a product for five days."""
+
+        async def main() -> None:
+            async with store.aio.lock("x"):
+                for steps in range(12):
+                    waiting = asyncio.create_task(store.aio.lock("x").acquire())
+                    for _ in range(steps):
+                        await asyncio.sleep(0.002)
+                    waiting.cancel()
+                    with pytest.raises(asyncio.CancelledError):
+                        await waiting
+
+        asyncio.run(main())
+        until(lambda: standing(store) == 0)
+
+    def test_an_answer_after_the_end_of_its_loop_is_no_fault(
+        self, store: kv.Client, servers: WatchedServers, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        store.put("a", 1)
+        servers.holding = True
+
+        async def main() -> None:
+            waiting = asyncio.create_task(store.aio.lock("x").acquire())
+            await asyncio.sleep(0.05)
+            waiting.cancel()
+
+        asyncio.run(main())
+        servers.holding = False
+        servers.release()
+        until(lambda: servers.group.machines[0].write_count == 1 + 1 + 1)
+        assert not caplog.records
+
+    def test_is_released_by_who_acquired_it(self, store: kv.Client) -> None:
+        async def main() -> None:
+            lock = store.aio.lock("x")
+            await lock.acquire()
+            await lock.release()
+            await lock.acquire()
+            await asyncio.create_task(lock.release())
+
+        asyncio.run(main())
+        assert standing(store) == 0
+
+    def test_may_be_left_in_another_task(self, store: kv.Client) -> None:
+        """As generators are that a framework closes."""
+
+        async def main() -> None:
+            lock = store.aio.lock("x")
+            await asyncio.create_task(lock.__aenter__())
+            await asyncio.create_task(lock.__aexit__(None, None, None))
+
+        asyncio.run(main())
+        assert standing(store) == 0
+
+    def test_an_outage_longer_than_the_ttl_cancels_the_body(
+        self, store: kv.Client, servers: WatchedServers, clocks: Clocks
+    ) -> None:
+        """The store still has the lock, but its holder cannot tell an outage from being cut off and replaced."""
+
+        async def hold() -> None:
+            async with store.aio.lock("x") as held:
+                servers.answering = False
+                clocks.now_s += held.ttl_s - 1  # log time stands still
+                renewal._renewer._poll()
+                assert held.alive
+                clocks.now_s += 1
+                renewal._renewer._poll()
+                await asyncio.Event().wait()
+
+        with pytest.raises(kv.LeaseEnded) as lost:
+            asyncio.run(asyncio.wait_for(hold(), LONG_S))
+        assert isinstance(lost.value.__cause__, asyncio.CancelledError)
+        assert servers.group.machines[0].next_due_ms is not None
+        servers.answering = True
+        until(lambda: standing(store) == 0)  # the next waiter does not wait for the expiry
+
+    def test_a_loss_cancels_the_body(self, store: kv.Client, clocks: Clocks) -> None:
+        async def hold() -> None:
+            async with store.aio.lock("x"):
+                clocks.pass_time(20, awake=False)
+                renewal._renewer._poll()
+                await asyncio.sleep(LONG_S)
+
+        with pytest.raises(kv.LeaseEnded):
+            asyncio.run(hold())

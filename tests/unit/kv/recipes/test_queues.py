@@ -1,0 +1,522 @@
+"""Queues as their users call them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import inspect
+import pickle
+import queue
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.sender import GroupClient
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.recipes import queue as queues
+from raft_actors.kv.recipes import renewal
+from raft_actors.kv.recipes.claim import HeldClaim
+from raft_actors.kv.server import leases as lease_table
+from tests.support.kv.clocks import Clocks
+from tests.support.kv.rows import Opaque
+from tests.support.kv.waiters import LONG_S, standing, until
+from tests.support.kv.watched import WatchedServers
+
+
+def fail_with(value: str) -> float:
+    assert value == "a"
+    return 1 / 0
+
+
+class TestClaims:
+    def test_a_block_acknowledges_its_item_or_gives_it_back(self, store: kv.Client) -> None:
+        jobs = store.queue("jobs")
+        jobs.put_nowait_batch(["a", "b"])
+        with pytest.raises(ZeroDivisionError), jobs.claim() as item:  # type: ignore[union-attr]
+            fail_with(item.value)
+        with jobs.claim() as item:  # type: ignore[union-attr]
+            assert (item.value, item.tries) == ("a", 2)
+        assert jobs.state()[:3] == (1, 0, 0)
+
+    def test_one_call_acknowledges_and_claims(self, store: kv.Client) -> None:
+        jobs = store.queue("jobs")
+        jobs.put_nowait_batch([1, 2, 3])
+        item, done = jobs.claim(), []
+        while item is not None:
+            done.append(item.value)
+            item = jobs.claim(ack=item, timeout_s=0.05)
+        assert done == [1, 2, 3]
+        assert jobs.state()[:3] == (0, 0, 0)
+        assert standing(store) == 0
+
+    def test_none_comes_after_the_time_and_an_item_as_soon_as_it_is_there(self, store: kv.Client) -> None:
+        jobs = store.queue("jobs")
+        began_s = time.monotonic()
+        assert jobs.claim(timeout_s=0.1) is None
+        assert time.monotonic() - began_s >= 0.1
+        assert jobs.claim(timeout_s=0) is None
+        with ThreadPoolExecutor(3) as threads:
+            waiting = [threads.submit(jobs.claim) for _ in range(3)]
+            time.sleep(0.05)
+            for number in range(3):
+                jobs.put(number)
+            items = [each.result(LONG_S) for each in waiting]
+        assert sorted(item.value for item in items if item is not None) == [0, 1, 2]
+
+    def test_an_item_that_comes_at_the_last_moment_is_none(self, store: kv.Client, servers: WatchedServers) -> None:
+        """The store has answered before: that it is out of order would be wrong, and end a worker's loop."""
+        jobs = store.queue("jobs")
+        with ThreadPoolExecutor(1) as threads:
+            waiting = threads.submit(jobs.claim, timeout_s=0.5)
+            time.sleep(0.2)  # it has asked twice, and waits for news
+            servers.holding = True
+            store._calls.submit(store._requests.enqueue("jobs", ["a"], 0), None)
+            servers.release()
+            servers.tell()
+            assert waiting.result(LONG_S) is None
+        servers.holding = False
+        servers.release()
+        until(lambda: jobs.state()[:3] == (1, 0, 0))
+
+    def test_a_holder_that_stands_still_loses_its_item(self, store: kv.Client, clocks: Clocks) -> None:
+        jobs = store.queue("jobs")
+        jobs.put("a")
+        hung = jobs.claim()
+        assert hung is not None
+        renewal._renewer.drop(hung._held)
+        clocks.pass_time(15.5, awake=False)
+        store.put("x", 1)  # any entry will do
+        with jobs.claim() as item:  # type: ignore[union-attr]
+            assert (item.value, item.tries) == ("a", 2)
+            store.put("result", 1, fence=item)
+            with pytest.raises(kv.ClaimLost):
+                hung.ack()
+            with pytest.raises(kv.NotHeld):
+                store.put("result", 2, fence=pickle.loads(pickle.dumps(hung)))
+            with pytest.raises(kv.ClaimLost):
+                jobs.claim(ack=pickle.loads(pickle.dumps(hung)))
+        assert store.get("result") == 1
+
+    def test_an_item_that_nobody_waits_for_any_more_is_given_back(
+        self, store: kv.Client, servers: WatchedServers
+    ) -> None:
+        jobs = store.queue("jobs")
+        jobs.put("a")
+        servers.holding = True
+        with pytest.raises(kv.Timeout, match="given back") as late:
+            jobs.claim(timeout_s=0.01)
+        assert late.value.outcome == "unknown"
+        servers.holding = False
+        while not servers._held.empty():
+            servers.release()
+        until(lambda: jobs.state()[:3] == (1, 0, 0))
+
+    def test_a_renewal_may_tell_first_that_it_is_done(self, store: kv.Client, servers: WatchedServers) -> None:
+        """The store ends the claim with the acknowledgement, whose answer comes later than that of a renewal."""
+        jobs = store.queue("jobs")
+        jobs.put("a")
+
+        def work() -> None:
+            with jobs.claim():  # type: ignore[union-attr]
+                servers.holding = True
+
+        with ThreadPoolExecutor(1) as threads:
+            working = threads.submit(work)
+            until(lambda: servers._held.qsize() == 1)
+            (item,) = renewal._renewer.held()
+            item.mark_ended()  # as after a renewal
+            servers.holding = False
+            servers.release()
+            working.result(LONG_S)
+        assert jobs.state()[:3] == (0, 0, 0)
+
+    def test_an_item_that_could_not_be_acknowledged_is_given_back(
+        self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        jobs = store.queue("jobs")
+        jobs.put("a")
+
+        def refuse(*_: object) -> None:
+            raise kv.NoQuorum("nothing was sent")
+
+        monkeypatch.setattr(type(store._requests), "acknowledge", refuse)
+        item = jobs.claim()
+        assert item is not None
+        with pytest.raises(kv.NoQuorum):
+            item.ack()
+        assert item.alive
+        with pytest.raises(kv.NoQuorum), item:
+            pass
+        assert jobs.state()[:3] == (1, 0, 0)
+
+    def test_a_load_does_not_have_it_done_twice(self, clocks: Clocks, servers: WatchedServers) -> None:
+        """Schedule 25: an acknowledgement is a release."""
+        limits = ClientLimits(commands_max=2)
+        with kv.Client("test", make_client=lambda: GroupClient("test", servers, limits=limits)) as busy:
+            jobs = busy.queue("jobs")
+            jobs.put("a")
+            with ThreadPoolExecutor(1) as threads, jobs.claim():  # type: ignore[union-attr]
+                servers.holding = True
+                load = [busy.submit_put("a", number) for number in range(2)]
+                with pytest.raises(kv.Overloaded):
+                    busy.put("a", 2)
+                threads.submit(lambda: [servers.release() for _ in range(2)])
+            servers.holding = False
+            for each in load:
+                each.result(LONG_S)
+            assert jobs.state()[:3] == (0, 0, 0)
+
+    def test_nobody_renews_an_item_that_may_be_done(self, store: kv.Client, servers: WatchedServers) -> None:
+        jobs = store.queue("jobs")
+        jobs.put_nowait_batch(["a", "b"])
+        item = jobs.claim()
+        assert item is not None
+        servers.holding = True
+        with pytest.raises(kv.Timeout):
+            jobs.claim(ack=item, timeout_s=0.01)
+        assert not item.alive
+        assert not renewal._renewer.held()
+        servers.holding = False
+        while not servers._held.empty():
+            servers.release()
+        until(lambda: jobs.state()[:3] == (1, 0, 0))
+
+    def test_an_item_that_was_dropped_is_given_to_another(self, store: kv.Client, clocks: Clocks) -> None:
+        """Its consumer has raised, and goes on to live."""
+        clocks.store = store
+        jobs, lease = store.queue("jobs"), store.lease().id
+        jobs.put("a")
+        assert jobs.claim() is not None
+        gc.collect()
+        clocks.pass_time(16)
+        assert [each.id for each in renewal._renewer.held()] == [lease]
+        store.put("x", 1)  # any entry will do
+        assert jobs.claim(timeout_s=0).tries == 2  # type: ignore[union-attr]
+
+    def test_a_claim_that_was_long_on_its_way_is_made_again(
+        self, store: kv.Client, servers: WatchedServers, clocks: Clocks
+    ) -> None:
+        """Its holder counts from before it asked. After an outage it would begin work that others get, too."""
+        jobs = store.queue("jobs")
+        jobs.put("a")
+        servers.holding = True
+        with ThreadPoolExecutor(1) as threads:
+            claiming = threads.submit(jobs.claim)
+            until(lambda: servers._held.qsize() == 1)
+            clocks.pass_time(20, awake=False)
+            servers.holding = False
+            servers.release()
+            item = claiming.result(LONG_S)
+        assert item is not None
+        assert (item.alive, item.value, item.tries) == (True, "a", 1)
+
+    @pytest.mark.parametrize("how", ["block", "ack", "claim"])
+    def test_work_that_is_done_in_an_outage_is_not_done_again(self, store: kv.Client, clocks: Clocks, how: str) -> None:
+        """Log time stood still, so nobody else has got the item; and its claim is not renewed yet."""
+        jobs = store.queue("jobs")
+        jobs.put("a")
+        item = jobs.claim()
+        assert item is not None
+        with item if how == "block" else contextlib.nullcontext():
+            clocks.now_s += 60
+        if how == "ack":
+            item.ack()
+        elif how == "claim":
+            assert jobs.claim(ack=item, timeout_s=0) is None
+        assert jobs.empty()
+        assert jobs.state().claimed == 0
+
+    def test_an_item_that_is_given_back_reaches_who_waits(self, store: kv.Client) -> None:
+        jobs = store.queue("jobs")
+        jobs.put("a")
+        item = jobs.claim()
+        assert item is not None
+        with ThreadPoolExecutor(1) as threads:
+            waiting = threads.submit(jobs.claim, timeout_s=5)
+            time.sleep(0.1)
+            assert not waiting.done()
+            item.release()
+            again = waiting.result(LONG_S)
+        assert again is not None
+        assert again.value == "a"
+
+    def test_an_opaque_and_a_large_value(self, store: kv.Client) -> None:
+        jobs = store.queue("jobs")
+        jobs.put(Opaque())
+        jobs.put(b"x" * 100_000)
+        assert jobs.get() == "opened"
+        with jobs.claim() as item:  # type: ignore[union-attr]
+            assert item.value == b"x" * 100_000
+
+    def test_bad_input_is_refused_by_name(self, store: kv.Client) -> None:
+        with pytest.raises(kv.ArgumentInvalid, match="a name"):
+            store.queue("").put(1)
+        with pytest.raises(kv.ArgumentInvalid, match="maxsize"):
+            store.queue("x", -1).put(1)
+        with pytest.raises(kv.ArgumentInvalid, match="tries"):
+            store.queue("x", tries=0).claim()
+        with pytest.raises(kv.ValueTooLarge):
+            store.queue("x").put("x" * 2_000_000)
+        with pytest.raises(kv.LeaseTtlInvalid):
+            store.queue("x").claim(ttl_s=1)
+        assert len(store.queue("x")) == 0
+
+
+class TestRaysCalls:
+    def test_are_there_with_their_errors(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        items = store.queue("x", maxsize=2)
+        with pytest.raises(queue.Empty):
+            items.get_nowait()
+        with pytest.raises(kv.Empty):
+            items.get(timeout=0.05)
+        items.put(1)
+        items.put_nowait(2)
+        monkeypatch.setattr(items, "state", None)  # it shows all items
+        assert (items.full(), items.empty(), items.qsize(), items.size(), len(items)) == (True, False, 2, 2, 2)
+        with pytest.raises(queue.Full):
+            items.put_nowait(3)
+        with pytest.raises(kv.Full):
+            items.put(3, timeout=0.05)
+        with pytest.raises(kv.Full):
+            items.put(3, timeout=0)
+        with pytest.raises(kv.Empty):
+            items.get_nowait_batch(3)
+        assert items.get_nowait_batch(2) == [1, 2]
+        assert items.empty()
+        with pytest.raises(kv.Empty):
+            items.get(timeout=0)
+        items.put(1, timeout=0)
+        assert items.get(timeout=0) == 1
+        with pytest.raises(ValueError, match="timeout"):
+            items.get(timeout=-1)
+        items.shutdown()
+
+    def test_an_item_that_nobody_has_seen_was_not_tried(self, store: kv.Client) -> None:
+        """Who asks for more than there is, again and again, must not make dead letters of it."""
+        items = store.queue("x", tries=2)
+        items.put_nowait_batch([1, 2])
+        for _ in range(3):
+            with pytest.raises(kv.Empty):
+                items.get_nowait_batch(3)
+            until(lambda: items.state()[:3] == (2, 0, 0))
+        assert items.claim().tries == 1  # type: ignore[union-attr]
+
+    def test_an_item_that_cannot_be_opened_was_tried(self, store: kv.Client) -> None:
+        items = store.queue("x", tries=2)
+        items.put_nowait_batch([1, Encoded(b"\x04no pickle")])
+        for _ in range(2):
+            with pytest.raises(kv.ValueUnreadable):
+                items.get_nowait_batch(2)
+            until(lambda: items.state().claimed == 0)
+        assert (items.state()[:3], items.get()) == ((1, 0, 1), 1)
+
+    def test_what_fails_half_way_holds_no_item(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(lease_table, "LEASES_MAX", 1)
+        items = store.queue("x")
+        items.put_nowait_batch([1, 2])
+        with pytest.raises(kv.TooManyLeases):
+            items.get_nowait_batch(2)
+        until(lambda: items.state()[:3] == (2, 0, 0))
+
+    @pytest.mark.parametrize(("outcome", "is_taken"), [("not_done", False), ("unknown", True)])
+    def test_an_item_that_stays_in_the_queue_is_not_returned(
+        self, store: kv.Client, monkeypatch: pytest.MonkeyPatch, outcome: Any, is_taken: bool
+    ) -> None:
+        """It would be done twice for certain."""
+
+        async def ack(*_: object) -> None:
+            raise kv.Timeout("no answer", outcome=outcome)
+
+        items = store.queue("x")
+        items.put("a")
+        with monkeypatch.context() as broken:
+            broken.setattr(HeldClaim, "ack", ack)
+            if is_taken:
+                assert items.get() == "a"
+                return
+            with pytest.raises(kv.Timeout):
+                items.get()
+        assert items.get(timeout=LONG_S) == "a"
+
+    def test_clear_ends_though_others_put(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        items = store.queue("x")
+        items.put_nowait_batch(range(5))
+        tidy = store._requests.purge_queue
+
+        def tidy_beside_a_producer(_: object, name: str, how: int) -> Any:
+            items.put("new")
+            return tidy(name, how)
+
+        with monkeypatch.context() as patched:
+            patched.setattr(type(store._requests), "purge_queue", tidy_beside_a_producer)
+            assert items.clear() == 6
+        items.put_nowait_batch(range(5))
+        monkeypatch.setattr("raft_actors.kv.server.machine.TIDIED_MAX", 2)
+        monkeypatch.setattr(queues, "TIDIED_MAX", 2)
+        assert items.clear() == 5
+
+    def test_a_queue_can_be_sent_to_a_task(self, store: kv.Client) -> None:
+        there = pickle.loads(pickle.dumps(store.queue("x", 3, tries=2)))
+        assert type(there) is kv.Queue
+        assert repr(there) == repr(store.queue("x"))
+        assert (there._maxsize, there._tries) == (3, 2)
+
+    def test_an_item_that_was_taken_is_gone(self, store: kv.Client) -> None:
+        items = store.queue("x")
+        items.put("a")
+        assert items.get() == "a"
+        assert items.state()[:3] == (0, 0, 0)
+        assert standing(store) == 0
+
+    def test_a_put_waits_for_room_and_a_get_for_an_item(self, store: kv.Client) -> None:
+        items = store.queue("x", maxsize=1)
+        with ThreadPoolExecutor(2) as threads:
+            putting = threads.submit(lambda: [items.put(number) for number in range(20)])
+            assert [items.get(timeout=LONG_S) for _ in range(20)] == list(range(20))
+            putting.result(LONG_S)
+
+    def test_in_coroutines(self, store: kv.Client) -> None:
+        async def main() -> None:
+            items = store.aio.queue("x")
+            waiting = asyncio.create_task(items.get())
+            await asyncio.sleep(0.02)
+            await items.put("a")
+            assert await waiting == "a"
+            await store.queue("x").put_async("b")
+            assert await store.queue("x").get_async() == "b"
+            with pytest.raises(kv.UseAio):
+                store.queue("x").get()
+            await items.put_nowait_batch(["c", "d"])
+            item = await items.claim()
+            assert item is not None
+            async with item:
+                assert item.value == "c"
+            assert (await items.state())[:3] == (1, 0, 0)
+
+        asyncio.run(main())
+
+    def test_a_blocking_ack_in_a_coroutine_changes_nothing(self, store: kv.Client) -> None:
+        store.queue("x").put("a")
+        item = store.queue("x").claim()
+        assert item is not None
+
+        async def main() -> None:
+            with pytest.raises(kv.UseAio):
+                item.ack()
+
+        asyncio.run(main())
+        item.ack()
+
+    def test_all_are_there_for_coroutines(self, store: kv.Client) -> None:
+        for name, call in vars(kv.Queue).items():
+            if not name.startswith("_"):
+                twin = getattr(kv.AsyncQueue, name)
+                assert inspect.iscoroutinefunction(twin)
+                assert list(inspect.signature(twin).parameters) == list(inspect.signature(call).parameters)
+
+        async def main() -> None:
+            items = store.aio.queue("x", maxsize=3, tries=1)
+            assert await items.empty()
+            with pytest.raises(kv.Empty):
+                await items.get_nowait()
+            await items.put_nowait("a")
+            await items.put_nowait_batch(["b", "c"])
+            assert (await items.qsize(), await items.size(), await items.full()) == (3, 3, True)
+            with pytest.raises(kv.Full):
+                await items.put_nowait("d")
+            with pytest.raises(kv.Empty):
+                await items.get_nowait_batch(4)
+            assert await items.get_nowait_batch(2) == ["a", "b"]
+            for tidy in (items.retry_dead, items.drop_dead):
+                await (await items.claim()).release()  # type: ignore[union-attr]
+                assert await tidy() == 1
+            await items.put("e")
+            assert (await items.full(), await items.clear(), await items.empty()) == (False, 1, True)
+            await items.shutdown()
+
+        asyncio.run(main())
+
+    def test_a_get_that_an_alarm_ends_loses_no_item(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """As callers end it who set a limit by a signal."""
+
+        class TooLate(Exception):
+            pass
+
+        def ring(*_: object) -> None:
+            raise TooLate
+
+        def hold(_: object, lease_id: int) -> Any:
+            servers.holding = True
+            signal.setitimer(signal.ITIMER_REAL, 0.05)
+            return acknowledge(lease_id)
+
+        items, acknowledge = store.queue("x"), store._requests.acknowledge
+        items.put("a")
+        monkeypatch.setattr(type(store._requests), "acknowledge", hold)
+        before = signal.signal(signal.SIGALRM, ring)
+        try:
+            with pytest.raises(TooLate):
+                items.get()
+        finally:
+            signal.signal(signal.SIGALRM, before)
+        servers.holding = False
+        servers.release()
+        until(lambda: items.state()[:3] == (1, 0, 0))
+
+    def test_a_cancelled_get_loses_no_item(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """As `asyncio.wait_for(items.get(), 1)` does, when the item is taken out and its answer is on its way."""
+
+        async def main() -> None:
+            items = store.aio.queue("x")
+            acknowledge = store._requests.acknowledge
+
+            def hold(_: object, lease_id: int) -> Any:
+                servers.holding = True
+                return acknowledge(lease_id)
+
+            monkeypatch.setattr(type(store._requests), "acknowledge", hold)
+            getting = asyncio.create_task(items.get())
+            while servers._held.empty():
+                await asyncio.sleep(0.001)
+            getting.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await getting
+
+        store.queue("x").put("a")
+        asyncio.run(main())
+        servers.holding = False
+        servers.release()
+        until(lambda: store.queue("x").state()[:3] == (1, 0, 0))
+        assert store.queue("x").get(timeout=0) == "a"
+
+    def test_a_cancelled_claim_takes_no_item_with_it(self, store: kv.Client) -> None:
+        async def main() -> None:
+            items = store.aio.queue("x")
+            for steps in range(12):
+                waiting = asyncio.create_task(items.claim())
+                for _ in range(steps):
+                    await asyncio.sleep(0.001)
+                waiting.cancel()
+                await asyncio.gather(waiting, return_exceptions=True)
+            await items.put("a")
+            for steps in range(12):
+                waiting = asyncio.create_task(items.claim())
+                for _ in range(steps):
+                    await asyncio.sleep(0.0005)
+                if not waiting.cancel():
+                    await (await waiting).release()  # type: ignore[union-attr]
+                await asyncio.gather(waiting, return_exceptions=True)
+
+        asyncio.run(main())
+        until(lambda: store.queue("x").state()[1] == 0)
+        assert store.queue("x").state().dead + len(store.queue("x")) == 1

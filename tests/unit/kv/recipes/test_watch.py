@@ -1,0 +1,624 @@
+"""Watching: first what is there, then every change, none missed, whatever the servers have forgotten."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import threading
+import time
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.client.sender import GroupClient
+from raft_actors.kv.config import Limits
+from raft_actors.kv.protocol import watch as watch_messages
+from raft_actors.kv.protocol.commands import encode_append, encode_get, encode_put, encode_skip
+from raft_actors.kv.protocol.requests import Requests
+from raft_actors.kv.protocol.values import encode
+from raft_actors.kv.recipes import subscription, watch, watch_hub
+from raft_actors.kv.server import change_log
+from raft_actors.kv.server.machine import KVMachine
+from tests.support.kv.watched import WatchedServers
+
+LONG_S = 10.0
+
+pytestmark = pytest.mark.timeout(30)  # what is missed is waited for without an end
+
+
+@pytest.fixture
+def servers() -> WatchedServers:
+    return WatchedServers()
+
+
+@pytest.fixture
+def store(servers: WatchedServers) -> Iterator[kv.Client]:
+    with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as given:
+        yield given
+
+
+def told(changes: Iterator[kv.Change], count: int) -> list[tuple[str, str, Any]]:
+    return [(change.key, change.kind, change.value) for change in islice(changes, count)]
+
+
+def forget(servers: WatchedServers) -> None:
+    """All servers start again: their histories begin now."""
+    for machine in servers.group.machines:
+        machine._keys._changes = None  # type: ignore[attr-defined]
+
+
+class Unreadable:
+    """Can be written, and not read."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return int, ("no number",)
+
+
+class TestChanges:
+    def test_first_what_is_there_then_what_happens(self, store: kv.Client) -> None:
+        store.put_many({"e/2": 2, "e/1": 1, "other": 0})
+        with store.watch("e/") as changes:
+            assert told(changes, 2) == [("e/2", "put", 2), ("e/1", "put", 1)]  # in the order of their versions
+            version = store.put("e/1", "new")
+            store.put("other", 1)
+            store.delete("e/2")
+            store.append("e/3", "x")
+            store.append("e/3", "y")
+            first = next(changes)
+            assert (first.version, first.previous_version, first.after_gap) == (version, 2, False)
+            assert told(changes, 3) == [("e/2", "deleted", None), ("e/3", "put", "x"), ("e/3", "put", "xy")]
+
+    def test_a_key_of_a_lease_that_is_given_back_is_deleted(self, store: kv.Client) -> None:
+        with store.watch() as changes, store.lease() as lease:
+            store.put("a", 1, lease=lease)
+            assert told(changes, 1) == [("a", "put", 1)]
+            lease.end()
+            assert told(changes, 1) == [("a", "deleted", None)]
+
+    def test_a_key_whose_lease_ran_out_says_so(self, store: kv.Client, servers: WatchedServers) -> None:
+        request = store._requests.grant(15, b"")
+        store.put("a", 1, lease=kv.LeaseToken("test", store._calls.wait(request, None)))
+        with store.watch() as changes:
+            assert told(changes, 1) == [("a", "put", 1)]
+            servers.group.stamp_ms += 20_000
+            store.put("b", 1)
+            assert told(changes, 2) == [("a", "expired", None), ("b", "put", 1)]
+
+    def test_since_goes_on_behind_a_version(self, store: kv.Client) -> None:
+        store.put("a", -1)
+        with store.watch() as changes:
+            next(changes)
+            versions = [store.put("a", number) for number in range(5)]
+            assert told(changes, 5) == [("a", "put", number) for number in range(5)]
+            with store.watch(since=versions[2]) as later:
+                assert told(later, 2) == [("a", "put", 3), ("a", "put", 4)]
+
+    def test_all_watches_of_a_process_share_one_call(self, store: kv.Client, servers: WatchedServers) -> None:
+        watches = [store.watch(f"{number}/") for number in range(20)]
+        threads = [threading.Thread(target=next, args=(each,)) for each in watches]
+        for thread in threads:
+            thread.start()
+        for number in range(20):
+            store.put(f"{number}/x", number)
+        for thread in threads:
+            thread.join(LONG_S)
+        assert not any(thread.is_alive() for thread in threads)
+        assert sum(len(each._waiting) for each in servers.watchers.values()) <= 1
+
+    def test_a_watch_that_is_let_go_is_forgotten(self, store: kv.Client) -> None:
+        store.put("a", 1)
+        changes = store.watch()
+        next(changes)
+        hub = changes._subscription.inbox.hub
+        del changes
+        assert not hub._inboxes
+
+    def test_a_closed_watch_and_a_closed_client_say_so(self, servers: WatchedServers) -> None:
+        with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as store:
+            store.put("a", 1)
+            closed, open_ = store.watch(), store.watch()
+            next(open_)
+            closed.close()
+            with pytest.raises(kv.ArgumentInvalid, match="was closed"):
+                next(closed)
+        with pytest.raises(kv.ClientClosed):
+            next(open_)
+
+    def test_goes_on_when_what_it_asked_through_has_ended(self, store: kv.Client) -> None:
+        """As where this process has shut the store down, and started it again."""
+        store.put("a", 1)
+        with store.watch() as changes:
+            next(changes)
+            hub = changes._subscription.inbox.hub
+            store._calls.shared.get().close()
+            while hub._inboxes:
+                time.sleep(0.01)
+            store.put("b", 2)
+            change = next(changes)
+            assert (change.key, change.value, change.after_gap) == ("b", 2, True)
+
+    def test_that_is_closed_by_another_thread_comes_to_its_end(self, store: kv.Client) -> None:
+        changes, seen = store.watch(), list[str]()
+        reader = threading.Thread(target=lambda: seen.extend(change.key for change in changes))
+        store.put("a", 1)
+        reader.start()
+        while not seen and changes._subscription.inbox.hub._call is None:
+            time.sleep(0.01)
+        changes.close()
+        reader.join(LONG_S)
+        assert not reader.is_alive()
+
+    def test_a_value_that_cannot_be_read_costs_its_own_change_alone(self, store: kv.Client) -> None:
+        store.put_many({"a": 1, "b": Unreadable(), "c": 1})
+        with store.watch() as changes:
+            for _ in range(2):
+                assert next(changes).key == "a"
+                with pytest.raises(kv.ValueUnreadable, match="'b'"):
+                    next(changes)
+                assert next(changes).key == "c"
+                store.put_many({"a": 2, "b": Unreadable(), "c": 2})
+
+    def test_a_slow_reader_of_much_misses_nothing(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Also not deletions, which nobody could tell who goes on from a version."""
+        monkeypatch.setattr(watch_hub, "UNREAD_BYTES_MAX", 5)
+        monkeypatch.setattr(change_log, "ANSWER_BYTES_MAX", 30)
+        for machine in servers.group.machines:
+            machine.watched()  # type: ignore[attr-defined]
+        since = store.put("goes", 0)
+        store.delete("goes")
+        for number in range(100):
+            store.put("a", number)
+        with store.watch(since=since) as changes:
+            assert told(changes, 101) == [("goes", "deleted", None), *(("a", "put", number) for number in range(100))]
+
+
+class TestGaps:
+    def test_what_was_missed_is_told_as_ordinary_changes(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Schedule 31: a key that went in the gap does not stay for the reader."""
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
+        store.put_many({"goes": 1, "stays": 1, "changes": 1})
+        with store.watch() as changes:
+            told(changes, 3)
+            servers.silence(0, 1, 2)
+            store.delete("goes")
+            store.put("changes", 2)
+            store.put("comes", 1)
+            forget(servers)
+            servers.silence()
+            missed = list(islice(changes, 3))
+            assert {(each.key, each.kind, each.after_gap) for each in missed} == {
+                ("goes", "deleted", True),
+                ("changes", "put", True),
+                ("comes", "put", True),
+            }
+            store.put("stays", 2)
+            after = next(changes)
+            assert (after.key, after.after_gap) == ("stays", False)
+
+    def test_a_version_of_another_life_begins_anew(self, store: kv.Client) -> None:
+        """Schedule 29: of the future, and not silence until the counter gets there."""
+        store.put("a", 1)
+        with store.watch(since=10**9) as changes:
+            change = next(changes)
+            assert (change.key, change.value, change.after_gap) == ("a", 1, True)
+
+    def test_a_slow_reader_begins_again(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(watch_hub, "UNREAD_BYTES_MAX", 5)
+        store.put("a", 0)
+        with store.watch() as changes:
+            next(changes)
+            for number in range(1, 50):
+                store.put("a", number)
+            last = next(each for each in changes if each.value == 49)
+            assert last.key == "a"
+
+    def test_a_server_that_is_silent_is_left(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
+        store.put("a", 1)
+        with store.watch() as changes:
+            next(changes)
+            servers.silence(servers.asked[-1])
+            store.put("a", 2)
+            assert next(changes).value == 2
+        assert len(set(servers.asked)) > 1
+
+    def test_the_end_of_one_server_costs_no_change(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """All members have begun to keep changes when the first state is told."""
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
+        store.put("a", 0)
+        with store.watch() as changes:
+            next(changes)
+            for number in range(3):
+                servers.silence(number)
+                store.put("a", number)
+                store.delete("a")
+                missed = list(islice(changes, 2))
+                assert [(change.kind, change.after_gap) for change in missed] == [("put", False), ("deleted", False)]
+
+    def test_a_silent_server_is_left_though_others_begin_to_wait(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Each of them wants an answer of his own, and they come faster than patience with a server ends."""
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.7)
+        store.put("a", 0)
+        is_over = threading.Event()
+
+        def wait() -> None:
+            while not is_over.is_set():
+                with pytest.raises(kv.Timeout):
+                    store.wait_for("b", timeout_s=0.05)
+
+        with store.watch(silence_s=5) as changes:
+            next(changes)
+            waiting = threading.Thread(target=wait)
+            waiting.start()
+            try:
+                for number in range(3):
+                    servers.silence(number)
+                    store.put("a", number)
+                    assert next(changes).value == number
+            finally:
+                is_over.set()
+                waiting.join(LONG_S)
+
+    def test_a_server_that_stands_still_is_left_alone(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """News come from the others meanwhile, and calls do not pile up there."""
+        monkeypatch.setattr(watch_hub, "REMIND_S", 0.0)
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
+        store.put("a", -1)
+        with store.watch() as changes:
+            next(changes)
+            servers.silence(0)
+            store.put("a", -1)
+            next(changes)
+            until_s = time.monotonic() + LONG_S
+            while 0 not in changes._subscription.inbox.hub._reminded:  # it knows that this one has not answered
+                assert time.monotonic() < until_s
+                time.sleep(0.001)
+            asked_count = servers.asked.count(0)
+            for number in range(100):
+                store.put("a", number)
+                assert next(changes).value == number
+            assert servers.asked.count(0) - asked_count <= 1
+
+    def test_a_store_that_is_silent_is_an_error_not_silence(self, store: kv.Client, servers: WatchedServers) -> None:
+        store.put("a", 1)
+        with store.watch(silence_s=0.2) as changes:
+            next(changes)
+            servers.silence(0, 1, 2)
+            store.put("a", 2)
+            with pytest.raises(kv.NoQuorum, match="since="):
+                next(changes)
+
+    def test_one_member_that_remembers_is_enough(self, store: kv.Client, servers: WatchedServers) -> None:
+        """A server's history begins when it is first asked: who goes on with `since` may have to look for another."""
+        for remembering in servers.group.machines:
+            forget(servers)
+            remembering.watched()  # type: ignore[attr-defined]
+            since = store.put("a", 1)
+            store.delete("a")
+            with store.watch(since=since) as changes:
+                assert told(changes, 1) == [("a", "deleted", None)]
+
+    def test_what_is_gone_is_told_before_what_came(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Who stops in the midst of it goes on with `since`, and then nobody knows what he had been told of."""
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
+        store.put_many({"a": 1, "b": 1})
+        with store.watch() as changes:
+            told(changes, 2)
+            servers.silence(0, 1, 2)
+            store.put("c", 1)
+            store.delete("a")
+            store.delete("b")
+            store.put("d", 1)
+            forget(servers)
+            servers.silence()
+            missed = list(islice(changes, 4))
+        assert [(change.kind, change.version) for change in missed] == [
+            ("deleted", 2),
+            ("deleted", 2),
+            ("put", 3),
+            ("put", 6),
+        ]
+
+    def test_a_slow_reader_is_not_told_that_the_store_was_silent(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """What waits for him is taken first; after a gap nobody asks for more until he does."""
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
+        store.put("a", 1)
+        with store.watch(silence_s=0.5) as changes:
+            next(changes)
+            servers.silence(0, 1, 2)
+            store.put("a", 2)
+            forget(servers)
+            servers.silence()
+            until_s = time.monotonic() + LONG_S
+            while changes._subscription.inbox.hub._thread is not None:
+                assert time.monotonic() < until_s
+                time.sleep(0.01)
+            time.sleep(0.6)
+            assert next(changes).value == 2
+
+    def test_a_process_that_stood_still_does_not_take_that_for_silence(
+        self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        slept_s = 0.0
+
+        class Clock:
+            @staticmethod
+            def monotonic() -> float:
+                return time.monotonic() + slept_s
+
+        monkeypatch.setattr(subscription, "time", Clock)
+        store.put("a", 1)
+        with store.watch() as changes:
+            next(changes)
+            slept_s = 1_000.0
+            threading.Timer(0.2, store.put, ["a", 2]).start()
+            assert next(changes).value == 2
+
+    def test_a_restored_backup_is_another_life(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Its numbers go on above those of the life before, and so above what a watcher has heard (ADR 16)."""
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
+        store.put("a", 1)
+        backup = [b"".join(machine.snapshot()) for machine in servers.group.machines]
+        store.put("b", 1)
+        with store.watch(silence_s=5) as changes:
+            assert told(changes, 2) == [("a", "put", 1), ("b", "put", 1)]
+            servers.silence(0, 1, 2)
+            for machine, state in zip(servers.group.machines, backup, strict=True):
+                assert isinstance(machine, KVMachine)
+                machine.restore(iter([memoryview(state)]))
+                machine.watched()  # somebody asks before the new life has begun
+                machine.apply(1, encode_skip(10**15, from_a_state=True))
+            servers.silence()
+            change = next(changes)
+            assert (change.key, change.kind, change.after_gap) == ("b", "deleted", True)
+
+    def test_the_first_state_is_that_of_one_moment(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Schedule 30: what changes behind a reader's back, on a page that it has read."""
+        page = Requests.page
+
+        def page_while_others_write(requests: Requests, prefix: str, start_after: str | None, limit: int) -> Any:
+            if start_after == "b":
+                store.put_many({"a": 2, "aa": 2})
+                store.delete("b")
+            return page(requests, prefix, start_after, limit)
+
+        monkeypatch.setattr(watch, "SCAN_LIMIT_DEFAULT", 2)
+        monkeypatch.setattr(Requests, "page", page_while_others_write)
+        store.put_many({"a": 1, "b": 1, "c": 1, "d": 1})
+        with store.watch() as changes:
+            assert told(changes, 4) == [("c", "put", 1), ("d", "put", 1), ("a", "put", 2), ("aa", "put", 2)]
+
+    def test_news_from_before_the_state_was_read_are_not_told_behind_it(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """A gap while the state is read: an answer that was asked for before it must not count as one for after."""
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
+        page, join = Requests.page, watch_hub.Hub.join
+        pages = 0
+
+        def slow_page(*asked: Any) -> Any:
+            nonlocal pages
+            if asked[-1] == 1:  # a watch that begins has its prefix looked at so
+                return page(*asked)
+            pages += 1
+            if pages == 1:
+                servers.silence(0, 1, 2)
+                store.put("a", "missed")
+                forget(servers)
+                threading.Timer(0.1, servers.silence).start()
+            else:
+                time.sleep(0.1)
+                store.put("a", "read")
+            return page(*asked)
+
+        def slow_join(*joins: Any) -> None:
+            join(*joins)
+            time.sleep(0.1)
+
+        monkeypatch.setattr(Requests, "page", slow_page)
+        monkeypatch.setattr(watch_hub.Hub, "join", slow_join)
+        store.put("a", "first")
+        with store.watch() as changes:
+            assert next(changes).value == "read"
+            store.put("a", "last")
+            assert next(changes).value == "last"
+        assert pages > 1
+
+    def test_whatever_happens_a_reader_has_what_the_store_has(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Pages of two keys, histories that are forgotten, members that fall silent, and writers meanwhile."""
+        monkeypatch.setattr(watch, "SCAN_LIMIT_DEFAULT", 2)
+        monkeypatch.setattr(change_log, "ANSWER_BYTES_MAX", 3)
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
+        rng = random.Random(7)
+        seen: dict[str, Any] = {}
+        numbers = []
+
+        def read() -> None:
+            with store.watch("k") as changes:
+                for change in changes:
+                    if change.kind == "put":
+                        seen[change.key] = change.value
+                    else:
+                        seen.pop(change.key, None)
+                    numbers.append((change.after_gap, change.version))
+                    if change.key == "k-end":
+                        return
+
+        reader = threading.Thread(target=read)
+        for turn in range(600):
+            if turn == 50:
+                reader.start()
+            key = f"k{rng.randrange(12)}"
+            if rng.random() < 0.3:
+                store.delete(key)
+            else:
+                store.put(key, turn)
+            if rng.random() < 0.03:
+                forget(servers)
+            if rng.random() < 0.05:
+                servers.silence(rng.randrange(3))
+        servers.silence()
+        store.put("k-end", 1)
+        reader.join(LONG_S)
+        assert seen == store.scan("k")
+        in_order = [version for after_gap, version in numbers if not after_gap]
+        assert in_order == sorted(in_order)
+
+
+class TestWaiting:
+    def test_for_a_key_and_for_a_value(self, store: kv.Client) -> None:
+        store.put("ab", "a neighbour")
+        threading.Timer(0.05, lambda: [store.put("a", number) for number in range(4)]).start()
+        assert store.wait_for("a") is not None
+        assert store.wait_for("a", lambda value: value == 3) == 3
+        threading.Timer(0.05, store.delete, ["a"]).start()
+        assert store.wait_for("a", lambda value: value is None) is None
+
+    def test_ends_in_time(self, store: kv.Client) -> None:
+        with pytest.raises(kv.Timeout) as caught:
+            store.wait_for("a", timeout_s=0.1)
+        assert caught.value.outcome == "not_done"
+
+    def test_ends_in_time_also_where_reads_are_not_answered(self, store: kv.Client, servers: WatchedServers) -> None:
+        servers.answering = False
+        began_s = time.monotonic()
+        with pytest.raises(kv.Timeout):
+            store.wait_for("a", timeout_s=0.2)
+        assert time.monotonic() - began_s < LONG_S / 2
+
+
+class TestInACoroutine:
+    def test_changes_and_waiting(self, store: kv.Client) -> None:
+        async def main() -> list[Any]:
+            await store.aio.put("a", 1)
+            seen = []
+            async with store.aio.watch() as changes:
+                async for change in changes:
+                    seen.append(change.value)
+                    if len(seen) == 3:
+                        break
+                    await store.aio.put("a", change.value + 1)
+            assert await store.aio.wait_for("a", lambda value: value == 3) == 3
+            with pytest.raises(kv.Timeout):
+                await store.aio.wait_for("b", timeout_s=0.05)
+            return seen
+
+        assert asyncio.run(main()) == [1, 2, 3]
+
+    def test_a_blocking_watch_in_a_coroutine_is_refused(self, store: kv.Client) -> None:
+        """Also one that reads no state first: it would hold up the loop without an end."""
+        for machine in store._calls.shared.get().servers.group.machines:  # type: ignore[attr-defined]
+            machine.watched()
+        since = store.put("a", 1)
+
+        async def main() -> None:
+            with pytest.raises(kv.UseAio), store.watch(since=since) as changes:
+                next(changes)
+
+        asyncio.run(main())
+
+    def test_who_gives_up_and_comes_back_misses_nothing(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """While what is there is read, at the beginning and after a gap."""
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
+
+        async def main() -> None:
+            await store.aio.put("a", 1)
+            async with store.aio.watch() as changes:
+                for number in (1, 2):
+                    servers.answering = False
+                    with pytest.raises(TimeoutError):
+                        await asyncio.wait_for(anext(changes), 0.5)
+                    servers.answering = True
+                    change = await asyncio.wait_for(anext(changes), LONG_S)
+                    assert (change.value, change.after_gap) == (number, number == 2)
+                    servers.silence(0, 1, 2)
+                    await store.aio.put("a", 2)
+                    forget(servers)
+                    servers.silence()
+
+        asyncio.run(main())
+
+    def test_a_watch_of_a_loop_that_is_over_is_forgotten(self, store: kv.Client) -> None:
+        async def main() -> kv.AsyncWatch:
+            await store.aio.put("a", 1)
+            changes = store.aio.watch()
+            await anext(changes)
+            return changes
+
+        changes = asyncio.run(main())
+        store.put("a", 2)
+        until_s = time.monotonic() + LONG_S
+        while changes._subscription.inbox.hub._inboxes:
+            assert time.monotonic() < until_s
+            time.sleep(0.01)
+
+
+class TestAServersSlots:
+    def test_who_waits_for_a_majority_takes_one_too(self) -> None:
+        """A server that is cut off answers none of them for two seconds, and needs slots for others meanwhile."""
+        machine = KVMachine(Limits())
+        answers: list[bytes] = []
+        confirmations: list[Any] = []
+        watchers = change_log.Watchers(machine.watched, confirmations.append, 2)
+        for number in range(3):
+            call = watch_messages.WatchCall(bytes([number] * 16), None, True, (b"",))
+            watchers.watch(watch_messages.encode_call(call), 0, answers.append)
+        assert list(map(watch_messages.decode_answer, answers)) == [watch_messages.Refusal.BUSY]
+        for confirmed in confirmations:
+            confirmed(False)
+        watchers.watch(watch_messages.encode_call(call), 0, answers.append)
+        assert len(confirmations) == 3
+
+
+class TestHistory:
+    """What a server keeps."""
+
+    def test_is_bounded_where_a_value_is_appended_to_and_read_in_turns(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Each read joins the parts of the value, and each change would hold a copy of its own."""
+        monkeypatch.setattr(change_log, "BYTES_MAX", 100_000)
+        limits = Limits()
+        machine = KVMachine(limits)
+        changes = machine.watched().changes
+        text = encode_put("a", encode("x" * 10_000, value_bytes_max=10**6), limits=limits)
+        machine.apply(1, text)
+        for index in range(2, 200):
+            machine.apply(index, encode_append("a", encode("y", value_bytes_max=10**6), limits=limits))
+            machine.query(encode_get("a", limits=limits))
+        ropes = [change.stored for change in changes.after(0) if change.stored is not None]
+        held = {id(part): len(part) for rope in ropes for part in rope.parts}
+        assert sum(held.values()) <= change_log.BYTES_MAX
+
+    def test_appends_alone_cost_what_they_append(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(change_log, "BYTES_MAX", 100_000)
+        limits = Limits()
+        machine = KVMachine(limits)
+        changes = machine.watched().changes
+        machine.apply(1, encode_put("a", encode("x" * 10_000, value_bytes_max=10**6), limits=limits))
+        for index in range(2, 200):
+            machine.apply(index, encode_append("a", encode("y", value_bytes_max=10**6), limits=limits))
+        assert len(list(changes.after(0))) == 199

@@ -1,0 +1,290 @@
+"""Leases in the machine: log time ends them, and their keys go (schedules 23 and 27)."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raft_actors.kv.config import Limits
+from raft_actors.kv.errors import LeaseEnded, LeaseFull, LeaseTtlInvalid, TooManyLeases
+from raft_actors.kv.protocol.commands import Opcode
+from raft_actors.kv.protocol.leases import BARRIER, encode_enter, encode_for_lease, encode_grant
+from raft_actors.kv.protocol.results import decode_standing, decode_version
+from raft_actors.kv.protocol.watch import LINE
+from raft_actors.kv.server import leases as lease_table
+from raft_actors.kv.server.leases import LeaseTable
+from raft_actors.kv.server.machine import KVMachine
+from tests.support.kv.store import GENEROUS, GONE, Store
+
+TTL_MS = 10_000
+GRACE_MS = 300
+
+
+class TestTime:
+    def test_a_lease_ends_with_its_keys_3_percent_late(self) -> None:
+        store = Store()
+        store.pass_time(500)
+        lease = store.grant(TTL_MS)
+        store.put("a", 1, lease=lease)
+        assert store.machine.next_due_ms == 500 + TTL_MS + GRACE_MS
+        store.pass_time(500 + TTL_MS + GRACE_MS - 1)
+        assert store.get("a") == 1
+        store.pass_time(500 + TTL_MS + GRACE_MS)
+        assert (store.get("a"), store.machine.next_due_ms) == (None, None)
+        with pytest.raises(LeaseEnded):
+            store.put("b", 1, lease=lease)
+        assert store.get("b") is None
+
+    def test_a_renewal_counts_from_its_own_entry(self) -> None:
+        store = Store()
+        kept, left = store.grant(TTL_MS), store.grant(TTL_MS)
+        store.put_many({"kept": 1}, lease=kept)
+        store.put_many({"left": 1}, lease=left)
+        store.pass_time(TTL_MS)
+        assert store.renew(kept) == []
+        store.pass_time(TTL_MS + GRACE_MS)
+        assert store.scan() == {"kept": 1}
+        assert store.renew(left, kept) == [left]
+        assert store.machine.next_due_ms == 2 * (TTL_MS + GRACE_MS)
+
+    def test_what_is_over_ends_before_the_commands_of_an_entry(self) -> None:
+        """The renewal in this entry was sent when its holder had to take the lease for lost."""
+        store = Store()
+        lease = store.grant(TTL_MS)
+        store.pass_time(TTL_MS + GRACE_MS)
+        assert store.renew(lease) == [lease]
+
+    def test_no_entry_ends_more_keys_than_a_lease_can_hold(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(lease_table, "LEASE_KEYS_MAX", 3)
+        store = Store()
+        for number in range(3):
+            store.put_many({f"{number}.{each}": 1 for each in range(2)}, lease=store.grant(TTL_MS + number))
+        store.pass_time(2 * TTL_MS)
+        assert list(store.scan()) == ["1.0", "1.1", "2.0", "2.1"]
+        assert store.machine.next_due_ms is not None
+        assert store.machine.next_due_ms < 2 * TTL_MS  # so another entry follows at once
+        store.pass_time(2 * TTL_MS)
+        store.pass_time(2 * TTL_MS)
+        assert (store.scan(), store.machine.next_due_ms) == ({}, None)
+
+
+class TestKeys:
+    def test_a_key_belongs_to_the_lease_of_its_last_write(self) -> None:
+        """Schedule 27: a hangs, b takes its key over; the end of a leaves it alone."""
+        store = Store()
+        a, b = store.grant(TTL_MS), store.grant(2 * TTL_MS)
+        for key in ("taken", "freed", "appended", "committed"):
+            store.put(key, "a", lease=a)
+        store.put("taken", "b", lease=b)
+        store.put("freed", "for good")
+        store.append("appended", "b", lease=b)
+        store.commit([], {"committed": "b"}, {}, leases={"committed": b})
+        store.pass_time(TTL_MS + GRACE_MS)
+        assert store.scan() == {"appended": "ab", "committed": "b", "freed": "for good", "taken": "b"}
+        assert store.end(b)
+        assert store.scan() == {"freed": "for good"}
+
+    def test_a_key_that_was_deleted_is_none_of_it_any_more(self) -> None:
+        store = Store()
+        lease = store.grant()
+        store.put("a", 1, lease=lease)
+        store.delete("a")
+        store.put("a", 2)
+        assert store.end(lease)
+        assert store.get("a") == 2
+        assert not store.end(lease)
+
+    def test_the_keys_of_a_commit_may_have_different_leases(self) -> None:
+        store = Store()
+        a, b = store.grant(), store.grant()
+        store.commit([], {"a": 1, "b": 1, "none": 1}, {}, leases={"a": a, "b": b})
+        store.end(a)
+        assert list(store.scan()) == ["b", "none"]
+
+    def test_a_lease_that_has_ended_refuses_the_whole_command(self) -> None:
+        store = Store()
+        ended, other = store.grant(), store.grant()
+        store.end(ended)
+        before = store.snapshot()
+        for write in (
+            lambda: store.append("a", "x", lease=ended),
+            lambda: store.put_many({"a": 1, "b": 1}, lease=ended),
+            lambda: store.commit([], {"a": 1, "b": GONE}, {}, leases={"a": ended}),
+            lambda: store.commit([], {"a": 1, "b": 1}, {}, leases={"a": other, "b": ended}),
+        ):
+            with pytest.raises(LeaseEnded):
+                write()
+        assert store.snapshot() == before
+        store.commit([], {"a": 1}, {"b": 1}, leases={"b": ended})  # what is not done needs no lease
+
+    def test_each_key_that_goes_takes_a_number(self) -> None:
+        store = Store()
+        lease = store.grant()
+        store.put_many({"b": 1, "a": 1}, lease=lease)
+        before = store.machine.write_count
+        store.pass_time(2 * TTL_MS)
+        assert store.machine.write_count == before + 3  # and the end itself one
+
+
+class TestBounds:
+    def test_a_lease_that_is_too_short_or_too_long_is_refused_by_its_limits(self) -> None:
+        for ttl_ms in (0, 4_999, 86_400_001):
+            with pytest.raises(LeaseTtlInvalid) as caught:
+                encode_grant(ttl_ms, b"", limits=Limits())
+            assert (caught.value.ttl_ms_min, caught.value.ttl_ms_max) == (5_000, 86_400_000)
+        with pytest.raises(LeaseTtlInvalid):  # a client with other limits than the store's
+            decode_version(Store(Limits(lease_ttl_ms_min=20_000)).apply(encode_grant(10_000, b"", limits=Limits())))
+
+    def test_keys_and_leases_are_bounded(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(lease_table, "LEASE_KEYS_MAX", 2)
+        monkeypatch.setattr(lease_table, "LEASES_MAX", 1)
+        store = Store()
+        lease = store.grant()
+        store.put_many({"a": 1, "b": 1}, lease=lease)
+        store.put("a", 2, lease=lease)
+        with pytest.raises(LeaseFull) as full:
+            store.put("c", 1, lease=lease)
+        assert full.value.keys_max == 2
+        with pytest.raises(TooManyLeases):
+            store.grant()
+        store.end(lease)
+        store.grant()
+
+    def test_a_commit_with_many_leases_does_not_hold_up_the_member(self) -> None:
+        store = Store()
+        leases = {f"{number}": store.grant() for number in range(20_000)}
+        began_s = time.process_time()
+        store.commit([], dict.fromkeys(leases, 1), {}, leases)
+        assert time.process_time() - began_s < 5
+
+    def test_renewals_leave_nothing_behind(self) -> None:
+        store = Store()
+        lease = store.grant()
+        for now_ms in range(0, 100_000, 100):
+            store.pass_time(now_ms)
+            store.renew(lease)
+        assert len(store.machine._leases._deadlines) < 200
+
+    def test_a_lease_that_nobody_granted(self) -> None:
+        with pytest.raises(LeaseEnded):
+            Store().put("a", 1, lease=2**60)
+        assert Store().apply(encode_for_lease(Opcode.END_LEASE, 5)) == Store().apply(
+            encode_for_lease(Opcode.END_LEASE, 6)
+        )
+
+
+@dataclass
+class Model:
+    """What the documentation says, in the plainest Python."""
+
+    now_ms: int = 0
+    ends_ms: dict[int, int] = field(default_factory=dict)
+    owners: dict[str, int] = field(default_factory=dict)
+    lines: dict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
+    permits: dict[str, int] = field(default_factory=dict)
+
+    def has_permit(self) -> set[int]:
+        return {lease for name, line in self.lines.items() for lease in line[: self.permits[name]]}
+
+    def pass_time(self, now_ms: int) -> None:
+        self.now_ms = now_ms
+        for lease in [lease for lease, end_ms in self.ends_ms.items() if end_ms <= now_ms]:
+            self.end(lease)
+
+    def renew(self, lease: int) -> None:
+        self.ends_ms[lease] = self.now_ms + TTL_MS + GRACE_MS
+
+    def end(self, lease: int) -> None:
+        del self.ends_ms[lease]
+        self.owners = {key: owner for key, owner in self.owners.items() if owner != lease}
+        for line in self.lines.values():
+            if lease in line:
+                line.remove(lease)
+
+
+STEPS = st.lists(
+    st.tuples(
+        st.sampled_from(["time", "grant", "enter", "renew", "end", "put", "put", "free", "delete", "snapshot"]),
+        st.integers(0, 5),
+        st.sampled_from("abc"),
+    ),
+    max_size=40,
+)
+
+
+@settings(max_examples=300)
+@given(STEPS)
+def test_against_a_dumb_twin(steps: list[tuple[str, int, str]]) -> None:
+    store, model = Store(), Model()
+    granted: list[int] = []
+    for what, number, key in steps:
+        lease = granted[number % len(granted)] if granted else 0
+        had_permit, was_there = model.has_permit(), set(model.ends_ms)
+        count_before = store.machine.watched().write_count
+        if what == "time":
+            store.pass_time(model.now_ms + number * 2_500)
+            model.pass_time(model.now_ms + number * 2_500)
+        elif what == "grant":
+            granted.append(store.grant(TTL_MS))
+            model.renew(granted[-1])
+        elif what == "enter":
+            command = encode_enter(key, TTL_MS, number + 1, b"", resize=True, limits=GENEROUS)
+            granted.append(decode_standing(store.apply(command)).lease_id)
+            model.renew(granted[-1])
+            model.lines[key].append(granted[-1])
+            model.permits[key] = number + 1
+        elif what == "renew" and lease:
+            assert store.renew(lease) == ([] if lease in model.ends_ms else [lease])
+            if lease in model.ends_ms:
+                model.renew(lease)
+        elif what == "end" and lease:
+            assert store.end(lease) == (lease in model.ends_ms)
+            if lease in model.ends_ms:
+                model.end(lease)
+        elif what == "put" and lease:
+            if lease in model.ends_ms:
+                store.put(key, 1, lease=lease)
+                model.owners[key] = lease
+            else:
+                with pytest.raises(LeaseEnded):
+                    store.put(key, 1, lease=lease)
+        elif what == "free":
+            store.put(key, 1)
+            model.owners[key] = 0
+        elif what == "delete":
+            assert store.delete(key) == (model.owners.pop(key, None) is not None)
+        elif what == "snapshot":
+            copy = KVMachine(Limits())
+            copy.restore(map(memoryview, store.snapshot()))
+            store.machine = copy
+            store.machine.begin_entry(store.index, model.now_ms)
+        assert set(store.scan()) == model.owners.keys()
+        assert store.machine.next_due_ms == min(model.ends_ms.values(), default=None)
+        assert {lease for lease in granted if store.machine._leases.is_in(lease)} == model.has_permit()
+        told = {
+            change.key[1:].decode(): change.before
+            for change in store.machine.watched().changes.after(count_before)
+            if change.key[:1] == LINE
+        }
+        for name, line in model.lines.items():  # who waited, and has a permit now, is told
+            for lease in model.has_permit() & was_there & set(line) - had_permit:
+                assert lease <= told[name]
+    assert GENEROUS.lease_ttl_ms_min <= TTL_MS
+
+
+def test_locks_are_counted_and_barriers_are_none() -> None:
+    table, barrier = LeaseTable(), BARRIER + b"start"
+    for lease_id, line in enumerate((b"weights", b"weights", b"leader", barrier, barrier), start=1):
+        table.grant(lease_id, TTL_MS, b"me", 0)
+        table.stand(lease_id, line, 2)
+        assert table.lock_count == LeaseTable(table.rows()).lock_count == min(2, max(1, lease_id - 1))
+    table.confirm(4)  # lets both go
+    assert table.lock_count == 2
+    for lease_id, left in ((3, 1), (1, 1), (2, 0), (5, 0)):
+        table.end(lease_id)
+        assert table.lock_count == left

@@ -1,0 +1,370 @@
+"""Queues, counters and rate limiters in the machine (schedule 33)."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raft_actors.kv.config import Limits
+from raft_actors.kv.errors import (
+    ClaimLost,
+    CounterOverflow,
+    Full,
+    KeyInvalid,
+    LeaseEnded,
+    NotANumber,
+    RateExceeded,
+    TooManyLimiters,
+)
+from raft_actors.kv.protocol.commands import Opcode, encode_add, encode_get, encode_put, encode_take
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.leases import encode_for_lease
+from raft_actors.kv.protocol.queues import (
+    DROP_ALL,
+    DROP_DEAD,
+    RETRY_DEAD,
+    Claimed,
+    QueueState,
+    decode_claimed,
+    decode_queue,
+    encode_claim,
+    encode_enqueue,
+    encode_purge,
+    encode_queue_query,
+)
+from raft_actors.kv.protocol.results import Added, decode_added, decode_found, decode_number, decode_version
+from raft_actors.kv.protocol.values import decode
+from raft_actors.kv.server import rate_limits
+from tests.support.kv.store import GENEROUS, Store, to_encoded
+
+TTL_MS = 10_000
+OVER_MS = 10_300
+
+
+class QueueStore(Store):
+    """A store with queues."""
+
+    def enqueue(self, *values: Any, name: str = "q", count_max: int = 0) -> int:
+        return decode_version(self.apply(encode_enqueue(name, map(to_encoded, values), count_max, limits=GENEROUS)))
+
+    def claim(self, done: int = 0, *, name: str = "q", tries: int = 3) -> Claimed | None:
+        return decode_claimed(self.apply(encode_claim(name, TTL_MS, tries, done, b"me", limits=GENEROUS)))
+
+    def take(self) -> Any:
+        """The value of an item that is done at once."""
+        claimed = self.claim()
+        if claimed is None:
+            return None
+        self.acknowledge(claimed.lease_id)
+        return value_of(claimed)
+
+    def acknowledge(self, lease_id: int) -> None:
+        assert decode_number(self.apply(encode_for_lease(Opcode.ACKNOWLEDGE, lease_id))) > 0
+
+    def purge(self, how: int, name: str = "q") -> int:
+        return decode_number(self.apply(encode_purge(name, how)))
+
+    def state(self, name: str = "q") -> QueueState:
+        return decode_queue(self.machine.query(encode_queue_query(name)))
+
+    def copy(self) -> QueueStore:
+        """A member that has restored the snapshot."""
+        copy = QueueStore()
+        copy.machine.restore(map(memoryview, self.snapshot()))
+        copy.pass_time(self.machine.now_ms)
+        return copy
+
+
+def value_of(claimed: Claimed | None) -> Any:
+    assert claimed is not None
+    assert claimed.value is not None
+    return decode(claimed.value)
+
+
+@pytest.fixture
+def store() -> QueueStore:
+    return QueueStore()
+
+
+class TestAQueue:
+    def test_gives_items_in_order_and_each_to_one(self, store: QueueStore) -> None:
+        store.enqueue("a", "b")
+        store.enqueue("c")
+        store.enqueue("other", name="q2")
+        assert [value_of(store.claim()) for _ in range(3)] == ["a", "b", "c"]
+        assert store.claim() is None
+        assert value_of(store.claim(name="q2")) == "other"
+
+    def test_an_acknowledged_item_is_gone(self, store: QueueStore) -> None:
+        store.enqueue("a", "b")
+        first = store.claim()
+        assert first is not None
+        second = store.claim(first.lease_id)
+        assert value_of(second) == "b"
+        assert store.state()[:3] == (0, 1, 0)
+        assert second is not None
+        store.acknowledge(second.lease_id)
+        assert len(store.machine) == 0
+        assert store.machine.size_bytes == 0
+
+    def test_the_item_of_a_claim_that_ends_comes_first_again(self, store: QueueStore) -> None:
+        store.enqueue("a", "b", "c")
+        lost = store.claim()
+        given_back = store.claim()
+        assert lost is not None
+        assert given_back is not None
+        store.end(given_back.lease_id)
+        store.pass_time(OVER_MS)
+        again = store.claim()
+        assert (value_of(again), again and again.tries) == ("a", 2)
+        assert value_of(store.claim()) == "b"
+
+    def test_a_late_acknowledgement_does_not_count(self, store: QueueStore) -> None:
+        """Schedule 33: A stalls, B claims, A acknowledges late, B dies: the item must not be lost."""
+        store.enqueue("a", "b")
+        late = store.claim()
+        assert late is not None
+        store.pass_time(OVER_MS)
+        assert value_of(store.claim()) == "a"
+        with pytest.raises(ClaimLost):
+            store.acknowledge(late.lease_id)
+        with pytest.raises(ClaimLost):
+            store.claim(late.lease_id)
+        assert store.state()[:3] == (1, 1, 0)  # and nothing was claimed
+        store.pass_time(2 * OVER_MS)
+        assert store.take() == "a"
+
+    def test_a_lease_that_claims_nothing_acknowledges_nothing(self, store: QueueStore) -> None:
+        store.enqueue("a")
+        with pytest.raises(ClaimLost):
+            store.acknowledge(store.grant())
+
+    def test_what_was_claimed_too_often_is_a_dead_letter(self, store: QueueStore) -> None:
+        store.enqueue("poison", "a")
+        for tries in (1, 2):
+            claimed = store.claim(tries=2)
+            assert (value_of(claimed), claimed and claimed.tries) == ("poison", tries)
+            assert claimed is not None
+            store.end(claimed.lease_id)
+        assert store.take() == "a"
+        assert store.claim() is None
+        (dead,) = store.state().items
+        assert (dead.state, dead.tries, dead.value) == ("dead", 2, to_encoded("poison"))
+        with pytest.raises(Full):
+            store.enqueue("b", count_max=1)
+        assert store.purge(RETRY_DEAD) == 1
+        claimed = store.claim()
+        assert (value_of(claimed), claimed and claimed.tries) == ("poison", 1)
+
+    def test_forgets_what_it_is_told_to(self, store: QueueStore) -> None:
+        store.enqueue("dead", "claimed", "a", "b")
+        dead = store.claim(tries=1)
+        assert dead is not None
+        store.end(dead.lease_id)
+        claimed = store.claim()
+        assert store.purge(DROP_DEAD) == 1
+        assert store.state()[:3] == (2, 1, 0)
+        assert store.purge(DROP_ALL) == 2
+        assert store.purge(DROP_ALL) == 0
+        assert claimed is not None
+        store.acknowledge(claimed.lease_id)
+        assert len(store.machine) == 0
+
+    def test_members_drop_the_same_dead_letters(self, store: QueueStore, monkeypatch: pytest.MonkeyPatch) -> None:
+        """They die in another order than they came; a snapshot holds them in that of their keys."""
+        monkeypatch.setattr("raft_actors.kv.server.machine.TIDIED_MAX", 1)
+        store.enqueue("a", "b")
+        for claimed in reversed([store.claim(tries=1), store.claim(tries=1)]):
+            assert claimed is not None
+            store.end(claimed.lease_id)
+        copy = store.copy()
+        assert (store.purge(DROP_DEAD), copy.purge(DROP_DEAD)) == (1, 1)
+        assert [decode(item.value) for item in store.state().items if item.value] == ["b"]
+        assert copy.snapshot() == store.snapshot()
+
+    def test_tells_how_many_it_has_without_showing_them(self, store: QueueStore) -> None:
+        """Who asks again and again whether a queue is empty must not be sent megabytes."""
+        store.enqueue("a", "b")
+        state = decode_queue(store.machine.query(encode_queue_query("q", 0)))
+        assert state == (2, 0, 0, [])
+        assert len(store.state().items) == 2
+
+    def test_takes_all_or_none_beyond_its_bound(self, store: QueueStore) -> None:
+        store.enqueue("a", count_max=2)
+        with pytest.raises(Full) as full:
+            store.enqueue("b", "c", count_max=2)
+        assert (full.value.count, full.value.count_max) == (1, 2)
+        store.enqueue("b", count_max=2)
+        assert (store.take(), store.take(), store.take()) == ("a", "b", None)
+
+    def test_a_large_value_is_read_afterwards(self, store: QueueStore) -> None:
+        """Sessions keep the results of commands, and many claims travel together."""
+        store.enqueue("x" * 5000)
+        claimed = store.claim()
+        assert claimed is not None
+        assert claimed.value is None
+        found = decode_found(store.machine.query(encode_for_lease(Opcode.CLAIMED, claimed.lease_id)))
+        assert found is not None
+        assert decode(found.value) == "x" * 5000
+        store.pass_time(OVER_MS)
+        with pytest.raises(ClaimLost):
+            decode_found(store.machine.query(encode_for_lease(Opcode.CLAIMED, claimed.lease_id)))
+
+    def test_no_client_sees_or_touches_its_keys(self, store: QueueStore) -> None:
+        store.put("a", 1)
+        store.enqueue("x")
+        assert store.scan() == {"a": 1}
+        (key,) = store.machine._keys.order.walk_from(b"\xff")
+        forged = encode_put("k", Encoded(b"\x01y"), limits=GENEROUS).replace(b"k\x01y", key + b"\x01y")
+        forged = forged[:17] + len(key).to_bytes(4, "little") + forged[21:]
+        with pytest.raises(KeyInvalid):
+            decode_version(store.apply(forged))
+        assert store.take() == "x"
+
+    def test_keys_with_the_lease_of_a_claim_go_with_it(self, store: QueueStore) -> None:
+        store.enqueue("a")
+        claimed = store.claim()
+        assert claimed is not None
+        store.put("progress", 0.5, lease=claimed.lease_id)
+        store.acknowledge(claimed.lease_id)
+        assert store.get("progress") is None
+        with pytest.raises(LeaseEnded):
+            store.put("progress", 1, lease=claimed.lease_id)
+
+
+STEPS = st.lists(
+    st.one_of(
+        st.tuples(st.just("put"), st.integers(1, 3)),
+        st.tuples(st.sampled_from(["claim", "done", "back", "copy", "late"]), st.integers(0, 3)),
+    ),
+    max_size=40,
+)
+
+
+@settings(max_examples=200)
+@given(STEPS)
+def test_no_item_is_lost_or_done_twice(steps: list[tuple[str, int]]) -> None:
+    """Against a list of what waits and a dict of what is claimed; a copy goes on as the first one does."""
+    store, numbers, waiting, claims = QueueStore(), iter(range(1000)), deque[int](), dict[int, int]()
+    ended: list[int] = []
+    for step, number in steps:
+        if step == "put":
+            values = [next(numbers) for _ in range(number)]
+            store.enqueue(*values)
+            waiting.extend(values)
+        elif step == "claim":
+            claimed = store.claim(tries=255)
+            assert (claimed is None) == (not waiting)
+            if claimed is not None:
+                assert value_of(claimed) == waiting[0]
+                claims[claimed.lease_id] = waiting.popleft()
+        elif step == "copy":
+            copy = store.copy()
+            assert copy.snapshot() == store.snapshot()
+            store = copy
+        elif step == "late" and ended:
+            with pytest.raises(ClaimLost):
+                store.acknowledge(ended[number % len(ended)])
+        elif step in ("done", "back") and claims:
+            lease_id = list(claims)[number % len(claims)]
+            value = claims.pop(lease_id)
+            ended.append(lease_id)
+            if step == "done":
+                store.acknowledge(lease_id)
+            else:
+                store.end(lease_id)
+                waiting = deque(sorted([*waiting, value]))
+    assert store.state()[:3] == (len(waiting), len(claims), 0)
+
+
+class TestACounter:
+    def add(self, store: Store, amount: int, key: str = "n") -> Added:
+        return decode_added(store.apply(encode_add(key, amount, limits=GENEROUS)))
+
+    def test_adds_to_the_int_that_is_there(self, store: QueueStore) -> None:
+        assert self.add(store, 2) == (1, 0, 2)
+        assert self.add(store, -5) == (2, 1, -3)
+        assert store.get("n") == -3
+        store.put("n", 40)
+        assert self.add(store, 2).value == 42
+
+    @pytest.mark.parametrize("value", ["1", 1.0, True, None, [1], {"a": 1}, (1,), 2**64])
+    def test_refuses_what_is_no_int(self, store: QueueStore, value: object) -> None:
+        store.put("n", value)
+        with pytest.raises(NotANumber):
+            self.add(store, 1)
+        assert store.get("n") == value
+
+    def test_stays_within_64_bits(self, store: QueueStore) -> None:
+        self.add(store, 2**63 - 1)
+        with pytest.raises(CounterOverflow):
+            self.add(store, 1)
+        assert self.add(store, -1).value == 2**63 - 2
+
+    def test_is_a_key_like_any_other(self, store: QueueStore) -> None:
+        with pytest.raises(KeyInvalid):
+            decode_added(store.apply(encode_add("n", 1, limits=GENEROUS)[:-1] + b"\xff"))
+        lease = store.grant()
+        store.put("n", 1, lease=lease)
+        self.add(store, 1)
+        store.end(lease)
+        assert store.get("n") == 2
+        assert store.machine.query(encode_get("n", limits=GENEROUS))
+
+
+class TestARateLimiter:
+    def take(self, store: Store, count: int = 1, *, wait_ms: int = 0, name: str = "x") -> int:
+        """10 a second, 5 at once."""
+        return decode_number(store.apply(encode_take(name, count, 100_000_000, 5, wait_ms)))
+
+    def test_gives_a_burst_and_then_as_many_as_come(self, store: QueueStore) -> None:
+        assert [self.take(store) for _ in range(5)] == [0] * 5
+        with pytest.raises(RateExceeded) as exceeded:
+            self.take(store)
+        assert exceeded.value.wait_ms == 100
+        store.pass_time(100)
+        assert self.take(store) == 0
+        store.pass_time(10_000)
+        assert self.take(store, 5) == 0
+
+    def test_serves_those_who_wait_in_order(self, store: QueueStore) -> None:
+        self.take(store, 5)
+        assert [self.take(store, wait_ms=1000) for _ in range(3)] == [100, 200, 300]
+        with pytest.raises(RateExceeded):
+            self.take(store, wait_ms=399)
+        assert self.take(store, wait_ms=400) == 400
+
+    @settings(max_examples=100)
+    @given(st.lists(st.tuples(st.integers(0, 400), st.integers(1, 5), st.integers(0, 600)), max_size=30))
+    def test_never_gives_more_than_its_rate(self, calls: list[tuple[int, int, int]]) -> None:
+        store, now_ms, given = QueueStore(), 0, list[tuple[int, int]]()
+        for pause_ms, count, wait_ms in calls:
+            now_ms += pause_ms
+            store.pass_time(now_ms)
+            if pause_ms % 7 == 0:
+                store = store.copy()
+            try:
+                given.append((now_ms + self.take(store, count, wait_ms=wait_ms), count))
+            except RateExceeded:
+                continue
+        for begin_ms, _ in given:
+            for end_ms, _ in given:
+                within = sum(count for at_ms, count in given if begin_ms <= at_ms <= end_ms)
+                assert within <= 5 + (end_ms - begin_ms) / 100 or begin_ms > end_ms
+
+    def test_is_forgotten_when_it_is_full(self, store: QueueStore, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(rate_limits, "LIMITERS_MAX", 2)
+        for name in ("a", "b"):
+            self.take(store, name=name)
+        with pytest.raises(TooManyLimiters):
+            self.take(store, name="c")
+        store.pass_time(60)
+        self.take(store, name="a")
+        store.pass_time(100)
+        self.take(store, name="c")
+        store.pass_time(1000)
+        assert store.snapshot() == QueueStore(Limits()).snapshot()

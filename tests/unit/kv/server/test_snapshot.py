@@ -1,0 +1,229 @@
+"""A snapshot is the state: equal states give equal bytes, damaged bytes change nothing."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgpack
+import pytest
+
+from raft_actors.errors import VersionDiffers
+from raft_actors.kv.config import MACHINE_VERSION, Limits, encode_settings
+from raft_actors.kv.errors import SnapshotMalformed
+from raft_actors.kv.protocol.commands import Opcode
+from raft_actors.kv.protocol.encoded import pack_many
+from raft_actors.kv.protocol.leases import encode_enter, encode_for_lease
+from raft_actors.kv.protocol.results import WaitPosition, decode_standing
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT
+from tests.support.kv.store import Store
+
+ROOT = Path(__file__).resolve().parents[4]
+
+
+def filled(limits: Limits | None = None) -> Store:
+    store = Store(limits)
+    store.put_many({"b": 1, "a": "x", "é": [1]})
+    store.append("a", "yz")
+    store.delete("b")
+    return store
+
+
+def restored(chunks: Iterable[bytes]) -> KVMachine:
+    machine = KVMachine(Limits())
+    machine.restore(map(memoryview, chunks))
+    return machine
+
+
+class TestRoundTrip:
+    def test_counter_limits_and_values_come_back(self) -> None:
+        limits = Limits(key_bytes_max=9, value_bytes_max=99, batch_bytes_max=999)
+        store = filled(limits)
+        machine = restored(store.snapshot())
+        assert list(machine.snapshot()) == store.snapshot()
+        assert (machine.limits, machine.write_count, len(machine)) == (limits, 5, 2)
+        after = Store()
+        after.machine = machine
+        assert after.put("c", 1) == 6
+        assert after.scan() == {"a": "xyz", "c": 1, "é": [1]}
+
+    def test_a_barrier_goes_on_before_and_after_it_opens(self) -> None:
+        def enter() -> WaitPosition:
+            command = encode_enter("x", 10_000, 2, b"me", is_barrier=True, limits=Limits())
+            return decode_standing(store.apply(command))
+
+        store = Store()
+        first = enter()
+        store.machine = restored(store.snapshot())
+        second = enter()
+        store.machine = restored(store.snapshot())
+        store.end(second.lease_id)  # who has heard goes first
+        told = decode_standing(store.machine.query(encode_for_lease(Opcode.STANDING, first.lease_id)))
+        assert (told.before_count, second.before_count, told.cohort) == (0, 1, second.cohort)
+        assert enter().cohort == 0
+
+    def test_golden_bytes(self) -> None:
+        limits = Limits(key_bytes_max=1, value_bytes_max=2, batch_bytes_max=99)
+        store = Store(limits)
+        store.put("k", "v")
+        header = pack_many([SNAPSHOT_FORMAT, encode_settings(limits), 1, 0, 0, 1])
+        assert b"".join(store.snapshot()) == header + b"\xc4\x01k\x01\x00\xc4\x02\x01v"
+
+    def test_how_a_value_was_built_does_not_show(self) -> None:
+        one, other = Store(), Store()
+        one.put("a", "xyz")
+        one.put("a", "xyz")
+        other.put("a", "xy")
+        other.append("a", "z")
+        assert one.snapshot() == other.snapshot()
+
+    def test_it_may_be_cut_anywhere(self) -> None:
+        store = filled()
+        whole = b"".join(store.snapshot())
+        for size in (1, 7, len(whole) - 1, len(whole)):
+            cut = [whole[at : at + size] for at in range(0, len(whole), size)]
+            assert b"".join(restored(cut).snapshot()) == whole
+
+    def test_it_is_the_state_at_the_call_whatever_is_applied_meanwhile(self) -> None:
+        store = filled()
+        before = store.snapshot()
+        chunks = store.machine.snapshot()
+        store.append("a", "more")
+        store.delete("é")
+        store.put("0", 1)
+        assert list(chunks) == before
+
+
+GOOD = [
+    *(SNAPSHOT_FORMAT, encode_settings(Limits()), 3, 1, 1, 2),
+    *(1, 5_000, 9, b"me", b"line", 1, 0, 0),
+    *(b"limiter", 7),
+    *(b"a", 2, 1, b"\x00\xc0"),
+    *(b"b", 3, 0, b"\x01x"),
+]
+
+
+def with_field(at: int, field: object) -> bytes:
+    return b"".join(msgpack.packb(field if number == at else good) for number, good in enumerate(GOOD))
+
+
+class TestDamageChangesNothing:
+    def test_the_undamaged_one_is_taken(self) -> None:
+        assert len(restored([with_field(0, GOOD[0])])) == 2
+
+    @pytest.mark.parametrize(
+        "snapshot",
+        [
+            b"",
+            b"\xc1",
+            with_field(0, "something else"),
+            with_field(0, None),
+            with_field(1, b""),
+            with_field(1, "settings"),
+            with_field(2, "2"),
+            with_field(2, 2),
+            with_field(3, 0),
+            with_field(3, 100_001),
+            with_field(5, 4),
+            with_field(6, 0),
+            with_field(6, 4),
+            with_field(7, 0),
+            with_field(8, -1),
+            with_field(9, "me"),
+            with_field(10, b""),
+            with_field(11, 0),
+            with_field(12, -1),
+            with_field(13, 4),
+            with_field(13, 2),
+            with_field(14, "x"),
+            with_field(15, None),
+            with_field(16, "a"),
+            with_field(16, b"b"),
+            with_field(17, 0),
+            with_field(18, 2),
+            with_field(18, None),
+            with_field(19, b""),
+            with_field(19, b"\x09"),
+            with_field(20, b"0"),
+            with_field(20, b"\xffqueue"),
+            with_field(20, b"\xff" + bytes(10)),
+            with_field(21, None),
+            with_field(23, [1]),
+            with_field(23, b"\x01x") + b"\x01",
+        ],
+    )
+    def test_each_field(self, snapshot: bytes) -> None:
+        store = filled()
+        before = store.snapshot()
+        with pytest.raises(SnapshotMalformed, match="restore another one"):
+            store.machine.restore(iter([memoryview(snapshot)]))
+        assert store.snapshot() == before
+
+    def test_cut_off_anywhere(self) -> None:
+        whole = with_field(0, GOOD[0])
+        for size in range(len(whole)):
+            with pytest.raises(SnapshotMalformed):
+                restored([whole[:size]])
+
+    @pytest.mark.parametrize(
+        "newer",
+        [
+            with_field(0, "raft-actors kv 3"),
+            with_field(1, msgpack.packb({"machine_version": MACHINE_VERSION + 1})),
+        ],
+    )
+    def test_a_newer_snapshot_is_refused_by_name(self, newer: bytes) -> None:
+        with pytest.raises(VersionDiffers):
+            restored([newer])
+
+
+HISTORY = """
+import hashlib, random, sys
+from tests.support.kv.store import Store
+from raft_actors.kv.errors import KVError
+dice, store, results = random.Random(7), Store(), hashlib.blake2b()
+apply = store.apply
+def hashed(command):
+    result = apply(command)
+    results.update(result)
+    return result
+store.apply = hashed
+for number in range(300):
+    key = f"k{dice.randrange(40)}"
+    try:
+        match dice.randrange(4):
+            case 0: store.put(key, {"n": number, "s": "x"}, if_version=dice.choice([None, 0, number // 2]))
+            case 1: store.append(key, dice.choice(["x", b"y", [number]]))
+            case 2: store.delete(key)
+            case 3: store.put_many({f"{key}{n}": (n,) for n in range(3)})
+    except KVError:
+        pass
+state = hashlib.blake2b(b"".join(store.snapshot()))
+state.update(repr(list(store.scan())).encode())
+print(results.hexdigest(), state.hexdigest())
+"""
+
+
+@pytest.mark.slow
+def test_members_with_different_hash_seeds_stay_equal() -> None:
+    """Order of sets and dicts of bytes differs between processes; results and state must not."""
+    outputs = {
+        subprocess.run(
+            [sys.executable, "-c", HISTORY],
+            env={**os.environ, "PYTHONHASHSEED": seed},
+            cwd=ROOT,
+            check=True,
+            capture_output=True,
+            text=True,
+        ).stdout
+        for seed in ("0", "1", "4242")
+    }
+    [output] = outputs
+    results, state = output.split()
+    assert len(results) == len(state) == 2 * hashlib.blake2b().digest_size
+    assert results != hashlib.blake2b().hexdigest()

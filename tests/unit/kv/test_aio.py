@@ -1,0 +1,292 @@
+"""The store in coroutines, against real hosts and stores without a network."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import itertools
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from typing import Any
+
+import pytest
+
+from raft_actors.client import shared_client
+from raft_actors.client.futures import TURN_BYTES_MAX
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.sender import NOT_SENT, SENT, GroupClient
+from raft_actors.errors import OperationError
+from raft_actors.kv.calls import GIVEN_BACK
+from raft_actors.kv.client import AsyncClient, Client
+from raft_actors.kv.config import Limits
+from raft_actors.kv.errors import KeyInvalid, TypeMismatch, VersionMismatch
+from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.protocol.queues import CLAIM_VALUE_BYTES_MAX
+from raft_actors.kv.server.machine import KVMachine
+from tests.support.client.interrupts import ctrl_c_at_each_line
+from tests.support.client.world import FakeGroup, FakeServers
+from tests.support.kv.rows import Opaque, Rows
+from tests.support.kv.watched import WatchedServers
+
+LONG_S = 30.0
+NOT_WAITING = {
+    "transact",
+    "transaction",
+    "lease",
+    "lock",
+    "semaphore",
+    "contenders",
+    "election",
+    "barrier",
+    "queue",
+    "counter",
+    "rate_limiter",
+    "end_lease",
+    "watch",
+    "wait_for",
+    "close",
+    "group",
+    "servers",
+    "aio",
+}
+"""What of a `Client` is no operation."""
+
+
+@pytest.fixture
+def servers() -> FakeServers:
+    return FakeServers(FakeGroup(machine=lambda: KVMachine(Limits())))
+
+
+@pytest.fixture
+def store(servers: FakeServers) -> Iterator[Client]:
+    with Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as given:
+        yield given
+    shared_client.close_all()
+
+
+def calls(of: type) -> dict[str, Any]:
+    return {name: call for name, call in vars(of).items() if not name.startswith("_") and name not in NOT_WAITING}
+
+
+def test_each_call_is_there_three_times_with_the_same_arguments() -> None:
+    blocking = {name: call for name, call in calls(Client).items() if not name.startswith("submit_")}
+    awaited = calls(AsyncClient)
+    assert len(blocking) > 8
+    assert awaited.keys() == blocking.keys()
+    for name, call in blocking.items():
+        expected = inspect.signature(call).parameters
+        assert inspect.signature(awaited[name]).parameters == expected
+        assert awaited[name].__doc__ == call.__doc__
+        if name != "scan_iter":
+            assert inspect.signature(getattr(Client, f"submit_{name}")).parameters == expected
+
+
+def test_each_call_does_what_its_blocking_twin_does(store: Client) -> None:
+    async def main() -> None:
+        aio = store.aio
+        assert await aio.put("a", [1]) == 1
+        assert await aio.append("a", [2]) == 2
+        assert await aio.get("a") == [1, 2]
+        assert await aio.get("none", 7) == 7
+        assert await aio.get("a", consistency="stale") == [1, 2]
+        assert await aio.get_versioned("a") == Versioned([1, 2], 2)
+        assert await aio.put_many({"b": 1, "c": None}) == {"b": 3, "c": 4}
+        assert await aio.get_many(["a", "c", "none"]) == {"a": [1, 2], "c": None}
+        assert await aio.scan(start_after="a", limit=1) == {"b": 1}
+        assert await aio.delete("a", if_version=2)
+        assert not await aio.delete("a")
+
+    asyncio.run(main())
+
+
+def test_refusals_are_raised(store: Client) -> None:
+    async def main() -> None:
+        await store.aio.put("a", 1)
+        with pytest.raises(VersionMismatch):
+            await store.aio.put("a", 2, if_version=0)
+        with pytest.raises(TypeMismatch):
+            await store.aio.append("a", "x")
+        with pytest.raises(KeyInvalid):
+            await store.aio.get("")
+
+    asyncio.run(main())
+
+
+def test_many_values_come_whole_though_they_are_decoded_in_portions(store: Client) -> None:
+    values = {f"k{number}": bytes(TURN_BYTES_MAX // 2) for number in range(9)}
+
+    async def main() -> None:
+        await store.aio.put_many(values)
+        assert await store.aio.get_many(values) == await store.aio.scan() == values
+        assert {key: value async for key, value in store.aio.scan_iter()} == values
+
+    asyncio.run(main())
+
+
+def test_a_pickle_is_opened_in_the_thread_of_the_loop(store: Client) -> None:
+    async def main() -> None:
+        await store.aio.put("a", Opaque())
+        Opaque.opened_in = None
+        assert await store.aio.get("a") == "opened"
+        assert Opaque.opened_in == threading.current_thread().name
+
+    asyncio.run(main())
+
+
+def test_scan_iter_goes_through_all_pages_and_may_be_broken_off(store: Client, servers: FakeServers) -> None:
+    store.put_many({f"k{number:02}": number for number in range(25)})
+
+    async def main() -> None:
+        assert [value async for _, value in store.aio.scan_iter("k", limit=4)] == list(range(25))
+        servers.group.batches.clear()
+        async for key, _ in store.aio.scan_iter("k", limit=4):
+            if key == "k05":
+                break
+        assert len(servers.group.batches) == 2
+        servers.answering = False
+        pages = aiter(store.aio.scan_iter("k", limit=4))
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(pages), 0.05)
+        assert [key async for key, _ in pages] == []  # as any generator that has raised
+
+    asyncio.run(main())
+
+
+def test_what_was_withdrawn_is_recorded_as_not_done(servers: FakeServers) -> None:
+    """A number that no row has would say that rows are missing."""
+    rows = Rows()
+    servers.group.elect(None)
+
+    async def main() -> None:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(store.aio.put("a", 1), 0.05)
+
+    with Client("test", make_client=lambda: GroupClient("test", servers), record=rows) as store:
+        asyncio.run(main())
+    assert [(row["op"], row["key"], row["status"], row["attempts"]) for row in rows.rows] == [
+        ("put", "a", "not_done", 0)
+    ]
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda aio: aio.put("a", 1),
+        lambda aio: aio.queue("jobs").put("a"),
+        lambda aio: aio.rate_limiter("calls", per_s=1).take(),
+    ],
+)
+def test_what_was_not_sent_is_withdrawn_by_a_cancellation(
+    call: Callable[[AsyncClient], Awaitable[object]], store: Client, servers: FakeServers
+) -> None:
+    async def main() -> None:
+        await store.aio.put("before", 1)
+        servers.group.elect(None)
+        with pytest.raises(OperationError):  # its refusal tells the client
+            await store.aio.put("lost", 1, timeout_s=0.1)
+        with pytest.raises(TimeoutError) as late:
+            async with asyncio.timeout(0.05):
+                await call(store.aio)
+        servers.group.batches.clear()
+        assert late.value.__cause__ is not None
+        assert late.value.__cause__.__notes__ == [NOT_SENT]
+        servers.group.elect(1)
+        await store.aio.put("after", 1)
+
+    asyncio.run(main())
+    assert {count for _, count in servers.group.batches} == {1}
+
+
+class CancelsWhoOpensIt:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _cancel, ()
+
+
+def _cancel() -> None:
+    task = asyncio.current_task()
+    assert task is not None
+    task.cancel()
+
+
+def test_a_cancellation_while_many_values_are_decoded_says_that_the_call_was_sent(store: Client) -> None:
+    store.put_many({"a": CancelsWhoOpensIt(), "b": bytes(2 * TURN_BYTES_MAX), "c": 1})
+
+    async def main() -> None:
+        with pytest.raises(asyncio.CancelledError) as cancelled:
+            await store.aio.scan()
+        assert cancelled.value.__notes__ == [SENT]
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda aio: aio.lock("x").acquire(),
+        lambda aio: aio.lock("x").__aenter__(),
+        lambda aio: aio.semaphore("x", permits=1).acquire(),
+        lambda aio: aio.barrier("x", parties=2).wait(),
+        lambda aio: aio.queue("x").claim(),
+        lambda aio: aio.queue("x").get(),
+    ],
+)
+def test_a_cancellation_says_that_a_place_or_an_item_is_given_back(
+    call: Callable[[AsyncClient], Coroutine[Any, Any, object]],
+) -> None:
+    servers = WatchedServers()
+
+    async def cancelled_after(seconds: float) -> list[str]:
+        waiting = asyncio.create_task(call(store.aio))
+        await asyncio.sleep(seconds)
+        waiting.cancel()
+        with pytest.raises(asyncio.CancelledError) as cancelled:
+            await waiting
+        return cancelled.value.__notes__
+
+    async def main() -> None:
+        async with store.aio.lock("x"):
+            assert await cancelled_after(0.05) == [GIVEN_BACK]  # in the line
+            servers.holding = True
+            assert await cancelled_after(0.05) == [GIVEN_BACK]  # on the way there
+            servers.holding = False
+            for _ in range(servers._held.qsize()):
+                servers.release()
+
+    with Client("test", make_client=lambda: GroupClient("test", servers)) as store:
+        asyncio.run(main())
+
+
+def test_what_became_of_one_request_is_not_said_of_the_whole_call(
+    store: Client, servers: FakeServers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An item that is too large for the answer to its claim is asked for, and that request was sent."""
+    ask = store._requests.claimed
+
+    def hold(_: object, lease_id: int) -> Any:
+        servers.holding = True
+        return ask(lease_id)
+
+    async def main() -> None:
+        waiting = asyncio.create_task(store.aio.queue("x").claim())
+        while servers._held.empty():
+            await asyncio.sleep(0.001)
+        waiting.cancel()
+        with pytest.raises(asyncio.CancelledError) as cancelled:
+            await waiting
+        assert cancelled.value.__notes__ == [GIVEN_BACK]
+        servers.holding = False
+        servers.release()
+
+    store.queue("x").put(bytes(CLAIM_VALUE_BYTES_MAX + 1))
+    monkeypatch.setattr(type(store._requests), "claimed", hold)
+    asyncio.run(main())
+
+
+def test_ctrl_c_at_any_line_of_a_put_leaves_the_next_put_working(servers: FakeServers) -> None:
+    """Schedule 18. With room for three commands, a slot that is lost shows soon."""
+    limits = ClientLimits(commands_max=3)
+    with Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers, limits=limits)) as store:
+        store.put("a", 0)
+        numbers = itertools.count(1)
+        count = ctrl_c_at_each_line(lambda: store.put("a", 1), lambda: store.put("b", next(numbers)), "/raft_actors/")
+        assert store.get("b") == count > 50

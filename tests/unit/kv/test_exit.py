@@ -1,0 +1,86 @@
+"""Whoever still waits when its client closes or its process exits gets `ClientClosed`, and no error of our insides.
+
+Run as a program, this file is the process that exits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import inspect
+import math
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+WAITS: dict[str, Callable[[Any], Any]] = {
+    "lock": lambda store: store.lock("held", timeout_s=math.inf).acquire(),
+    "barrier": lambda store: store.barrier("alone", parties=9).wait(timeout_s=math.inf),
+    "election": lambda store: store.election("held").run(print),
+    "claim": lambda store: store.queue("empty").claim(timeout_s=math.inf),
+    "get": lambda store: store.queue("empty").get(),
+    "put": lambda store: store.queue("full", 1).put(2),
+    "wait_for": lambda store: store.wait_for("never", timeout_s=math.inf),
+    "observe": lambda store: after_the_first(store.election("vacant").observe()),
+}
+
+
+def after_the_first(leaders: Any) -> Any:
+    async def awaited() -> None:
+        await anext(leaders)
+        await anext(leaders)
+
+    return awaited() if inspect.isasyncgen(leaders) else (next(leaders), next(leaders))
+
+
+@pytest.mark.parametrize("end", ["exit", "close"])
+def test_each_waiter_gets_client_closed(end: str) -> None:
+    command = [sys.executable, "-m", "tests.unit.kv.test_exit", end]
+    done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=True)
+    expected = [f"{api} {wait}: ClientClosed" for api in ("aio", "blocking") for wait in WAITS]
+    assert sorted(done.stdout.splitlines()) == sorted(expected)
+
+
+def main(end: str) -> None:
+    threads: list[threading.Thread] = []
+    atexit.register(lambda: [thread.join(20) for thread in threads])  # registered first, so it runs after our hooks
+
+    from raft_actors import kv
+    from raft_actors.client.sender import GroupClient
+    from raft_actors.kv.recipes.watch_hub import hub_of
+    from tests.support.kv.waiters import LONG_S, until
+    from tests.support.kv.watched import WatchedServers
+
+    servers = WatchedServers()
+    store = kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers))
+    holder = kv.Client("holder", make_client=lambda: GroupClient("holder", servers))
+    holder._calls.wait(holder._requests.enter("held", 600, 1, b""), None)  # no exit hook releases this one
+    store.queue("full", 1).put(1)
+
+    async def awaited(wait: str) -> None:
+        await WAITS[wait](store.aio)
+
+    def run(api: str, wait: str) -> None:
+        try:
+            asyncio.run(awaited(wait)) if api == "aio" else WAITS[wait](store)
+        except BaseException as failure:
+            sys.stdout.write(f"{api} {wait}: {type(failure).__name__}\n")
+
+    for api in ("aio", "blocking"):
+        threads += [threading.Thread(target=run, args=(api, wait), daemon=True) for wait in WAITS]
+    for thread in threads:
+        thread.start()
+    until(lambda: len(hub_of(store._calls.shared.get())._inboxes) == len(threads))
+    if end == "close":
+        store.close()
+        for thread in threads:
+            thread.join(20)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

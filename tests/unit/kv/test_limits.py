@@ -1,0 +1,139 @@
+"""Limits are checked at birth, travel as equal bytes, and another machine version is refused by name."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import asdict
+
+import msgpack
+import pytest
+
+from raft_actors.application.settings import HostLimits
+from raft_actors.client.limits import ClientLimits
+from raft_actors.config import MIB, RaftConfig
+from raft_actors.errors import ConfigError, VersionDiffers
+from raft_actors.kv.config import BATCH_BYTES_LARGEST, MACHINE_VERSION, Config, Limits, decode_settings, encode_settings
+from raft_actors.kv.errors import BatchTooLarge, KeyInvalid, KeyTooLarge, ValueTooLarge
+from raft_actors.kv.protocol.commands import encode_skip
+from raft_actors.kv.server.machine import KVMachine
+from tests.support.application.builders import answers, attached_host, attempt_at, submit
+from tests.support.client import world
+
+
+class TestLimitsAreCheckedAtBirth:
+    def test_the_defaults_are_those_of_the_documentation(self) -> None:
+        assert asdict(Limits()) == {
+            "key_bytes_max": 65_536,
+            "value_bytes_max": 1_048_576,
+            "batch_bytes_max": 8_388_608,
+            "lease_ttl_ms_min": 5_000,
+            "machine_version": 5,
+        }
+
+    @pytest.mark.parametrize(
+        "knobs",
+        [
+            {"key_bytes_max": 0},
+            {"value_bytes_max": -1},
+            {"value_bytes_max": True},
+            {"value_bytes_max": 1.5},
+            {"value_bytes_max": 8_388_608},
+            {"batch_bytes_max": BATCH_BYTES_LARGEST + 1},
+        ],
+    )
+    def test_what_makes_no_sense_is_refused(self, knobs: dict[str, int]) -> None:
+        with pytest.raises(ConfigError, match="must"):
+            Limits(**knobs)
+
+    def test_the_largest_put_fits_the_largest_batch(self) -> None:
+        Limits(key_bytes_max=10, value_bytes_max=20, batch_bytes_max=94)
+        with pytest.raises(ConfigError):
+            Limits(key_bytes_max=10, value_bytes_max=20, batch_bytes_max=93)
+
+    @pytest.mark.parametrize("batch_bytes_max", [2_000, MIB, 2 * MIB])
+    def test_what_a_client_sends_fits_the_smallest_entry_behind_a_preface(self, batch_bytes_max: int) -> None:
+        """A client joins legal commands into one batch, and does not know how large an entry may be."""
+        limits, joined = Limits(key_bytes_max=8, value_bytes_max=1_500, batch_bytes_max=batch_bytes_max), ClientLimits()
+
+        def is_accepted(size_bytes: int) -> bool:
+            try:
+                Config(raft=RaftConfig(proposal_bytes_max=size_bytes), limits=limits)
+            except ConfigError:
+                return False
+            return True
+
+        smallest = bisect_left(range(4 * MIB), True, key=is_accepted)
+        many = [joined.batch_bytes_max // joined.batch_count_max] * joined.batch_count_max
+        for sizes in (many, [batch_bytes_max]):
+            rig = world.Rig().connected()
+            for size_bytes in sizes:
+                rig.submit(bytes(size_bytes))
+            rig.pump()
+            _, batch = world.attempt_at(world.submits(rig)[0])
+            assert len(batch.commands) == len(sizes)
+            host = attached_host(limits=HostLimits(proposal_bytes_max=smallest))
+            submit(host, 1, attempt_at(batch))
+            proposal = host.next_proposal(encode_skip(0, from_a_state=False))
+            assert answers(host) == {}
+            assert proposal is not None
+            assert len(proposal.data) <= smallest
+
+
+class TestChecks:
+    limits = Limits(key_bytes_max=4, value_bytes_max=8, batch_bytes_max=100)
+
+    @pytest.mark.parametrize("key", [b"a", "é".encode() * 2, b"abcd"])
+    def test_keys_of_one_to_the_most_bytes_pass(self, key: bytes) -> None:
+        self.limits.check_key(key)
+
+    @pytest.mark.parametrize("key", [b"", b"\xff", b"\xed\xa0\x80", b"\xc0\xaf"])
+    def test_what_is_no_utf8_is_no_key(self, key: bytes) -> None:
+        with pytest.raises(KeyInvalid):
+            self.limits.check_key(key)
+
+    def test_sizes_up_to_the_limit_pass_and_the_refusal_says_both(self) -> None:
+        self.limits.check_value(8)
+        self.limits.check_batch(100)
+        with pytest.raises(KeyTooLarge, match="5 bytes of UTF-8, the store allows 4"):
+            self.limits.check_key(b"abcde")
+        with pytest.raises(ValueTooLarge, match="9 bytes, the store allows 8"):
+            self.limits.check_value(9)
+        with pytest.raises(BatchTooLarge, match="101 bytes, the store allows 100"):
+            self.limits.check_batch(101)
+
+
+class TestSettings:
+    def test_round_trip(self) -> None:
+        limits = Limits(key_bytes_max=10, value_bytes_max=20, batch_bytes_max=300)
+        assert decode_settings(encode_settings(limits)) == limits
+        assert KVMachine.from_settings(encode_settings(limits)).limits == limits
+
+    def test_golden_bytes(self) -> None:
+        assert encode_settings(Limits(key_bytes_max=1, value_bytes_max=2, batch_bytes_max=99)) == (
+            b"\x85\xadkey_bytes_max\x01\xafvalue_bytes_max\x02\xafbatch_bytes_max\x63"
+            b"\xb0lease_ttl_ms_min\xcd\x13\x88\xafmachine_version\x05"
+        )
+
+    def test_another_machine_version_is_refused_before_its_unknown_fields(self) -> None:
+        newer = msgpack.packb({"machine_version": MACHINE_VERSION + 1, "colour": "red"})
+        with pytest.raises(VersionDiffers, match=f"machine version {MACHINE_VERSION + 1}") as caught:
+            KVMachine.from_settings(newer)
+        assert caught.value.group_version == MACHINE_VERSION + 1
+        with pytest.raises(VersionDiffers):
+            KVMachine(Limits(machine_version=MACHINE_VERSION - 1))
+
+    @pytest.mark.parametrize(
+        "settings",
+        [
+            b"",
+            b"\xc1",
+            msgpack.packb([1]),
+            msgpack.packb({"machine_version": MACHINE_VERSION}),
+            msgpack.packb({**asdict(Limits()), "colour": 1}),
+            msgpack.packb({**asdict(Limits()), "key_bytes_max": "many"}),
+            encode_settings(Limits())[:-1],
+        ],
+    )
+    def test_settings_that_make_no_sense_are_refused(self, settings: bytes) -> None:
+        with pytest.raises(ConfigError):
+            decode_settings(settings)

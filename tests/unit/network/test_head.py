@@ -1,0 +1,142 @@
+"""Waiting for Ray's head: the deadline, a slow head, a crowd, requests that were given up. The head is the test's."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from raft_actors import HeadUnreachable, RayNotInitialised
+from raft_actors.network import head
+from raft_actors.network.head import Head, ask_head, note_change, scope, slices
+from tests.support.peer.running import wait_for
+
+LONG_S = 30.0
+SHORT_S = 0.05
+
+
+class World:
+    """A head that answers while `is_up` is set."""
+
+    def __init__(self) -> None:
+        self.is_up = threading.Event()
+        self.is_connected = True
+        self.requests: list[str] = []
+        self.head = Head(self.request("probe"), lambda: self.is_connected)
+
+    def request(self, name: str) -> Callable[[], str]:
+        def answered() -> str:
+            self.requests.append(name)
+            assert self.is_up.wait(LONG_S)
+            return name
+
+        return answered
+
+    def failure(self, name: str = "read", *, once: bool = False) -> HeadUnreachable:
+        with pytest.raises(HeadUnreachable) as raised, scope(self.head, SHORT_S, None):
+            ask_head(self.request(name), once=once)
+        return raised.value
+
+
+@pytest.fixture
+def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+    for name, seconds in {"SILENCE_S_MIN": SHORT_S, "POLL_S": 0.005, "PROBE_INTERVAL_S": 0.005}.items():
+        monkeypatch.setattr(head, name, seconds)
+    world = World()
+    yield world
+    world.is_up.set()
+
+
+def test_outside_a_public_call_a_request_runs_in_the_calling_thread() -> None:
+    assert ask_head(threading.current_thread) is threading.current_thread()
+
+
+def test_the_answer_and_the_error_of_a_request_reach_the_caller(world: World) -> None:
+    world.is_up.set()
+    with scope(world.head, LONG_S, None):
+        assert ask_head(world.request("read")) == "read"
+        with pytest.raises(TimeoutError, match="its own"):
+            ask_head(lambda: (_ for _ in ()).throw(TimeoutError("its own")))
+
+
+def test_a_change_that_was_given_up_has_an_unknown_outcome_and_a_read_has_none(world: World) -> None:
+    assert world.failure().outcome == "not_done"
+    assert world.failure("create", once=True).outcome == "unknown"
+
+
+def test_a_change_in_an_inner_call_counts_for_the_outer_one(world: World) -> None:
+    with scope(world.head, SHORT_S, None):
+        with scope(world.head, LONG_S, None):
+            note_change()
+        with pytest.raises(HeadUnreachable) as raised, scope(world.head, LONG_S, None):
+            ask_head(world.request("read"))
+    assert raised.value.outcome == "unknown"
+
+
+def test_a_head_that_returns_within_the_timeout_is_waited_for(world: World) -> None:
+    def call() -> str:
+        with scope(world.head, LONG_S, None):
+            return ask_head(world.request("create"), once=True)
+
+    with ThreadPoolExecutor(1) as pool:
+        answer = pool.submit(call)
+        wait_for(lambda: world.head.silent_s > 3 * SHORT_S)
+        world.is_up.set()
+        assert answer.result(LONG_S) == "create"
+    assert world.requests.count("create") == 1
+
+
+def test_a_slow_request_to_a_head_that_answers_is_no_alarm(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(head, "SILENCE_S_MIN", 5.0)
+    world.is_up.set()
+
+    def slow() -> str:
+        wait_for(lambda: world.requests.count("probe") > 10)
+        return "done"
+
+    with scope(world.head, 0.001, None):
+        assert ask_head(slow, once=True) == "done"
+
+
+def test_a_crowd_has_few_threads_and_what_was_not_sent_never_runs(world: World) -> None:
+    with ThreadPoolExecutor(3 * head.REQUESTS_MAX) as pool:
+        failures = list(pool.map(lambda number: world.failure(f"{number}", once=True), range(3 * head.REQUESTS_MAX)))
+    world.is_up.set()
+    with scope(world.head, LONG_S, None):
+        assert ask_head(lambda: "again") == "again"
+    unknown = {f"{number}" for number, failure in enumerate(failures) if failure.outcome == "unknown"}
+    wait_for(lambda: set(world.requests) - {"probe"} == unknown)
+    assert len(unknown) == head.REQUESTS_MAX
+
+
+def test_a_caller_that_holds_rays_lock_makes_the_request_itself(world: World) -> None:
+    """Ray holds it while it unpickles a task's arguments."""
+    world.is_up.set()
+    lock = threading.RLock()
+
+    def request() -> bool:
+        if acquired := lock.acquire(timeout=LONG_S):
+            lock.release()
+        return acquired
+
+    with lock, scope(world.head, LONG_S, None):
+        assert ask_head(request)
+
+
+def test_a_long_wait_for_an_actor_ends_before_ray_ends_the_process(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(head, "SILENCE_S_MAX", SHORT_S)
+    with pytest.raises(HeadUnreachable), scope(world.head, LONG_S, None):
+        list(map(time.sleep, slices(LONG_S / 2)))
+
+
+def test_nothing_is_asked_once_the_process_has_left_ray(world: World) -> None:
+    """Ray would start a cluster to answer it."""
+    world.is_connected = False
+    with pytest.raises(RayNotInitialised), scope(world.head, LONG_S, None):
+        ask_head(world.request("read"))
+    assert world.requests == []

@@ -1,0 +1,36 @@
+"""Peers that are started on a node, and end with their test."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Iterator
+
+import pytest
+
+from raft_actors.config import RaftConfig
+from raft_actors.errors import PeerFailed
+from raft_actors.peer.environment import PeerOptions
+from raft_actors.peer.peer import Peer
+from tests.simulation.rig.disks import GROUP
+from tests.support.peer.running import LONG_S
+from tests.unit.peer.node import ONE, QUIET, Begin, Node
+
+
+@pytest.fixture
+def begin() -> Iterator[Begin]:
+    """Start a process on a node; it is killed at the end, whatever it says then."""
+    begun: list[tuple[Peer, Node]] = []
+
+    def begin(node: Node, config: RaftConfig = QUIET) -> Peer:
+        options = PeerOptions(group=GROUP, member_id=ONE, config=config)
+        peer = Peer(options, node, rng=random.Random(1))
+        begun.append((peer, node))
+        return peer
+
+    yield begin
+    for peer, node in begun:
+        node.may_open.set()
+        node.may_stop.set()
+        with contextlib.suppress(PeerFailed):  # the tests say what is to be expected
+            peer.kill(LONG_S)

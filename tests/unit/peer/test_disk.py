@@ -1,0 +1,389 @@
+"""What the disk and snapshot daemons do, in whose order: their loops in the test's own thread, on a disk that notes."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raft_actors.config import RaftConfig
+from raft_actors.core.effects import Append, Compact, Persist, Record
+from raft_actors.core.messages import Envelope, PreVote
+from raft_actors.core.types import EntryId, Incarnation, LogIndex, MemberId, Term, WriteSeq
+from raft_actors.errors import SnapshotDamaged, StorageFailed
+from raft_actors.peer.disk import Disk, close_storage
+from raft_actors.peer.effect_runner import Queues
+from raft_actors.peer.snapshot_files import (
+    AbandonSnapshot,
+    FileOrderResult,
+    FileStep,
+    NameSnapshot,
+    SnapshotSliceReader,
+    StoreSlice,
+)
+from raft_actors.protocol.peer_messages import encode_envelope
+from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest, describe
+from tests.simulation.rig.disks import GROUP, directory_id
+from tests.simulation.rig.memory_storage import MemoryDisk, MemorySnapshot, MemoryStorage
+from tests.support.core.builders import directory, entry, snapshot
+from tests.support.peer.running import LONG_S, runtime_of, wait_for
+from tests.unit.peer.node import Unreachable, genesis
+
+
+class Noting:
+    """A storage whose log shrinks by 100 with each compaction, and grows by 10 with each record."""
+
+    def __init__(self) -> None:
+        self.did: list[tuple[str, object]] = []
+        self.log_bytes = 0
+
+    def write(self, records: Sequence[Record]) -> None:
+        self.did.append(("write", len(records)))
+        self.log_bytes += 10 * len(records)
+
+    def compact(self, to: LogIndex) -> None:
+        self.did.append(("compact", to))
+        self.log_bytes -= 100
+
+    def mark_synced(self) -> None:
+        self.did.append(("mark", None))
+
+    def close(self) -> None:
+        self.did.append(("close", None))
+
+
+class Told:
+    """The engine, as far as the disk tells it something."""
+
+    def __init__(self) -> None:
+        self.news: list[tuple[object, ...]] = []
+
+    def written(self, seq: WriteSeq, log_bytes: int) -> None:
+        self.news.append(("written", seq, log_bytes))
+
+    def compacted(self, log_bytes: int) -> None:
+        self.news.append(("compacted", log_bytes))
+
+    def filed(self, filed: FileOrderResult) -> None:
+        self.news.append(("filed", filed.job, filed.step))
+
+
+class Until(threading.Event):
+    """Set as soon as there is nothing left to do."""
+
+    def __init__(self, idle: Callable[[], bool]) -> None:
+        super().__init__()
+        self._idle = idle
+
+    def is_set(self) -> bool:
+        return self._idle()
+
+
+class Bench:
+    """A disk with its queues."""
+
+    def __init__(self, storage: Any) -> None:
+        self.queues = Queues(lambda name, failure: pytest.fail(f"{name}: {failure}"))
+        self.told = Told()
+        self.queues.inbox.begin(self.told)  # type: ignore[arg-type]
+        self.reader = (
+            SnapshotSliceReader(storage.open_snapshot, Still().now_ms) if hasattr(storage, "open_snapshot") else None
+        )
+        self.disk = Disk(storage, self.queues, self.reader, idle_mark_ms=50)  # type: ignore[arg-type]
+
+    def write(self, *writes: Persist | Compact) -> list[tuple[object, ...]]:
+        """These stand in the queue when the daemon looks; what the owner hears."""
+        self.queues.writes.extend(writes)
+        self.queues.disk.wake()
+        self.disk.write(Until(lambda: not self.queues.writes))
+        return self.heard()
+
+    def heard(self) -> list[tuple[object, ...]]:
+        self.queues.inbox.work(0, lambda engine: None)
+        return self.told.news
+
+
+class Still:
+    """A clock."""
+
+    def now_ms(self) -> int:
+        return 0
+
+
+def persist(seq: int, count: int = 1) -> Persist:
+    return Persist(seq=WriteSeq(seq), records=(Append(entries=(entry(1, seq),)),) * count)
+
+
+class TestTheLog:
+    def test_what_has_gathered_is_one_group(self) -> None:
+        storage = Noting()
+        assert Bench(storage).write(persist(1), persist(2), persist(3, 2)) == [("written", 3, 40)]
+        assert storage.did == [("write", 4), ("mark", None)]
+
+    def test_a_compaction_goes_in_turn_with_the_writes(self) -> None:
+        """Schedule 5: what it forgets must be there, and what follows it may need it to have been done."""
+        storage = Noting()
+        told = Bench(storage).write(
+            persist(1), persist(2), Compact(to=LogIndex(1)), persist(3), Compact(to=LogIndex(3))
+        )
+        assert storage.did[:-1] == [("write", 2), ("compact", 1), ("write", 1), ("compact", 3)]
+        assert told == [("written", 2, 20), ("compacted", -80), ("written", 3, -70), ("compacted", -170)]
+
+    def test_compactions_alone_write_nothing(self) -> None:
+        storage = Noting()
+        assert Bench(storage).write(Compact(to=LogIndex(1)), Compact(to=LogIndex(2))) == [
+            ("compacted", -100),
+            ("compacted", -200),
+        ]
+        assert storage.did == [("compact", 1), ("compact", 2)]
+
+
+class Held(Noting):
+    """A disk that does nothing until it may, or fails."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.at_work, self.may_end = threading.Event(), threading.Event()
+        self.failure: Exception | None = None
+        self.writers: list[threading.Thread] = []
+
+    def write(self, records: Sequence[Record]) -> None:
+        self.writers.append(threading.current_thread())
+        self.at_work.set()
+        assert self.may_end.wait(LONG_S)
+        if self.failure is not None:
+            raise self.failure
+        super().write(records)
+
+
+class TestTheTurn:
+    """A thread that waits for the disk anyway writes itself. Writes stay in order, one at a time."""
+
+    def test_who_waits_writes_and_the_daemon_marks_the_idle_log(self) -> None:
+        storage = Held()
+        storage.may_end.set()
+        bench, stop = Bench(storage), threading.Event()
+        daemon = threading.Thread(target=bench.disk.write, args=(stop,), daemon=True)
+        daemon.start()
+        bench.queues.writes.append(persist(1))
+        bench.disk.write_here()
+        assert storage.writers == [threading.current_thread()]
+        assert bench.told.news == [("written", 1, 10)]
+        wait_for(lambda: storage.did == [("write", 1), ("mark", None)])
+        stop.set()
+        bench.queues.disk.wake()
+        daemon.join(LONG_S)
+
+    def test_while_another_thread_is_at_the_disk_nobody_else_waits_for_it_and_the_daemon_does_the_rest(self) -> None:
+        storage = Held()
+        bench, stop = Bench(storage), threading.Event()
+        bench.queues.writes.append(persist(1))
+        first = threading.Thread(target=bench.disk.write_here, daemon=True)
+        first.start()
+        assert storage.at_work.wait(LONG_S)
+        bench.queues.writes.append(persist(2))
+        bench.disk.write_here()  # returns at once
+        daemon = threading.Thread(target=bench.disk.write, args=(stop,), daemon=True)
+        daemon.start()
+        storage.may_end.set()
+        first.join(LONG_S)
+        wait_for(lambda: bench.told.news == [("written", 1, 10), ("written", 2, 20)])
+        stop.set()
+        bench.queues.disk.wake()
+        daemon.join(LONG_S)
+        assert storage.writers == [first, daemon]
+
+    def test_what_a_write_raises_is_the_daemons_failure_and_nothing_is_written_behind_it(self) -> None:
+        storage = Held()
+        storage.failure = StorageFailed("the disk is broken")
+        storage.may_end.set()
+        bench = Bench(storage)
+        bench.queues.writes.append(persist(1))
+        bench.disk.write_here()
+        bench.queues.writes.append(persist(2))
+        bench.disk.write_here()
+        with pytest.raises(StorageFailed, match="the disk is broken"):
+            bench.disk.write(threading.Event())
+        assert (len(storage.writers), bench.told.news) == (1, [])
+
+    def test_the_daemon_ends_when_the_disk_answers_and_nothing_is_written_after_that(self) -> None:
+        """So the storage may be closed then."""
+        storage = Held()
+        bench, stop = Bench(storage), threading.Event()
+        bench.queues.writes.append(persist(1))
+        writer = threading.Thread(target=bench.disk.write_here, daemon=True)
+        writer.start()
+        assert storage.at_work.wait(LONG_S)
+        stop.set()
+        daemon = threading.Thread(target=bench.disk.write, args=(stop,), daemon=True)
+        daemon.start()
+        daemon.join(0.1)
+        assert daemon.is_alive()
+        storage.may_end.set()
+        daemon.join(LONG_S)
+        assert storage.did == [("write", 1), ("mark", None)]
+        bench.queues.writes.append(persist(2))
+        bench.disk.write_here()
+        assert storage.did == [("write", 1), ("mark", None)]
+
+    def test_the_storage_is_not_closed_beside_a_write_though_the_daemon_never_began(self) -> None:
+        """The process may have no room for another thread, while a message of another peer is there already."""
+        runtime, _ = runtime_of(1, genesis(), MemoryDisk(directory_id=directory_id(1)), Unreachable(), RaftConfig())
+        storage = Held()
+        runtime._disk._storage = storage  # type: ignore[assignment]
+        runtime._queues.writes.append(persist(1))
+        writer = threading.Thread(target=runtime._disk.write_here)
+        writer.start()
+        assert storage.at_work.wait(LONG_S)
+        assert "has not answered" in str(close_storage(storage, runtime.writers, 0.1))  # type: ignore[arg-type]
+        assert storage.did == []
+        storage.may_end.set()
+        wait_for(lambda: storage.did == [("write", 1), ("close", None)])
+        runtime._queues.writes.append(persist(2))
+        runtime._disk.write_here()
+        assert storage.did == [("write", 1), ("close", None)]
+
+    def test_who_has_his_answer_leaves_what_others_write_to_the_daemon(self) -> None:
+        """A heartbeat must not wait for a disk that it does not need."""
+        disk = MemoryDisk(directory_id=directory_id(1))
+        runtime, _ = runtime_of(1, genesis(1, 2, 3), disk, Unreachable(), RaftConfig())
+        runtime._queues.writes.append(persist(1))
+        pre_vote = Envelope(
+            cluster_id=genesis(1, 2, 3).cluster_id,
+            sender=MemberId(2),
+            incarnation=Incarnation(directory_id=directory_id(2), start_count=1),
+            to=MemberId(1),
+            message=PreVote(term=Term(0), last_entry=EntryId(term=Term(0), index=LogIndex(0)), campaign=1),
+        )
+        assert runtime.receive(encode_envelope(pre_vote)) is not None
+        assert len(runtime._queues.writes) == 1
+        assert runtime._queues.disk._woken
+
+    def test_an_idle_log_is_marked_in_time_though_the_daemon_looked_shortly_before(self) -> None:
+        storage = Held()
+        storage.may_end.set()
+        bench, stop = Bench(storage), threading.Event()
+        bench.disk._idle_mark_s = 60.0
+        waits: list[float | None] = []
+
+        def wait(timeout_s: float | None) -> None:
+            waits.append(timeout_s)
+            bench.queues.writes.append(persist(len(waits)))
+            bench.disk.write_here()
+            time.sleep(0.01)
+            if len(waits) == 2:
+                stop.set()
+
+        bench.queues.disk.wait = wait  # type: ignore[method-assign]
+        bench.disk.write(stop)
+        assert waits[0] is None
+        assert waits[1] is not None
+        assert waits[1] <= 59.99
+
+
+class TestFiles:
+    def test_orders_are_done_one_behind_the_other_and_what_is_left_is_abandoned(self) -> None:
+        disk = MemoryDisk(directory_id=directory_id(1))
+        storage = MemoryStorage.open(disk, group=GROUP, member_id=MemberId(1))
+        storage.write_genesis(genesis())
+        bench = Bench(storage)
+        for job, index in ((1, 5), (2, 6), (3, 7)):
+            meta = snapshot(1, index)
+            slice_ = describe(meta.last, 0, b"state", ends=True)
+            bench.queues.files.put(StoreSlice(job=job, meta=meta, slice_=slice_, data=memoryview(b"state")))
+            if job < 3:
+                bench.queues.files.put(AbandonSnapshot(job=job) if job == 1 else NameSnapshot(job=job))
+        bench.disk.file(Until(bench.queues.files.empty))
+        assert bench.heard() == [
+            ("filed", 1, FileStep.WRITTEN),
+            ("filed", 1, FileStep.ENDED),
+            ("filed", 2, FileStep.WRITTEN),
+            ("filed", 2, FileStep.NAMED),
+            ("filed", 3, FileStep.WRITTEN),
+        ]
+        assert list(disk.snapshots) == [6]
+        storage.begin_snapshot(snapshot(1, 8))  # no other one is being written
+
+    def test_a_busy_daemon_looks_for_files_that_nobody_reads_too(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """One that was removed takes room on the disk as long as it is open."""
+        monkeypatch.setattr("raft_actors.peer.disk.SWEEP_S", 0.1)
+        bench, stop, swept = Bench(Noting()), threading.Event(), threading.Event()
+        bench.disk._snapshot_reader = SimpleNamespace(sweep=swept.set)  # type: ignore[assignment]
+        bench.disk._storage = MemoryStorage.open(
+            MemoryDisk(directory_id=directory_id(1)), group=GROUP, member_id=MemberId(1)
+        )
+        daemon = threading.Thread(target=bench.disk.file, args=(stop,))
+        daemon.start()
+        for _ in range(100):
+            bench.queues.files.put(None)
+            if swept.wait(0.01):
+                break
+        stop.set()
+        bench.queues.files.put(None)
+        daemon.join(LONG_S)
+        assert swept.is_set()
+
+
+class TestReading:
+    """`Runtime.read_snapshot`: what another peer or the application gets of our files."""
+
+    STATE = bytes(200_000)
+
+    def runtime(self) -> Any:
+        config = RaftConfig(snapshot_slice_bytes_max=150_000)
+        disk = MemoryDisk(directory_id=directory_id(1))
+        made, self.failures = runtime_of(1, genesis(), disk, Unreachable(), config)
+        disk.snapshots[LogIndex(5)] = MemorySnapshot(snapshot(1, 5), (self.STATE,))
+        return made
+
+    def ask(self, bytes_max: int, *, by_reference: bool = True, cluster: bytes | None = None) -> bytes:
+        return SLICE_REQUEST.encode(
+            SliceRequest(
+                cluster_id=cluster or genesis().cluster_id,
+                asker=directory(2),
+                term=Term(1),
+                index=LogIndex(5),
+                offset=0,
+                bytes_max=bytes_max,
+                by_reference=by_reference,
+            )
+        )
+
+    @pytest.mark.parametrize(
+        ("bytes_max", "by_reference", "size"),
+        [(10**9, True, 150_000), (100_000, True, 100_000), (10**9, False, 65_536), (0, True, 1)],
+    )
+    def test_a_slice_is_never_larger_than_may_travel(self, bytes_max: int, by_reference: bool, size: int) -> None:
+        slice_, data = self.runtime().read_snapshot(self.ask(bytes_max, by_reference=by_reference))
+        assert (slice_.size, len(data)) == (size, size)
+
+    def test_what_is_no_question_or_of_another_cluster_is_counted(self) -> None:
+        runtime = self.runtime()
+        assert runtime.read_snapshot(b"no question") is None
+        assert runtime.read_snapshot(self.ask(10, cluster=b"another cluster.")) is None
+        runtime._queues.inbox.work(0, lambda engine: None)
+        assert runtime.gauges()["dropped"] == {"malformed": 1, "foreign_cluster": 1}
+
+    @pytest.mark.parametrize("failure", [SnapshotDamaged("a flipped bit", file="s"), OSError("EIO")])
+    def test_a_file_that_cannot_be_read_ends_the_member(
+        self, failure: Exception, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """C15: nothing of it is spread; the start after it goes by the snapshot before."""
+
+        def chunks(_: MemorySnapshot) -> Any:
+            raise failure
+            yield
+
+        runtime = self.runtime()
+        monkeypatch.setattr(MemorySnapshot, "chunks", chunks)
+        assert runtime.read_snapshot(self.ask(10)) is None
+        assert self.failures == [str(failure)]
+
+    def test_a_peer_that_stopped_reads_nothing(self) -> None:
+        runtime = self.runtime()
+        runtime.stop(1.0)
+        assert runtime.read_snapshot(self.ask(10)) is None

@@ -1,0 +1,59 @@
+"""What a process asks of its interpreter and of its allocator."""
+
+from __future__ import annotations
+
+import threading
+
+import psutil
+import pytest
+
+from raft_actors.process import GIVE_BACK_BYTES, FreedMemory, give_memory_back
+from tests.support.peer.running import LONG_S, wait_for
+
+NAME = "give memory back"
+
+
+def threads() -> list[threading.Thread]:
+    return [thread for thread in threading.enumerate() if thread.name == NAME]
+
+
+class TestMemoryThatWasFreed:
+    def test_goes_back_again_and_again_until_it_shall_not(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        trims: list[int] = []
+        monkeypatch.setattr(psutil, "heap_trim", lambda: trims.append(1), raising=False)
+        stop = give_memory_back(every_s=0.001)
+        wait_for(lambda: len(trims) >= 3)
+        (thread,) = threads()
+        stop.set()
+        thread.join(LONG_S)
+        assert not threads()
+
+    def test_stays_where_nobody_can_return_it(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.delattr(psutil, "heap_trim", raising=False)
+        give_memory_back(every_s=0.001)
+        assert not threads()
+
+
+class TestAStateThatShrank:
+    MUCH = 2 * GIVE_BACK_BYTES
+
+    def due(self, *held: int) -> list[int]:
+        """At which of the looks its memory was worth giving back."""
+        freed = FreedMemory()
+        return [place for place, size in enumerate(held) if freed.is_due(size)]
+
+    def test_is_given_back_once_when_it_shrinks_no_more(self) -> None:
+        assert self.due(0, self.MUCH, self.MUCH // 2, 10, 0, 0, 0, 0) == [5]
+
+    def test_is_given_back_again_when_it_grew_and_shrank_again(self) -> None:
+        assert self.due(self.MUCH, 0, 0, self.MUCH, self.MUCH, 0, 0) == [2, 6]
+
+    def test_is_given_back_after_a_snapshot_that_kept_it_from_the_peak_on(self) -> None:
+        freed = FreedMemory()
+        looks = [(0, False), (self.MUCH, True), (0, True), (0, True), (0, False), (0, False)]
+        assert [freed.is_due(held, is_kept=is_kept) for held, is_kept in looks] == [False] * 4 + [True, False]
+
+    def test_is_left_where_little_was_freed_for_what_is_held(self) -> None:
+        assert self.due(GIVE_BACK_BYTES - 1, 0, 0) == []
+        assert self.due(20 * self.MUCH, 18 * self.MUCH, 18 * self.MUCH) == []
+        assert self.due(20 * self.MUCH, 15 * self.MUCH, 15 * self.MUCH) == [2]

@@ -1,0 +1,265 @@
+"""The daemons of three running peers in one process: real threads and real time, no Ray."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import pytest
+
+from raft_actors.config import RaftConfig
+from raft_actors.core.entries import Configuration, Genesis, Member
+from raft_actors.core.events import ElectionTimedOut
+from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.peer.engine import PeerEngine
+from raft_actors.peer.environment import Done
+from raft_actors.peer.membership import Membership
+from raft_actors.peer.snapshots import Saved
+from raft_actors.peer.state_hash import ChainReport
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Checkpoint, ClusterId, ReadAt, Started
+from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.protocol.entries import cluster_id_of
+from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest, checked
+from tests.simulation.rig.disks import GROUP, directory_id
+from tests.simulation.rig.memory_storage import MemoryDisk
+from tests.support.peer.running import DAEMONS, LONG_S, QUICK, Application, InProcess, Peer, runtime_of, wait_for
+from tests.unit.peer.node import QUIET, Unreachable, genesis
+
+
+@pytest.fixture
+def peers() -> Iterator[dict[MemberId, Peer]]:
+    members = tuple(
+        Member(member_id=MemberId(number), directory_id=directory_id(number), voter=True) for number in (1, 2, 3)
+    )
+    genesis = Genesis(
+        cluster_id=cluster_id_of(GROUP, members, b""),
+        group=GROUP,
+        configuration=Configuration(members=members),
+        settings=b"",
+    )
+    group: dict[MemberId, Peer] = {}
+    with ThreadPoolExecutor(max_workers=16, thread_name_prefix="call") as workers:
+        for number in (1, 2, 3):
+            group[MemberId(number)] = Peer(number, genesis, InProcess(group, workers), QUICK)
+        for peer in group.values():
+            peer.runtime.start()
+        for peer in group.values():
+            peer.attach()
+            assert peer.application.ready.wait(LONG_S), "never attached"
+        yield group
+        for peer in group.values():
+            peer.runtime.stop(LONG_S)
+
+
+def leader_of(peers: dict[MemberId, Peer]) -> Peer:
+    wait_for(lambda: any(peer.leads for peer in peers.values()))
+    return next(peer for peer in peers.values() if peer.leads)
+
+
+@pytest.mark.slow
+def test_three_elect_commit_apply_and_read_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
+    answer = None
+    while not isinstance(answer, Started):  # whoever led may have lost it again on a starved machine
+        leader = leader_of(peers)
+        answer = leader.runtime.propose(join_batches([raw_batch([b"x"])]), 1000)
+    wait_for(lambda: all(b"x" in peer.application.journal.commands for peer in peers.values()))
+    read = None
+    while not isinstance(read, ReadAt):
+        read = leader_of(peers).runtime.read(1000)
+    assert read.index >= answer.index
+    assert not any(peer.failures for peer in peers.values())
+
+
+@pytest.mark.slow
+def test_a_stopped_leader_is_replaced_and_leaves_no_thread_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
+    leader = leader_of(peers)
+    began_s = time.monotonic()
+    assert leader.runtime.stop(LONG_S) == []
+    assert time.monotonic() - began_s < LONG_S / 2
+    others = {number: peer for number, peer in peers.items() if peer is not leader}
+    leader_of(others)
+    for peer in others.values():
+        assert peer.runtime.stop(LONG_S) == []
+    assert not DAEMONS & {thread.name for thread in threading.enumerate()}
+
+
+@pytest.mark.slow
+def test_members_can_be_looked_up_while_states_are_in_doubt_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
+    """To bring in another one may be the only way out."""
+    leader = leader_of(peers)
+    engine = leader.runtime.engine
+    for member, chain in (1, b"a" * 16), (2, b"b" * 16):
+        report = ChainReport(
+            cluster_id=ClusterId(engine.genesis.cluster_id),
+            directory_id=directory_id(member),
+            computed_by=directory_id(member),
+            agreed=False,
+            checkpoints=(Checkpoint(index=LogIndex(1024), chain=chain),),
+        )
+        leader.runtime.look(partial(PeerEngine.chains_reported, report=report), 1000)
+    assert engine.chains.in_doubt
+    assert isinstance(leader.runtime.membership(int(LONG_S * 1000)), Membership)
+
+
+@pytest.mark.slow
+def test_who_waits_when_a_peer_stops_is_told_that_nobody_knows_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
+    for peer in peers.values():
+        assert peer.runtime.stop(LONG_S) == []
+    for peer in peers.values():
+        assert peer.runtime.propose(b"", int(LONG_S * 1000)) is None
+        assert peer.runtime.read(int(LONG_S * 1000)) is None
+
+
+@pytest.mark.slow
+def test_a_broken_disk_is_reported_with_its_daemons_name_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
+    leader = leader_of(peers)
+    leader.disk.broken = True
+    leader.runtime.propose(join_batches([raw_batch([b"x"])]), 1000)
+    assert leader.failed.wait(LONG_S)
+    assert leader.failures[0].startswith("disk: StorageFailed: the disk is broken")
+    assert [str(failure) for failure in leader.runtime.stop(LONG_S)] == leader.failures[:1]
+
+
+@pytest.mark.slow
+def test_what_is_no_message_is_counted_and_gets_no_answer_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
+    runtime = peers[MemberId(1)].runtime
+    assert runtime.receive(b"not a message") is None
+    runtime.chains_reported(b"neither")
+    wait_for(lambda: runtime.gauges()["dropped"] == {"malformed": 2})
+
+
+@pytest.mark.slow
+def test_an_idle_follower_sleeps_between_heartbeats_and_wakes_for_an_entry_timing_sensitive() -> None:
+    """Nobody calls this one: its owner wakes for a tick in each of its long intervals, and at once for what waits."""
+    config = RaftConfig(
+        heartbeat_interval_ms=5_000,
+        election_timeout_ms_min=20_000,
+        election_timeout_ms_max=60_000,
+        check_quorum_ms=60_000,
+    )
+    runtime, failures = runtime_of(1, genesis(), MemoryDisk(directory_id=directory_id(1)), Unreachable(), config)
+    ticks: list[float] = []
+    runtime.engine.tick = lambda: ticks.append(time.monotonic())  # type: ignore[method-assign]
+    runtime.start()
+    wait_for(lambda: len(ticks) == 1)
+    time.sleep(0.2)
+    assert len(ticks) == 1
+    runtime.look(lambda engine: engine._ports.tick_soon(), 1000)
+    wait_for(lambda: len(ticks) == 2)
+    assert ticks[1] - ticks[0] < 5
+    began_s = time.monotonic()
+    assert (runtime.stop(LONG_S), failures) == ([], [])
+    assert time.monotonic() - began_s < 2, "a daemon slept on"
+
+
+def test_a_candidates_heartbeats_repeat_the_calls_that_fail() -> None:
+    """Within one campaign: its election timeout is ten minutes."""
+
+    class Dead(Unreachable):
+        def call(self, to: MemberId, method: str, data: bytes, done: Done) -> None:
+            calls[to] += 1
+            done(None)
+
+    calls: Counter[MemberId] = Counter()
+    runtime, _ = runtime_of(1, genesis(1, 2, 3), MemoryDisk(directory_id=directory_id(1)), Dead(), QUIET)
+    runtime.start()
+    try:
+        now_ms = runtime.engine.now_ms()
+        timeout = ElectionTimedOut(now_ms=now_ms, generation=runtime.engine.state.timer_generation)
+        runtime.look(lambda engine: engine.handle(timeout), int(LONG_S * 1000))
+        wait_for(lambda: min(calls[MemberId(2)], calls[MemberId(3)]) >= 3)
+        assert runtime.engine.state.campaign == 1
+    finally:
+        runtime.stop(LONG_S)
+
+
+def test_who_watches_reads_ends_though_it_has_just_found_that_there_are_none() -> None:
+    runtime, _ = runtime_of(1, genesis(), MemoryDisk(directory_id=directory_id(1)), Unreachable(), QUICK)
+    has_deadlines = runtime._queues.waiting.has_deadlines
+
+    class StoppedMeanwhile(threading.Event):
+        """Between the daemon's pause and its look."""
+
+        def wait(self, timeout: float | None = None) -> bool:
+            self.set()
+            has_deadlines.set()
+            return False
+
+    has_deadlines.set()
+    daemon = threading.Thread(target=runtime._watch_reads, args=(StoppedMeanwhile(),), daemon=True)
+    daemon.start()
+    daemon.join(2.0)
+    assert not daemon.is_alive()
+
+
+def propose(peers: dict[MemberId, Peer], *commands: bytes) -> None:
+    """Until each of these is in the log of a leader."""
+    data = join_batches([raw_batch(commands)])
+    while not isinstance(leader_of(peers).runtime.propose(data, 1000), Started):
+        pass
+
+
+def save(peer: Peer, known: int) -> int:
+    """Have a snapshot above this index."""
+    wait_for(lambda: peer.runtime.engine.feed.applied_index > known)
+    saved = None
+    while not isinstance(saved, Saved):
+        saved = peer.runtime.save_snapshot(1000)
+    assert saved.index in peer.disk.snapshots
+    return saved.index
+
+
+def read_through(peer: Peer, restore: application_messages.Restore) -> Iterator[memoryview]:
+    """The peer's snapshot, as its application reads it."""
+    offset, ends = 0, False
+    while not ends:
+        request = SliceRequest(
+            cluster_id=restore.cluster_id,
+            asker=directory_id(9),
+            term=restore.term,
+            index=restore.index,
+            offset=offset,
+            bytes_max=1000,
+            by_reference=True,
+        )
+        found = peer.runtime.read_snapshot(SLICE_REQUEST.encode(request))
+        assert found is not None, "gone"
+        yield from checked(found[0], memoryview(found[1]))
+        offset, ends = found[0].behind, found[0].ends
+
+
+@pytest.mark.slow
+def test_who_lags_is_sent_a_snapshot_and_its_application_goes_on_from_it_timing_sensitive(
+    peers: dict[MemberId, Peer],
+) -> None:
+    leader = leader_of(peers)
+    lagging = next(peer for peer in peers.values() if peer is not leader)
+    lagging.transport.cut_off = True
+    others = {number: peer for number, peer in peers.items() if peer is not lagging}
+    saved = dict.fromkeys(others, 0)
+    for round_ in range(2):  # then their logs begin at the first one
+        propose(others, *(b"%d-%d" % (round_, number) for number in range(100)))
+        saved = {number: save(peer, saved[number]) for number, peer in others.items()}
+    wait_for(lambda: "install_snapshot" in lagging.transport.missed)
+    lagging.transport.cut_off = False
+    wait_for(lambda: bool(lagging.disk.snapshots))
+    before = lagging.application
+    wait_for(lambda: before.closed)  # what it needs next is nowhere any more (schedule 10 b)
+
+    before.host.detach()
+    lagging.attach(cluster_id=lagging.cluster_id)
+    restore = before.restores.get(timeout=LONG_S)
+    restored = Application()
+    restored.host.restore(read_through(lagging, restore))
+    assert restored.host.applied_index == restore.index > before.host.applied_index
+    lagging.attach(restored, cluster_id=restore.cluster_id)
+    assert restored.ready.wait(LONG_S)
+    propose(peers, b"the end")
+    wait_for(lambda: all(b"the end" in peer.application.journal.commands for peer in peers.values()))
+    wait_for(lambda: len({tuple(peer.application.journal.commands) for peer in peers.values()}) == 1)
+    assert not any(peer.failures for peer in peers.values())

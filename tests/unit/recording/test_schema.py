@@ -1,0 +1,99 @@
+"""Rows are held against the schema before they reach a file."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raft_actors.recording.columns import columns_of
+from raft_actors.recording.schema import FRAMES, WRITE_OPS, ColumnType, FrameSchema, Row
+
+OP: Row = {"op_id": "1", "client": "c1", "op": "put", "status": "ok", "t_invoke": 5}
+
+
+def row_fault(frame: FrameSchema, row: Any) -> str | None:
+    try:
+        columns_of(frame, [OP, row, OP] if frame.name == "ops" else [row])
+    except ValueError as fault:
+        return str(fault)
+    return None
+
+
+class TestARowFitsItsFrame:
+    def test_columns_that_may_be_null_may_be_left_out_or_none(self) -> None:
+        assert row_fault(FRAMES["ops"], OP) is None
+        assert row_fault(FRAMES["ops"], OP | {"t_return": None, "term": None, "latency_ms": None}) is None
+
+    def test_every_column_takes_a_value_of_its_kind(self) -> None:
+        samples: dict[ColumnType, Any] = {
+            ColumnType.INT: 7,
+            ColumnType.NULLABLE_INT: 7,
+            ColumnType.FLOAT: 0.5,
+            ColumnType.FLAG: True,
+            ColumnType.TEXT: "x",
+            ColumnType.NAME: 3,
+            ColumnType.DETAILS: {"term": 1},
+        }
+        for frame in FRAMES.values():
+            row = {c.key: c.values[0] if c.values else samples[c.kind] for c in frame.columns}
+            assert row_fault(frame, row) is None
+
+    @pytest.mark.parametrize("missing", sorted(OP))
+    def test_a_required_column_that_is_missing_is_named(self, missing: str) -> None:
+        fault = row_fault(FRAMES["ops"], {name: value for name, value in OP.items() if name != missing})
+        assert fault is not None
+        assert repr(missing) in fault
+
+    @pytest.mark.parametrize(
+        ("column", "value"),
+        [
+            ("t_invoke", 1.5),
+            ("t_invoke", True),
+            ("t_invoke", "5"),
+            ("t_invoke", 2**63),
+            ("status", "fail"),
+            ("status", ["ok"]),
+            ("latency_ms", float("nan")),
+            ("latency_ms", "1"),
+            ("key", b"bytes"),
+            ("key", "\ud800"),
+            ("op_id", None),
+            ("found", 1),
+            ("consistency", "eventual"),
+            ("parts", [1]),
+        ],
+    )
+    def test_a_value_of_another_type_is_named(self, column: str, value: object) -> None:
+        fault = row_fault(FRAMES["ops"], OP | {column: value})
+        assert fault is not None
+        assert repr(column) in fault
+
+    def test_a_column_that_no_frame_knows_is_named_never_ignored(self) -> None:
+        assert row_fault(FRAMES["ops"], OP | {"colour": "red"}) == "unknown column 'colour'"
+
+    def test_what_is_no_dict_is_no_row(self) -> None:
+        assert row_fault(FRAMES["ops"], [1]) == "a row is a dict, got list"
+
+
+class TestTheSchemaDescribesItself:
+    def test_every_column_says_what_it_means_and_every_number_its_unit(self) -> None:
+        for frame in FRAMES.values():
+            assert frame.clock in frame.column_names
+            for column in frame.columns:
+                assert column.meaning, (frame.name, column.name)
+                assert column.unit or column.kind is not ColumnType.FLOAT, (frame.name, column.name)
+
+
+def test_operations_that_go_through_the_log_are_known_as_writes() -> None:
+    """Else a run of locks and queues has no writes, and its silences are told as those of reads."""
+    writes = {"submit"}  # of a state machine that is no store
+    requests = Path(__file__).parents[3] / "kv" / "protocol" / "requests.py"
+    for node in ast.walk(ast.parse(requests.read_text())):
+        match node:
+            case ast.Call(func=ast.Name("StoreRequest"), args=[ast.Constant(str(name)), _, _, *rest]):
+                if not rest or ast.unparse(rest[0]) == "None":  # what it asks as a read
+                    writes.add(name)
+    assert writes == WRITE_OPS
