@@ -86,6 +86,19 @@ verify: $(STAMP) ## lint, format, types, and all tests that need no Ray; writes 
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -q -n 2 -m 'not cluster and not long' --ignore=tests/integration/cluster
 
+.PHONY: docs
+docs: $(STAMP) build/docs/.installed ## the manual as a site, in build/site; fails on a dead link or a missing name
+	$(BIN)/python docs/site/generate.py write build/generated
+	PATH="$$PWD/build/docs/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build --strict
+	$(BIN)/python docs/site/generate.py check build/site
+
+# The extra `docs` alone: MkDocs reads the sources as text, so it needs no Ray.
+build/docs/.installed: pyproject.toml constraints.txt | $(STAMP)
+	$(BIN)/python -m venv --clear --without-pip build/docs
+	$(BIN)/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["docs"], sep="\n")' > build/docs/requirements.txt
+	$(PIP) --python build/docs/bin/python install --no-compile --constraint constraints.txt --requirement build/docs/requirements.txt
+	touch $@
+
 fix: $(STAMP) ## what verify complains about and a tool can mend
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
@@ -105,7 +118,7 @@ bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5: puts of another commit and of th
 bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what they are compared with
 	$(BIN)/python -m tests.benchmarks coordination
 
-gallery: $(STAMP) ## the README's pictures anew, of a store that is hurt four times; a minute
+gallery: $(STAMP) ## the manual's pictures anew, of a store that is hurt four times; a minute
 	$(BIN)/python docs/images/gallery.py
 
 failover: $(STAMP) ## KILLS=10: from the leader's SIGKILL to the next acknowledged put

@@ -1,7 +1,7 @@
 """Raft peers as Ray actors: a replicated, durable, linearizable state machine on a running Ray cluster.
 
 The public names are imported on first use, so that the pure parts load without Ray. `kv` and `analysis`
-are links to the folders beside this one (docs/adr/0019).
+are links to the folders beside this one (docs/internals/adr/0019).
 """
 
 from __future__ import annotations

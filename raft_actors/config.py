@@ -29,7 +29,7 @@ class RaftConfig:
 
     heartbeat_interval_ms: int = 150
     """The leader's longest silence towards a follower. Heartbeats, 13 Ray calls a second in a group of three, take most
-    of an idle group's CPU time (docs/PERFORMANCE.md)."""
+    of an idle group's CPU time (docs/performance.md)."""
     election_timeout_ms_min: int = 600
     """Shortest silence before an election; also how long a voter that heard its leader refuses pre-votes. At least
     four heartbeats, so that a few lost ones or a garbage collection start no election (Raft §9.3)."""

@@ -3,7 +3,7 @@
 Never:  calls that have a fallback (they stay with their caller), the disk (storage/inspection.py).
 
 A build of Python has only the calls that its build machine had, a seccomp profile or a sandbox's kernel refuses others,
-and a FIPS build lacks hashes. docs/OPERATIONS.md lists every such call, with its check or its fallback.
+and a FIPS build lacks hashes. docs/operations/deploying.md lists every such call, with its check or its fallback.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def require_calls() -> None:
 
 
 def _connect_locally() -> None:
-    """Does what a server does to reach its peer (docs/adr/0008)."""
+    """Does what a server does to reach its peer (docs/internals/adr/0008)."""
     address = f"\0raft-actors-{secrets.token_hex(16)}"
     with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as caller:
         listener.bind(address)

@@ -1,4 +1,4 @@
-# A Ray cluster on which the store "jobs" survives the loss of any pod or node; docs/KUBERNETES.md explains it.
+# A Ray cluster on which the store "jobs" survives the loss of any pod or node; docs/operations/kubernetes.md explains it.
 # Replace: the image (Ray and raft-actors installed) and the storage class.
 apiVersion: ray.io/v1
 kind: RayCluster

@@ -1,4 +1,4 @@
-"""A store that outlives its leader's process: the README's example.
+"""A store that outlives its leader's process: the quickstart's example.
 
 `python docs/examples/store.py` uses the Ray of this machine, or starts one: the leader has to be here.
 """

@@ -1,4 +1,4 @@
-"""The README's pictures, of four faults: the leader's peer killed, a leader killed, a follower cut off, a pause.
+"""The manual's pictures, of four faults: the leader's peer killed, a leader killed, a follower cut off, a pause.
 
 `make gallery` runs it. It starts a Ray of its own, takes a minute, and draws beside this file.
 """

@@ -8,8 +8,8 @@ value, separated by a comma. If another delimiter fits all these lines too, or t
 caller has to choose. The same holds for blanks around a field, which some writers mean and others do not. What is
 loaded as it stands but may not be meant, such as quotes in text, is counted in `InputFile.warnings`.
 
-A dump's first line identifies it, and its last line shows that it is complete. docs/FORMATS.md describes the format,
-which depends on no other format and so carries data across a change of the others.
+A dump's first line identifies it, and its last line shows that it is complete. docs/internals/formats.md describes the
+format, which depends on no other format and so carries data across a change of the others.
 """
 
 from __future__ import annotations

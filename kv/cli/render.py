@@ -3,8 +3,8 @@
 Never:  printing, where data comes from, the store's own bytes (kv/protocol/values.py): the JSON form outlives them.
 
 Stored values round-trip exactly. JSON covers None, bool, int, finite floats, str, list and dict. Any other value
-becomes an object with a single name that begins with `kv:`. docs/FORMATS.md has the table; the meaning of a name never
-changes.
+becomes an object with a single name that begins with `kv:`. docs/internals/formats.md has the table; the meaning of a
+name never changes.
 """
 
 from __future__ import annotations

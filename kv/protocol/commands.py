@@ -98,7 +98,7 @@ class Scanned(NamedTuple):
 
     Versions rise across all keys, so any new write in the range has a version above `newest`. Without such a write the
     range can only have lost keys, which lowers the count. A store restored from a backup may hold as many other, older
-    keys, but none with the version `newest`, if that version was assigned after the backup (docs/adr/0016).
+    keys, but none with the version `newest`, if that version was assigned after the backup (docs/internals/adr/0016).
     """
 
     after: bytes | None

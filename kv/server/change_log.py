@@ -62,7 +62,7 @@ class ChangeLog:
         self._size_bytes = 0
 
     def skip(self, before: int, after: int) -> None:
-        """Records that write numbers jump from `before` to above `after` (docs/adr/0016)."""
+        """Records that write numbers jump from `before` to above `after` (docs/internals/adr/0016)."""
         if self._skipped:
             self.complete_from = max(self.complete_from, self._skipped.stop)
         self._skipped = range(before + 1, after)

@@ -7,7 +7,7 @@ writes: +1 for each key written and for each key that a delete removes, also wit
 used twice, not even for a key that was deleted and created again. Refusals and deletes of missing keys write nothing
 and do not count. A lease takes a number when it is granted, which is its id, and its keys take one each when they go
 with it. Nor is a number used twice by a store that is created anew or goes on from an earlier state: its log goes on
-with a `Skip` (docs/adr/0016).
+with a `Skip` (docs/internals/adr/0016).
 """
 
 from __future__ import annotations

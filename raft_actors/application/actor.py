@@ -1,4 +1,4 @@
-"""The co-located application as a Ray actor: any state machine, behind an asyncio loop (docs/adr/0005).
+"""The co-located application as a Ray actor: any state machine, behind an asyncio loop (docs/internals/adr/0005).
 
 Never:  what is applied, waiting callers, sessions (host.py and its parts), Raft.
 

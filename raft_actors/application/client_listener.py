@@ -1,4 +1,4 @@
-"""The server's side of the socket between it and the clients on its own node (docs/adr/0022).
+"""The server's side of the socket between it and the clients on its own node (docs/internals/adr/0022).
 
 Never:  what a call does (actor.py), the client's side (raft_actors/client/server_link.py).
 

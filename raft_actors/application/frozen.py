@@ -1,4 +1,4 @@
-"""Sorted keys, and a point-in-time view of them and their values (docs/adr/0011).
+"""Sorted keys, and a point-in-time view of them and their values (docs/internals/adr/0011).
 
 Never:  what they mean (sessions.py, kv/server/keyspace.py).
 """

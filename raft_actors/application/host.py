@@ -220,7 +220,8 @@ class ApplicationHost:
     def snapshot(self, provenance: Provenance) -> Iterator[bytes]:
         """Returns the current state, up to `applied`, in pieces. Entries applied after this call do not affect them.
 
-        Provenance, sessions, state chain and the machine's own snapshot: docs/FORMATS.md. Raises `ApplicationStopped`.
+        Provenance, sessions, state chain and the machine's own snapshot: docs/internals/formats.md. Raises
+        `ApplicationStopped`.
         """
         self._raise_if_stopped()
         agreed = provenance.agreed

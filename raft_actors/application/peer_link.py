@@ -1,4 +1,5 @@
-"""The application's link to its co-located peer: the socket, and the end of the peer's process (docs/adr/0008, 0020).
+"""The application's link to its co-located peer: the socket, and the end of the peer's process
+(docs/internals/adr/0008, 0020).
 
 Never:  what is said (protocol/application_messages.py), what follows from it (actor.py).
 

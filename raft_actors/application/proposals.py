@@ -6,7 +6,7 @@ Never:  what an entry does (host.py, sessions.py), queries (reads.py), clocks. `
 An attempt is queued, until `next_proposal` puts it into a numbered proposal with others. The peer answers a proposal
 only to refuse it. Otherwise the number comes back when the entry is applied here, and the attempt ends with the outcome
 of this copy of its batch. It ends as unknown when the peer loses leadership, when the peer changes, or when the
-deadline passes. docs/adr/0018 explains why that is enough, and why the batch's own key is not.
+deadline passes. docs/internals/adr/0018 explains why that is enough, and why the batch's own key is not.
 
 Each attempt is proposed at most once, whatever the network does to the request: after "definitely not", a late copy of
 it must not prove that answer wrong.

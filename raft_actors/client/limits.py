@@ -56,7 +56,7 @@ class ClientLimits:
     """A session unused for half an hour is opened anew, before the group drops it after an hour."""
     session_doubt_ms: int = 10_000
     """A session that was never answered is opened anew after this time: the group may have been restored from a backup,
-    and its log may be shorter now than the index that the session opens with (docs/adr/0016)."""
+    and its log may be shorter now than the index that the session opens with (docs/internals/adr/0016)."""
 
     def __post_init__(self) -> None:
         require_positive(self)

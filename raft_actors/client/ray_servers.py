@@ -2,7 +2,8 @@
 
 Never:  retries, sessions, what the bytes mean.
 
-The lookup thread (network/lookups.py) also asks each server periodically, through Ray, for its socket (docs/adr/0022).
+The lookup thread (network/lookups.py) also asks each server periodically, through Ray, for its socket
+(docs/internals/adr/0022).
 
 The sender thread and the threads that deliver answers never wait for a lock of this file. The lock's holder may have to
 run a user's `__del__`, which may in turn wait for the sender.

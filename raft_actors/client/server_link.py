@@ -1,4 +1,4 @@
-"""A client's socket to a server on its own node (docs/adr/0022).
+"""A client's socket to a server on its own node (docs/internals/adr/0022).
 
 Never:  which server (ray_servers.py), what is said (protocol/client_messages.py), the server's side
         (application/client_listener.py).

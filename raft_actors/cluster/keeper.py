@@ -13,9 +13,9 @@ done (schedule 6). The rules:
 - The genesis is computed from the members' answers, never random: either all members are uninitialised, or the keeper
   reuses the exact record that a member already holds.
 - A keeper that refuses the start (admission.py) does so before it creates a member, says why, and ends.
-- An empty directory takes a member's place only if the log marks that place vacant (docs/adr/0013).
+- An empty directory takes a member's place only if the log marks that place vacant (docs/internals/adr/0013).
 - A member whose node came back under another address follows its directory there. Ray would wait for the old address
-  for ever; what is only slow, or paused, is not touched (docs/adr/0007).
+  for ever; what is only slow, or paused, is not touched (docs/internals/adr/0007).
 """
 
 from __future__ import annotations

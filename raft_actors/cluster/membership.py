@@ -256,9 +256,9 @@ class Members:
         """Replaces the member's directory with an empty one, and waits until the member votes again.
 
         Use it after a lost or damaged disk, a lost node or a wrong state. The other members first commit the old
-        directory's removal; then the keeper adds a new one (docs/adr/0013). `node` works as in `add`. If this call ends
-        early, the keeper continues (`list` shows the progress), and repeating the call while the place has no voter
-        resumes the wait. Raises `NotMember`, `LastVoter`, `TooFewLeft`.
+        directory's removal; then the keeper adds a new one (docs/internals/adr/0013). `node` works as in `add`. If this
+        call ends early, the keeper continues (`list` shows the progress), and repeating the call while the place has no
+        voter resumes the wait. Raises `NotMember`, `LastVoter`, `TooFewLeft`.
         """
         deadline_s, change_s = self._deadlines(timeout_s)
         self._require_node(node)

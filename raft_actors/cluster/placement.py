@@ -72,7 +72,7 @@ def copies_among(held: Sequence[Held]) -> list[Held]:
 def copied_directory(group: str, member_id: MemberId, held: Sequence[Held]) -> str:
     """Says what to do about a member with a directory that lies on several machines.
 
-    The older copy has the same id, but lacks votes and entries that other members rely on (docs/adr/0007).
+    The older copy has the same id, but lacks votes and entries that other members rely on (docs/internals/adr/0007).
     """
     return (
         f"its data directory lies on several machines ({_in_words(held)}), and nothing tells which is the copy: move "

@@ -2,10 +2,10 @@
 
 Never:  doing it (keeper.py, reconciler.py), asking (membership.py), which node is best (placement.py); Ray.
 
-The log is the source of truth (docs/adr/0013): a vacant place needs a member, a non-voter should become a voter, and an
-unlisted directory should not run. The keeper may forget everything between two checks, and crash during any check. So
-each step is derived only from the current state, is harmless to repeat, and changes the log only under the
-configuration that it was derived from.
+The log is the source of truth (docs/internals/adr/0013): a vacant place needs a member, a non-voter should become a
+voter, and an unlisted directory should not run. The keeper may forget everything between two checks, and crash during
+any check. So each step is derived only from the current state, is harmless to repeat, and changes the log only under
+the configuration that it was derived from.
 
 The one harm a keeper could do is to lose data. So it kills an actor only at a place that is vacant or unlisted in a
 *committed* configuration, confirmed by a leader *after* that actor reported what it holds. The same rule decides which

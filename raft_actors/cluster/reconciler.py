@@ -2,11 +2,11 @@
 
 Never:  a new group, members without their actors (keeper.py). No state that matters: all of it may be forgotten.
 
-**A vacant place gets an empty directory, and no directory that counts is set aside** (docs/adr/0013). The reconciler
-first inspects the directory at the place. An empty directory is used as it is. A directory with data once belonged to
-this group or to another. Only *then* does the leader confirm that the place is vacant in a committed configuration.
-From that moment only an empty directory can be seated there, so the inspected directory, identified by its id, is
-listed nowhere and can be renamed, however late that happens.
+**A vacant place gets an empty directory, and no directory that counts is set aside** (docs/internals/adr/0013). The
+reconciler first inspects the directory at the place. An empty directory is used as it is. A directory with data once
+belonged to this group or to another. Only *then* does the leader confirm that the place is vacant in a committed
+configuration. From that moment only an empty directory can be seated there, so the inspected directory, identified by
+its id, is listed nowhere and can be renamed, however late that happens.
 """
 
 from __future__ import annotations

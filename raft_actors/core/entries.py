@@ -107,7 +107,8 @@ class Entry:
     stamp_ms: int
     """Log time when the leader made the entry (log_time.py): never falls along a log, is no wall time."""
     lease_ms: int = 0
-    """Reserved in the format for the remaining lease time when the entry is made (docs/adr/0018); 0 for now."""
+    """Reserved in the format for the remaining lease time when the entry is made (docs/internals/adr/0018); 0 for
+    now."""
     head: bytes = field(default=b"", init=False, repr=False, compare=False)
     """The encoded header that precedes the command's data wherever the entry is written. Empty until
     raft_actors/protocol/entries.py encodes or decodes the entry; opaque to the core."""

@@ -1,7 +1,8 @@
 """Process exits and restarts: what the other peers conclude when they learn of them.
 
 Here:   start counters, the end of the leader's process, whose turn it is to campaign then.
-Never:  votes (election.py): news of an end only lets an election begin sooner than silence would (docs/adr/0020).
+Never:  votes (election.py): news of an end only lets an election begin sooner than silence would
+        (docs/internals/adr/0020).
 """
 
 from __future__ import annotations

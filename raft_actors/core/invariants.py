@@ -4,7 +4,7 @@ Here:   `check_step`, constant time, runs after every step, in actors too; `chec
         tests and in the simulator; elsewhere once a second, over the newest entries.
 Never:  anything about messages from outside (those are validated, dropped and counted).
 
-The order of indexes, drawn (docs/INVARIANTS.md):
+The order of indexes, drawn (docs/internals/invariants.md):
 
     base <= snapshot <= commit_index <= last          0 <= durable_index <= last
     leader, per member:  match_index < next_index <= last + 1

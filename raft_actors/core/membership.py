@@ -40,7 +40,7 @@ has the same index. Then the directories decide, since a change names directorie
 A member that returns with another disk is another voter: the smaller group first removes the old directory, then adds
 the new directory. Both at once would change two voters. In between the place is vacant: a line without a directory,
 vote or address. A vacant place changes no majority. It records in the log that the place needs a directory, even if the
-process that requested the replacement has since ended (docs/adr/0013).
+process that requested the replacement has since ended (docs/internals/adr/0013).
 
 Progress (D9). The leader keeps progress for exactly the members of the configuration in force, by directory. At the
 append it forgets a removed member and starts a new member from scratch, whatever that place held before.

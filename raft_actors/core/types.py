@@ -30,7 +30,7 @@ RequestId = NewType("RequestId", int)
 DIRECTORY_ID_BYTES: Final = 16
 
 VACANT: Final = DirectoryId(bytes(DIRECTORY_ID_BYTES))
-"""The directory id of a vacant place in a configuration. No real directory ever gets it (docs/adr/0013)."""
+"""The directory id of a vacant place in a configuration. No real directory ever gets it (docs/internals/adr/0013)."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

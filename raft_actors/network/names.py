@@ -12,7 +12,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import InvalidName
 
 NAMESPACE: Final = "raft_actors"
-"""Ray namespace of all our actors. It keeps names apart; it is no security boundary (docs/SECURITY.md)."""
+"""Ray namespace of all our actors. It keeps names apart; it is no security boundary (docs/operations/security.md)."""
 
 _GROUP: Final = re.compile(r"(?!\.)[A-Za-z0-9_.-]{1,64}")
 _ACTOR: Final = re.compile(r"raft:(?P<group>[A-Za-z0-9_.-]{1,64}):(?P<part>peer|server):(?P<member>[0-9]{1,4})")

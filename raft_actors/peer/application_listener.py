@@ -1,4 +1,4 @@
-"""The peer's side of the socket to its co-located application (docs/adr/0008).
+"""The peer's side of the socket to its co-located application (docs/internals/adr/0008).
 
 Never:  the messages (raft_actors/protocol/application_messages.py), their handling (peer.py, runtime.py).
 

@@ -1,4 +1,4 @@
 """The bytes that processes agree on: entries, batches, slices of snapshots, and the messages that carry them.
 
-Never:  clocks, threads, sockets, Ray. docs/FORMATS.md has the layouts.
+Never:  clocks, threads, sockets, Ray. docs/internals/formats.md has the layouts.
 """

@@ -7,8 +7,8 @@ The application attaches with an epoch that it drew; from then on the peer sends
 calls at a time. Either side may retry a call: entries are numbered, so nothing is applied twice.
 
 Every write crosses between the two processes twice. A call through Ray costs nearly a millisecond of processor time in
-all, a frame on a Unix socket some tens of microseconds (docs/adr/0008); and a socket ends the moment its process does,
-where Ray takes more than a second to report a crash.
+all, a frame on a Unix socket some tens of microseconds (docs/internals/adr/0008); and a socket ends the moment its
+process does, where Ray takes more than a second to report a crash.
 """
 
 from __future__ import annotations

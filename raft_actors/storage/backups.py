@@ -2,8 +2,8 @@
 
 Never:  where the state comes from (raft_actors/cluster/backup.py), what becomes of it (seeding.py).
 
-The format is that of a snapshot file (snapshots.py, docs/FORMATS.md), so one reader serves both, and a lost member's
-newest snapshot file can serve as a backup.
+The format is that of a snapshot file (snapshots.py, docs/internals/formats.md), so one reader serves both, and a lost
+member's newest snapshot file can serve as a backup.
 
 A file gets its final name only after it is fully synced; until then, an existing file of that name is untouched. A file
 is trusted only as a whole: a restore verifies all of it first, and again while restoring.

@@ -7,8 +7,8 @@ share data, are refused unless `allow_unsafe_data_dir` is set.
 
 Well-meaning programs widen permissions: `chmod -R g+rwX`, or Kubernetes, which does so to a whole volume at each start
 of a pod with an `fsGroup`. Other users may then have changed the files, and no checksum detects that
-(docs/SECURITY.md). Refusing to start would not detect it either, and would only force a manual chmod at each start. So
-widened permissions are restricted again.
+(docs/operations/security.md). Refusing to start would not detect it either, and would only force a manual chmod at each
+start. So widened permissions are restricted again.
 """
 
 from __future__ import annotations
@@ -186,7 +186,7 @@ def close_to_others(files: Files, directory: int, path: str) -> None:
             files.change_mode(descriptor, FILE_MODE)
     LOG.warning(
         "data directory %s was open to other users (mode %o, and %s open files in it) and is closed again; "
-        "docs/SECURITY.md says when not to trust what they may have written",
+        "docs/operations/security.md says when not to trust what they may have written",
         path,
         was,
         len(wide),

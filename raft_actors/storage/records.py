@@ -1,4 +1,4 @@
-"""Encodes and decodes the records of a log file. docs/FORMATS.md shows the format as tables.
+"""Encodes and decodes the records of a log file. docs/internals/formats.md shows the format as tables.
 
 Never:  files, or what a broken record means, which depends on its position (recovery.py).
 

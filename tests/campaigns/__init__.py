@@ -40,7 +40,8 @@ Never:  a campaign. Each lives with what it tests: a file of its own for the uni
 - A run goes on where it stopped if neither parameters nor code changed, and says so. A larger count goes on, too.
   When all units are done, when there are too many finds, or when the minutes of a campaign without a count are over,
   the run is closed and the next one starts at unit 0.
-- A row in docs/results/NAME.csv per run; gone on with, it is replaced. Findings stand in NAME-findings.jsonl; no paths.
+- A row in docs/results/NAME.csv per run; gone on with, it is replaced. Findings, without paths, stand
+  in build/campaigns/NAME-findings.jsonl.
 - `UnitResult.rows` come back in `report.state.rows` as (unit, row): for a table of, say, mutants.
 - Tests: give `Options(states=tmp_path, results=None)`, or run a unit function without any campaign.
 """

@@ -204,7 +204,7 @@ class Campaign:
                 workers=max(1, self._options.workers),
             )
             write_row(self._options.results / f"{self.name}.csv", row)
-            write_findings(self._options.results / f"{self.name}-findings.jsonl", state)
+            write_findings(self._options.states / f"{self.name}-findings.jsonl", state)
         self._print_end(state, end, void)
         if goes_on:
             self._say_line(f"{end}: the same command goes on from here ({state.units_done} units are done)")

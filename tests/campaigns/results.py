@@ -1,4 +1,4 @@
-"""What a run leaves for others: one row in docs/results/NAME.csv, its findings beside it, a table on the screen.
+"""What a run leaves for others: one row in docs/results/NAME.csv, its findings under build/, a table.
 
 Here:   the row, the findings' lines, the table, which commit it was.
 Never:  running anything; names of machines and users, paths of this machine.

@@ -111,7 +111,7 @@ class TestAUnitThatFails:
     def test_what_it_finds_is_kept_with_the_command_that_shows_it_again(self, tmp_path: Path) -> None:
         report = campaign(tmp_path, "find:3")
         assert report.exit_code == 1
-        (line,) = (tmp_path / "results" / "example-findings.jsonl").read_text().splitlines()
+        (line,) = (tmp_path / "states" / "example-findings.jsonl").read_text().splitlines()
         found = json.loads(line)
         assert (found["unit"], found["rule"], found["replay"]) == (3, "odd", "unit 3")
         assert found["run"] == rows(tmp_path)[0]["started"]
@@ -149,7 +149,7 @@ class TestAUnitThatFails:
 
     def test_no_path_of_this_machine_is_published(self, tmp_path: Path) -> None:
         campaign(tmp_path, "raise:0", units=1)
-        text = (tmp_path / "results" / "example-findings.jsonl").read_text()
+        text = (tmp_path / "states" / "example-findings.jsonl").read_text()
         assert "tests/campaigns/example.py" in text
         for place in (str(ROOT), sys.prefix, str(Path.home())):
             assert f"{place}/" not in text

@@ -1,4 +1,4 @@
-"""docs/ANALYSIS.md names every column and every function there is, and its code runs.
+"""docs/reference/runs.md names every column and every function there is, and the guide's code for them runs.
 
 Here:   its tables beside the schema of a run and the public names; its Python blocks on a run of a few rows.
 Never:  what the functions compute (tests/unit/analysis).
@@ -15,7 +15,8 @@ from raft_actors import analysis
 from raft_actors.recording.schema import FRAMES, Column, FrameSchema
 from raft_actors.recording.writer import RunFacts, RunWriter
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "ANALYSIS.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "docs/reference/runs.md"
+GUIDE = DOCUMENT.parents[1] / "guide" / "analysing-a-run.md"
 MS = 1_000_000
 
 
@@ -71,7 +72,7 @@ def test_its_code_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         writer.record("samples", {"member": "0", "time": 0, "log_bytes": 100})
         writer.record("faults", {"fault_id": "f1", "kind": "kill", "target": "0", "t_start": 900 * MS})
     names: dict[str, object] = {}
-    for block in re.findall(r"```python\n(.*?)```", DOCUMENT.read_text(), re.DOTALL):
-        exec(block, names)
+    for block in re.findall(r"```python\n(.*?)```", GUIDE.read_text() + DOCUMENT.read_text(), re.DOTALL):
+        exec(block.replace("<the run's directory>", "one"), names)
     assert (tmp_path / "run.png").stat().st_size > 10_000
     assert set(names["size"]["log_bytes"]) == {100}  # type: ignore[index]

@@ -58,7 +58,7 @@ def test_the_layers_name_no_file_inside_a_folder() -> None:
 
 
 def test_what_carries_questions_to_the_leader_names_none_of_them(ours: Sources) -> None:
-    """So a further one touches five files (ARCHITECTURE.md)."""
+    """So a further one touches five files (docs/internals/architecture.md)."""
     kinds = {f"{kind.__module__}.{kind.__name__}" for kind in (*get_args(Question), *get_args(Answer))}
     carriers = {f"raft_actors.peer.{name}" for name in ("peer", "runtime", "engine", "environment", "effect_runner")}
     assert carriers <= ours.modules

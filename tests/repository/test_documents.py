@@ -18,7 +18,7 @@ from tests.support.repository.documents import (
     missing_tests,
 )
 
-RECORDS = sorted((ROOT / "docs" / "adr").glob("*.md"))
+RECORDS = sorted((ROOT / "docs" / "internals" / "adr").glob("*.md"))
 SECTIONS = ["## Context", "## Decision", "## Consequences", "## What would change our mind"]
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 FILE = re.compile(r"`((?:tests|docs|raft_actors|kv|analysis)/[\w./-]*\w)`")
@@ -64,7 +64,7 @@ def missing_files(document: Path) -> list[str]:
 
 
 def test_there_is_something_to_read() -> None:
-    assert {"README.md", "CHANGELOG.md", "docs/ARCHITECTURE.md", "docs/SECURITY.md"} <= {
+    assert {"README.md", "CHANGELOG.md", "docs/internals/architecture.md", "docs/operations/security.md"} <= {
         ids(each) for each in DOCUMENTS
     }
     assert len(RECORDS) >= 7

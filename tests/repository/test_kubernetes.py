@@ -1,7 +1,7 @@
 """The example for Kubernetes holds together: each member has a group, a label and a claim of its own.
 
 Here:   what can be read from docs/examples/kuberay.yaml and the command line.
-Never:  Kubernetes. What its pods do is played by the tests that docs/KUBERNETES.md names.
+Never:  Kubernetes. What its pods do is played by the tests that docs/operations/kubernetes.md names.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The scripts behind the decision records' figures still run, and still say what the record argues from.
 
-Here:   the one that needs no Ray. docs/adr/measure_restarts.py takes a minute and is run by hand.
+Here:   the one that needs no Ray. docs/internals/adr/measure_restarts.py takes a minute and is run by hand.
 Never:  exact figures: they belong to the machine and the version that the record names.
 """
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-ADR = Path(__file__).resolve().parents[2] / "docs" / "adr"
+ADR = Path(__file__).resolve().parents[2] / "docs" / "internals" / "adr"
 SAID = re.compile(r"SQLite [\d.]+: (\d+) of 100 committed rows, integrity_check: ok")
 
 

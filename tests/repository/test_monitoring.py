@@ -16,7 +16,7 @@ from raft_actors.cluster.metrics import METRICS
 from tests.support.cluster.metrics import labels_by_name
 
 MONITORING = Path(__file__).resolve().parents[2] / "docs" / "monitoring"
-OPERATIONS = MONITORING.parent / "OPERATIONS.md"
+PAGE = MONITORING.parent / "operations" / "monitoring.md"
 OF_PROMETHEUS = {"le", "group", "member", "kind", "what"}
 
 
@@ -39,7 +39,7 @@ def test_a_query_asks_for_what_there_is(expression: str) -> None:
 
 def test_every_metric_is_explained_and_used() -> None:
     used = " ".join(expressions())
-    text = OPERATIONS.read_text()
+    text = PAGE.read_text()
     for name in METRICS:
         assert f"`ray_{name}`" in text, name
     assert len({name for name in METRICS if f"ray_{name}" in used}) > 15

@@ -1,4 +1,5 @@
-"""docs/PROMISES.md quotes its documents exactly, names what shows each promise, and leaves out no "yes" of ours.
+"""docs/internals/promises.md quotes its documents exactly, names what shows each promise, and leaves out no "yes" of
+ours.
 
 Never:  whether a named test shows its promise; a reviewer reads that.
 """
@@ -16,7 +17,7 @@ from ray.experimental import internal_kv
 from tests.benchmarks.rivals.results import markdown, read_rows, table
 from tests.support.repository.documents import DOCUMENTS, ROOT, TEST, missing_commands, missing_tests
 
-PAGE = ROOT / "docs" / "PROMISES.md"
+PAGE = ROOT / "docs" / "docs/internals/promises.md"
 SECTION = re.compile(r"^## ", re.MULTILINE)
 QUOTED = re.compile(r"^Quoted from \[[^\]]*\]\(([^)#]+)\)", re.MULTILINE)
 ROW = re.compile(r'^\| "(.+)" \| (.*) \|$', re.MULTILINE)
@@ -87,7 +88,7 @@ class TestThePage:
         assert not unshown(PAGE) + missing_tests(PAGE) + missing_commands(PAGE)
 
     def test_each_yes_of_ours_in_a_comparison_has_a_test(self) -> None:
-        assert list(yeses(ROOT / "docs" / "COORDINATION.md"))
+        assert list(yeses(ROOT / "docs" / "docs/reference/guarantees.md"))
         assert not list(untested_yeses(PAGE, DOCUMENTS))
 
     def test_planted_faults_are_found(self, tmp_path: Path) -> None:
@@ -119,7 +120,7 @@ class TestFigures:
         return {(row[0], *(cell.replace(",", "") for cell in row[3:6])): row for row in rows}
 
     def test_of_the_comparison_with_other_systems(self, measured: dict[tuple[str, ...], list[str]]) -> None:
-        (_, _, *first), (names, _, *second), *_ = tables(ROOT / "docs" / "PERFORMANCE.md")
+        (_, _, *first), (names, _, *second), *_ = tables(ROOT / "docs" / "docs/performance.md")
         assert first == [measured[row[0], *row[3:6]] for row in first]
         for row in second:
             load = [cell.replace(",", "") for cell in row[:3]]

@@ -1,6 +1,6 @@
-"""The README's way to read a run works on a run: here one of five operations, written as a recorder writes it.
+"""The guide's way to read a run works on a run: here one of five operations, written as a recorder writes it.
 
-Here:   the second Python block of the README.
+Here:   the first Python block of docs/guide/analysing-a-run.md; test_analysis_document.py runs the others.
 Never:  what a run holds (tests/unit/recording), what is made of it (tests/unit/analysis).
 """
 
@@ -13,16 +13,14 @@ import pytest
 
 from raft_actors.recording.writer import RunFacts, RunWriter
 
-README = Path(__file__).resolve().parents[2] / "README.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "guide" / "analysing-a-run.md"
 PLACEHOLDER = "runs/<the run's directory>"
 
 
 def test_the_readmes_lines_print_latencies_by_operation_and_outcome(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (block,) = [
-        each for each in re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL) if PLACEHOLDER in each
-    ]
+    (block,) = [each for each in re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL) if PLACEHOLDER in each]
     with RunWriter(tmp_path / "run", RunFacts(cluster_size=3)) as writer:
         for number in range(5):
             row = {

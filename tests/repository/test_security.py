@@ -1,4 +1,5 @@
-"""What docs/SECURITY.md promises about the store, where no other directory has the test: names, pickles, texts.
+"""What docs/operations/security.md promises about the store, where no other directory has the test: names, pickles,
+texts.
 
 Here:   promises of that page that concern several packages at once.
 Never:  those of one package (tests/unit/storage, tests/unit/protocol, tests/unit/application ...), which the page

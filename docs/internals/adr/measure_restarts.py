@@ -3,7 +3,7 @@
 Here:   one small actor, killed `--rounds` times each way, in turns, and the medians. Needs nothing of raft-actors.
 Never:  a verdict; that is argued in 0004-who-restarts-a-peer.md.
 
-    python docs/adr/measure_restarts.py [--rounds 10]
+    python docs/internals/adr/measure_restarts.py [--rounds 10]
 
 "restart": `max_restarts=-1`. "re-create": `max_restarts=0`, and an actor that has a call in flight to the subject
 creates it again under the same name as soon as that call fails. Times are milliseconds from the SIGKILL, on the

@@ -30,7 +30,7 @@ ENVIRONMENT: Final = {
     "RAY_grpc_client_keepalive_timeout_ms": "10000",
 }
 """Of all that runs on the hosts. Nobody else is in this network, so no token is needed; the others are what
-docs/OPERATIONS.md recommends for several hosts."""
+docs/operations/deploying.md recommends for several hosts."""
 
 
 class Rays:

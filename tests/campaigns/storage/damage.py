@@ -9,10 +9,10 @@ What a start may say of a changed directory:
 - the same data without the newest snapshot, if that is what was changed, and it says so;
 - a refusal, `LogDamaged`, that names the file and an offset not behind the change, and says what to do;
 - the log without its end, and it counts torn bytes: only from the change on, and only if no *mark* behind it survived
-  (docs/FORMATS.md: a group header, a synced mark, the header of a later file). A single bit or byte can so take the
-  last group before its mark is there, and nothing else (docs/DIVERGENCE.md); a lost sector or a shorter file can take
-  what lies in it with its marks. A file cut short at the end of a group is an older state of the directory, and looks
-  like one: nobody can tell.
+  (docs/internals/formats.md: a group header, a synced mark, the header of a later file). A single bit or byte can so
+  take the last group before its mark is there, and nothing else (docs/internals/divergence.md); a lost sector or a
+  shorter file can take what lies in it with its marks. A file cut short at the end of a group is an older state of the
+  directory, and looks like one: nobody can tell.
 
 Never other data, another exception, a start counter told before, or more than 64 MiB of memory.
 """

@@ -45,7 +45,7 @@ from tests.support.storage.logs import (
 )
 
 HEAD: Final = struct.Struct("<2sBBIQQ")
-"""docs/FORMATS.md once more: magic, version, type, length, index, term."""
+"""docs/internals/formats.md once more: magic, version, type, length, index, term."""
 CRC: Final = struct.Struct("<I")
 MARKS: Final = (2, 4)
 SEGMENT_BYTES_MAX: Final = 600

@@ -1,13 +1,12 @@
 """What the documents show runs, as a reader would run it: a process of its own that joins a running Ray.
 
-Here:   the README's first Python block and docs/examples/*.py, and what they print.
+Here:   the Python blocks of the README, the quickstart and the guide, docs/examples/*.py, and what they print.
 Never:  what is behind them (the other tests here).
 """
 
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -17,13 +16,12 @@ import ray
 
 from tests.integration.libraries.guests import SERVE_CAP
 from tests.support.cluster.world import REPOSITORY
+from tests.support.repository.blocks import PAGES_ON_RAY, blocks
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 EXAMPLES = sorted(set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP})
 """But the one that tests/integration/libraries runs."""
-FIRST_BLOCK = re.compile(r"```python\n(.*?)```\s*```text\n(.*?)```", re.DOTALL)
-"""The README's first example, and what it says that this prints."""
 PRINTS = {
     "configuration.py": "v1 [True, True, True]\nv2 [True, True, True]\n",
     "counter.py": "counted 6\n",
@@ -43,7 +41,9 @@ PRINTS = {
 def environment(ray_cluster: None, a_real_disk: None) -> dict[str, str]:
     """Of a reader's process: it joins the Ray of these tests, and finds our packages."""
     joins = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
-    return dict(os.environ) | joins | {"RAY_AUTH_MODE": "token"}  # what naming an address asks for: docs/OPERATIONS.md
+    return (
+        dict(os.environ) | joins | {"RAY_AUTH_MODE": "token"}
+    )  # what naming an address asks for: docs/operations/deploying.md
 
 
 def printed_by(program: Path, environment: dict[str, str]) -> str:
@@ -67,8 +67,19 @@ def test_example_prints_what_its_text_says(example: Path, environment: dict[str,
 
 
 def test_the_readmes_ten_lines_print_what_it_says(tmp_path: Path, environment: dict[str, str]) -> None:
-    found = FIRST_BLOCK.search((REPOSITORY / "README.md").read_text())
-    assert found is not None, "the README shows no example with its output"
+    readme = REPOSITORY / "README.md"
+    assert "SIGKILL" in blocks(readme, "python"), "the README shows no example that kills the leader"
     program = tmp_path / "readme.py"
-    program.write_text(found.group(1))
-    assert printed_by(program, environment) == found.group(2)
+    program.write_text(blocks(readme, "python"))
+    assert printed_by(program, environment) == blocks(readme, "text")
+
+
+def test_the_quickstart_and_the_guide_print_what_they_say(tmp_path: Path, environment: dict[str, str]) -> None:
+    """In one process and on one store. Each page has globals of its own, so it has to import what it uses."""
+    pages = [
+        f"exec(compile({blocks(page, 'python')!r}, {page.name!r}, 'exec'), {{'__name__': '__main__'}})"
+        for page in PAGES_ON_RAY
+    ]
+    program = tmp_path / "guide.py"
+    program.write_text("\n".join([*pages, "from raft_actors import kv", "kv.shutdown('tutorial', delete_data=True)"]))
+    assert printed_by(program, environment) == "".join(blocks(page, "text") for page in PAGES_ON_RAY)

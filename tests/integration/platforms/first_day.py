@@ -41,12 +41,15 @@ def check_the_install() -> None:
 
 
 def run_the_readmes_example(readme: Path) -> None:
-    found = re.search(r"```python\n(.*?)```\s*```text\n(.*?)```", readme.read_text(), re.DOTALL)
-    assert found is not None, "the README shows no example with its output"
-    Path("example.py").write_text(found[1])
+    """Its Python blocks are one program, and its text blocks are what that prints."""
+    code, output = (
+        "".join(re.findall(rf"```{kind}\n(.*?)```", readme.read_text(), re.S)) for kind in ("python", "text")
+    )
+    assert "SIGKILL" in code, "the README shows no example that kills the leader"
+    Path("example.py").write_text(code)
     printed = subprocess.run([sys.executable, "example.py"], stdout=subprocess.PIPE, text=True, check=True).stdout
-    assert [line for line in printed.splitlines() if "(raylet)" not in line] == found[2].splitlines(), printed
-    say(f"the README's example prints {found[2].strip()}")
+    assert [line for line in printed.splitlines() if "(raylet)" not in line] == output.splitlines(), printed
+    say(f"the README's example prints {' and '.join(output.splitlines())}")
 
 
 def work(name: str) -> None:

@@ -96,7 +96,8 @@ class Disk:
         """Flip a bit in the oldest log file, if a start has continued it; what was flipped, None: nothing was.
 
         Others are left alone: a flip in the last group, before a mark says that it was synced, is beyond what is
-        promised (docs/DIVERGENCE.md). A newer file alone says nothing: a start that ended too early leaves one, too.
+        promised (docs/internals/divergence.md). A newer file alone says nothing: a start that ended too early leaves
+        one, too.
         """
         if self._files is None:
             return None

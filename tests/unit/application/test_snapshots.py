@@ -148,7 +148,7 @@ class TestGoingOn:
 
 class TestTheStream:
     def test_these_bytes_are_on_disks(self):
-        """docs/FORMATS.md; a change needs another format."""
+        """docs/internals/formats.md; a change needs another format."""
         one = host()
         one.attach(EPOCH)
         apply(one, 1, entry(batch(1, b"x", opens=0), stamp_ms=7))

@@ -59,7 +59,7 @@ class TestEveryValue:
         assert json_text(noted(value)) == r'{"kv:a": 1, "b": [null, true, -0.0, 1.0, 1, "é\n"]}'
 
     def test_has_one_of_these_forms_elsewhere(self) -> None:
-        """docs/FORMATS.md says so; a dump of today has to be read in ten years."""
+        """docs/internals/formats.md says so; a dump of today has to be read in ten years."""
         negative_nan = math.copysign(math.nan, -1.0)
         value = [b"hi", (1, ()), math.inf, -math.inf, math.nan, negative_nan, {"kv:bytes": "x"}]
         forms = [

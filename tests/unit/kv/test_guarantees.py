@@ -1,4 +1,5 @@
-"""What docs/COORDINATION.md guarantees of several calls at once, and at their edges (docs/PROMISES.md)."""
+"""What docs/reference/guarantees.md guarantees of several calls at once, and at their edges
+(docs/internals/promises.md)."""
 
 from __future__ import annotations
 

@@ -96,7 +96,7 @@ class TestEveryMessage:
 
 
 class TestAnApplyCall:
-    """Its entries stand in it as on disks and wires (docs/FORMATS.md)."""
+    """Its entries stand in it as on disks and wires (docs/internals/formats.md)."""
 
     ENTRIES = (
         Entry(id=EntryId(Term(2), LogIndex(8)), payload=Command(data=b"abc"), stamp_ms=5),

@@ -1,6 +1,7 @@
 """Backup files: what was saved is read again, anything else is refused with the reason; a file is whole or not there.
 
-`RAFT_GOLDEN_REWRITE=1 pytest tests/unit/storage/test_backups.py` writes the golden file anew (docs/FORMATS.md).
+`RAFT_GOLDEN_REWRITE=1 pytest tests/unit/storage/test_backups.py` writes the golden file anew
+(docs/internals/formats.md).
 """
 
 from __future__ import annotations

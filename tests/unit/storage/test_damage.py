@@ -1,7 +1,7 @@
 """Every bit flipped, every length cut, sectors zeroed and swapped: the same data, a precise refusal, or a lost tail.
 
 The log holds every type of record, in three segments; its last group is followed by a mark or not. Damage before a mark
-is always told (bug F1); only the last group, without its mark, may be taken for torn (docs/DIVERGENCE).
+is always told (bug F1); only the last group, without its mark, may be taken for torn (docs/internals/divergence.md).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Data directories of the present format, byte by byte; one of format 1 is refused, and says what to do.
 
 `RAFT_GOLDEN_REWRITE=1 pytest tests/unit/storage/test_golden.py` writes the golden files anew. A diff of them needs
-another format number (docs/FORMATS.md) and, once a version was released, a reader for the old one.
+another format number (docs/internals/formats.md) and, once a version was released, a reader for the old one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""A dumb twin of recovery: docs/FORMATS.md and the rules of recovery.py read once more, slowly, on random files.
+"""A dumb twin of recovery: docs/internals/formats.md and the rules of recovery.py read once more, slowly, on random
+files.
 
 Here:   `Twin`, which knows nothing of the product but its values and its codec of entries; random directories, intact,
         torn and damaged.

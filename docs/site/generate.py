@@ -1,0 +1,122 @@
+"""Writes the generated parts of the reference, and checks the built site. Runs where the package is installed.
+
+python docs/site/generate.py write FOLDER    one file for each `<!-- generated: NAME -->` of a page
+python docs/site/generate.py check SITE      every public name has an entry, and no internal wrapper shows
+"""
+
+from __future__ import annotations
+
+import html
+import inspect
+import re
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+import raft_actors
+from raft_actors import analysis, faults, kv
+from raft_actors.analysis.__main__ import main as raft_analysis
+from raft_actors.kv.cli.main import cli as raft_kv
+
+PAGE_OF_PACKAGE = {kv: "store", raft_actors: "groups", faults: "faults", analysis: "analysis"}
+SETTINGS = (kv.Config, kv.Limits, raft_actors.RaftConfig, raft_actors.SessionLimits)
+WRAPPERS = ("Asked[", "Steps[", "-> Arguments", "awaited(", "submitted(")
+
+
+def public_names() -> dict[str, object]:
+    return {f"{each.__name__}.{name}": getattr(each, name) for each in PAGE_OF_PACKAGE for name in each.__all__}
+
+
+def is_error(value: object) -> bool:
+    return isinstance(value, type) and issubclass(value, Exception)
+
+
+def page_of(path: str, value: object) -> str:
+    if is_error(value):
+        return "exceptions"
+    if any(value is each for each in SETTINGS):
+        return "configuration"
+    if value is kv.Client or value is kv.AsyncClient:
+        return "client"
+    if ".kv.recipes." in getattr(value, "__module__", ""):
+        return "recipes"
+    return PAGE_OF_PACKAGE[sys.modules[path.rpartition(".")[0]]]
+
+
+def entries() -> dict[str, str]:
+    """The mkdocstrings directives of each page: functions first, and each coroutine twin behind its blocking class."""
+
+    def order(item: tuple[str, object]) -> tuple[bool, str, bool]:
+        name = item[0].rpartition(".")[2]
+        return not inspect.isfunction(item[1]), name.removeprefix("Async"), name.startswith("Async")
+
+    pages: dict[str, str] = defaultdict(str)
+    for package, page in PAGE_OF_PACKAGE.items():
+        pages[page] += f"::: {package.__name__}\n    options: {{members: false}}\n\n"
+    for path, value in sorted(public_names().items(), key=order):
+        if not inspect.ismodule(value):
+            options = "    options: {inherited_members: false}\n" if is_error(value) else ""
+            pages[page_of(path, value)] += f"::: {path}\n{options}\n"
+    return pages
+
+
+def outcome_of(error: type) -> str:
+    if hasattr(error, "default_outcome"):
+        return f' (`"{error.default_outcome}"`)'
+    if issubclass(error, raft_actors.MembershipError):
+        return ' (`"not_done"`, or `"unknown"` if it may still take effect)'
+    return " (nothing changed)" if issubclass(error, raft_actors.RefusedError) else " (no outcome)"
+
+
+def error_tree() -> str:
+    paths: dict[type, str] = {}
+    for path, value in public_names().items():
+        if is_error(value) and path.endswith(f".{value.__name__}"):
+            paths.setdefault(value, path)
+
+    def lines(error: type, depth: int) -> Iterator[str]:
+        summary = " ".join(inspect.getdoc(error).split("\n\n")[0].split())
+        yield f"{'    ' * depth}- [`{error.__name__}`][{paths[error]}]{outcome_of(error)}: {summary}"
+        for child in sorted((each for each in paths if parent(each) is error), key=lambda each: each.__name__):
+            yield from lines(child, depth + 1)
+
+    def parent(error: type) -> type | None:
+        return next((base for base in error.__mro__[1:] if base in paths), None)
+
+    return "\n".join(line for error in paths if parent(error) is None for line in lines(error, 0))
+
+
+def help_texts(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[str]:
+    context = click.Context(command, parent, name, terminal_width=88, **command.context_settings)
+    yield f"{'###' if parent else '##'} {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n"
+    for child_name, child in sorted(getattr(command, "commands", {}).items()):
+        if not child.hidden:
+            yield from help_texts(child, child_name, context)
+
+
+def write(folder: Path) -> None:
+    commands = [*help_texts(raft_kv, "raft-kv"), *help_texts(raft_analysis, "raft-analysis")]
+    folder.mkdir(parents=True, exist_ok=True)
+    for name, text in (entries() | {"errors": error_tree(), "command-line": "\n".join(commands)}).items():
+        (folder / f"{name}.md").write_text(text)
+
+
+def faults_of(site: Path) -> list[str]:
+    pages = "".join(page.read_text() for page in (site / "reference").rglob("*.html"))
+    anchors = set(re.findall(r'<h\d id="([^"]+)"', pages))
+    text = html.unescape(re.sub(r"<[^>]*>", "", pages))
+    return [
+        *(f"{path} has no entry" for path in public_names() if path not in anchors),
+        *(f"the reference shows {wrapper}" for wrapper in WRAPPERS if wrapper in text),
+    ]
+
+
+if __name__ == "__main__":
+    action, folder = sys.argv[1:]
+    if action == "write":
+        write(Path(folder))
+    else:
+        sys.exit("\n".join(faults_of(Path(folder))) or 0)

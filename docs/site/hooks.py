@@ -1,0 +1,82 @@
+"""MkDocs hooks: fill in the generated parts, and give each linked source file or folder a page.
+
+The documents link to files of the repository, so that they can be read without the site too.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files, InclusionLevel
+from mkdocs.structure.pages import Page
+
+ROOT = Path(__file__).resolve().parents[2]
+DOCS = ROOT / "docs"
+GENERATED = ROOT / "build" / "generated"
+LINK = re.compile(r"(?<=\]\()(?![a-z]+:|#)([^)#\s]+)(?=[^)\s]*\))")
+SERVED = {".md", ".png", ".csv", ".json", ".ipynb"}
+"""Files of these kinds in docs/ are linked as they are."""
+
+sources: dict[str, Path] = {}
+"""The file or folder behind each added page."""
+
+
+def uri_of(path: Path) -> str:
+    if not path.is_relative_to(DOCS):
+        return f"source/{path.relative_to(ROOT)}.md"
+    if path.is_dir():
+        return f"{path.relative_to(DOCS)}/index.md"
+    return f"{path.relative_to(DOCS)}" if path.suffix in SERVED else f"source/{path.relative_to(ROOT)}.md"
+
+
+def target_of(link: str, source: Path) -> Path:
+    return Path(os.path.normpath((source if source.is_dir() else source.parent) / link))
+
+
+def title_of(path: Path) -> str:
+    return path.read_text().partition("\n")[0].removeprefix("# ") if path.suffix == ".md" else path.name
+
+
+def markdown_of(path: Path) -> str:
+    title = f"# {path.relative_to(ROOT)}\n\n"
+    if path.is_dir():
+        files = sorted(each for each in path.iterdir() if each.is_file())
+        return title + "".join(f"- [{title_of(each)}]({each.name})\n" for each in files)
+    return path.read_text() if path.suffix == ".md" else f"{title}````{path.suffix[1:]}\n{path.read_text()}\n````\n"
+
+
+def has_links(path: Path) -> bool:
+    return path.is_dir() or path.suffix == ".md"
+
+
+def on_files(files: Files, config: MkDocsConfig) -> None:
+    sources.clear()
+    unread = [DOCS / each.src_uri for each in files.documentation_pages()]
+    while unread:
+        source = unread.pop()
+        for link in LINK.findall(markdown_of(source)):
+            target = target_of(link, source)
+            if target.exists() and (uri := uri_of(target)) not in files.src_uris:
+                sources[uri] = target
+                files.append(
+                    File.generated(config, uri, content=markdown_of(target), inclusion=InclusionLevel.NOT_IN_NAV)
+                )
+                if has_links(target):
+                    unread.append(target)
+
+
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    uri = page.file.src_uri
+    source = sources.get(uri, DOCS / uri)
+    if uri in sources:
+        page.meta["search"] = {"exclude": True}
+    if has_links(source):
+        markdown = LINK.sub(
+            lambda link: os.path.relpath(uri_of(target_of(link[0], source)), Path(uri).parent), markdown
+        )
+    return re.sub(
+        r"^<!-- generated: (\S+) -->$", lambda name: (GENERATED / f"{name[1]}.md").read_text(), markdown, flags=re.M
+    )

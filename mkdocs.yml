@@ -1,0 +1,98 @@
+# `make docs` builds the site into build/site.
+site_name: raft-actors
+site_dir: build/site
+use_directory_urls: false # so that it can be read from the disk
+exclude_docs: "*.py\n__pycache__/"
+not_in_nav: internals/adr/
+hooks: [docs/site/hooks.py]
+extra_css: [site/style.css]
+
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false
+  features: [navigation.tabs, navigation.footer, content.code.copy]
+
+markdown_extensions:
+  - admonition
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}} # the anchors of the usual hosts
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_style: google
+            docstring_section_style: list
+            extensions: [docs/site/signatures.py]
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            separate_signature: true
+            show_if_no_docstring: true
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - Start:
+      - index.md
+      - quickstart.md
+      - performance.md
+  - Guide:
+      - guide/index.md
+      - guide/keys-and-values.md
+      - guide/transactions.md
+      - guide/locks-and-leases.md
+      - guide/queues.md
+      - guide/watches.md
+      - guide/asyncio.md
+      - guide/state-machine.md
+      - guide/fault-injection.md
+      - guide/analysing-a-run.md
+  - Operations:
+      - operations/deploying.md
+      - operations/kubernetes.md
+      - operations/membership.md
+      - operations/backup.md
+      - operations/shell.md
+      - operations/monitoring.md
+      - operations/security.md
+      - operations/troubleshooting.md
+  - Reference:
+      - reference/calls.md
+      - reference/guarantees.md
+      - reference/errors.md
+      - reference/command-line.md
+      - reference/configuration.md
+      - reference/runs.md
+      - Python API:
+          - reference/api/store.md
+          - reference/api/client.md
+          - reference/api/recipes.md
+          - reference/api/groups.md
+          - reference/api/faults.md
+          - reference/api/analysis.md
+          - reference/api/exceptions.md
+  - Internals:
+      - internals/architecture.md
+      - internals/invariants.md
+      - internals/divergence.md
+      - internals/formats.md
+      - internals/hazards.md
+      - internals/testing.md
+      - internals/test-results.md
+      - internals/bugs-found.md
+      - internals/promises.md
+      - internals/glossary.md
+      - Decisions: internals/adr/index.md

@@ -1,0 +1,16 @@
+"""The code blocks of the manual."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+GUIDE = sorted((DOCS / "guide").glob("*.md"))
+PAGES_ON_RAY = [DOCS / "quickstart.md", *(page for page in GUIDE if page.name != "analysing-a-run.md")]
+"""tests/repository/test_analysis_document.py runs the page that needs no Ray."""
+
+
+def blocks(page: Path, language: str) -> str:
+    """All blocks of this language, joined: "python" is a page's program, and "text" is what that prints."""
+    return "".join(re.findall(rf"```{language}\n(.*?)```", page.read_text(), re.DOTALL))
