@@ -13,7 +13,7 @@ import pytest
 
 from tests.campaigns.mutants.mutant import PATCHES, read_mutant
 
-DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "docs/internals/hazards.md").read_text()
+DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "internals" / "hazards.md").read_text()
 BUGS = dict(re.findall(r"^\| ([A-G]\d+) \| (.*) \| .* \|$", DOCUMENT, re.MULTILINE))
 SCHEDULES = re.findall(r"^### (\d+)\. ", DOCUMENT, re.MULTILINE)
 BROKEN = {read_mutant(patch).bug for patch in PATCHES.glob("*.patch")}
