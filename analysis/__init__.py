@@ -1,7 +1,23 @@
-"""Reading a run: what raft-actors recorded becomes dataframes, numbers and verdicts.
+"""Dataframes, statistics, plots and a linearizability check for a recorded run.
 
-Here:   the public names, imported on first use, so that the package loads without pandas.
-Never:  Ray, actors, the store: a run is read wherever pandas is, also long after its cluster is gone.
+A store that is started with `kv.start(record_dir=...)` records its operations, elections and faults. Reading the run
+needs pandas, and neither Ray nor the cluster.
+
+Example:
+    from raft_actors import analysis
+
+    run = analysis.load_run(path)  # the directory of one run
+    print(analysis.summary(run))
+    analysis.write_report(run, analysis.check_run(run), "report.html")
+
+The names, by purpose:
+
+- Load: `load_run` returns a `Run`; `concat` joins runs; `detail` reads a JSON column.
+- Latency and throughput: `summary`, `percentiles`, `rate`, `ecdf`, `phases`, `compare`.
+- Outages: `unavailability`, `leader_gaps`, `elections`.
+- Replication: `replication_lag`, `rpc_latency`, `batch_sizes`.
+- Correctness: `check_run` returns a `RunVerdict`; `save_timeline` draws a violation; `write_porcupine` exports calls.
+- Figures and pages: `overview`, `resources`, the `plot_*` functions, `write_report`, `write_comparison`.
 """
 
 from __future__ import annotations
@@ -135,6 +151,7 @@ _MODULES: Final = {
 """Where a public name is defined."""
 
 
+# The public names are imported on first use, so that the package loads without pandas.
 def __getattr__(name: str) -> object:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -34,7 +34,12 @@ class Run:
     """One run: its frames, with the columns and dtypes of the schema, empty ones included, and what is known of it.
 
     Each frame is sorted by its own time column (ops by `t_invoke`), regardless of the order of writing, and indexed 0
-    to n - 1, so `rolling`, `diff`, `shift` and line plots work directly."""
+    to n - 1, so `rolling`, `diff`, `shift` and line plots work directly.
+
+    Example:
+        run = analysis.load_run(path)
+        slowest = run.ops.nlargest(10, "latency_ms")
+    """
 
     path: Path
     ops: pd.DataFrame

@@ -1,7 +1,29 @@
-"""A replicated key-value store on Ray: `kv.start`, `kv.connect`, and a client that survives the leader's death.
+"""A replicated, durable key-value store on Ray, with locks, queues and watches for tasks and actors.
 
-Here:   the public names, imported on first use, so that `raft_actors.kv.server.machine` loads without Ray.
-Never:  any implementation.
+A write that returns is on the disks of a majority of the store's members. A call waits out the leader's death, and
+takes effect once.
+
+Example:
+    import ray
+    from raft_actors import kv
+
+    ray.init()
+    store = kv.start("jobs")  # in any other task or actor: kv.connect("jobs")
+    store.put("model", "v1")
+    with store.lock("weights") as held:
+        store.put("model", "v2", fence=held)
+    kv.shutdown("jobs")  # the data stays
+
+Begin with `help(kv.start)` and `help(kv.Client)`. The names, by purpose:
+
+- Run a store: `start`, `connect`, `status`, `membership`, `shutdown`; `Config` and `Limits` are its settings.
+- Read and write: `Client`, and `AsyncClient` (`store.aio`) for coroutines.
+- Change several keys at once: `Transaction`; `version_of` and `value_of` make the conditions of a commit.
+- Coordinate, through methods of the client: `Lock`, `Semaphore`, `Election`, `Barrier`, `Lease`, `Counter`,
+  `RateLimiter`.
+- Hand out work and follow changes: `Queue`, `Claim`, `Watch`.
+- Back up and recover: `save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`.
+- Handle failures: `KVError`, whose `outcome` is "not_done", or "unknown" if the call may have taken effect.
 """
 
 from __future__ import annotations
@@ -177,6 +199,7 @@ _MODULES: Final = {
 _HOMES: Final = {name: module for module, names in _MODULES.items() for name in names}
 
 
+# The public names are imported on first use, so that `raft_actors.kv.server.machine` loads without Ray.
 def __getattr__(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

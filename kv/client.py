@@ -46,12 +46,18 @@ T = TypeVar("T")
 
 
 class Client:
-    """A client of one store. Thread-safe; a pickle or copy carries only the store's name and the client's options.
+    """A client of one store, from `kv.start` or `kv.connect`. Thread-safe, and can be passed to tasks and actors.
+
+    - One key: `get`, `get_versioned`, `put`, `append`, `delete`.
+    - Several keys: `get_many`, `put_many`, `scan`, `scan_iter`, `transact`, `transaction`, `commit`.
+    - Coordination: `lock`, `semaphore`, `election`, `barrier`, `lease`, `counter`, `rate_limiter`.
+    - Work and changes: `queue`, `watch`, `wait_for`.
 
     Every call takes `timeout_s` (seconds; the client's own by default), and either returns, or raises a `KVError` whose
     `outcome` says whether the operation can still happen. Arguments that the store would refuse are refused before
     anything is sent. Clients of one process share one sender thread and session per group. In a process that was forked
-    from one connected to Ray, every call raises `ForkedProcess` at once: Ray cannot be used there.
+    from one connected to Ray, every call raises `ForkedProcess` at once: Ray cannot be used there. A pickle or copy
+    carries only the store's name and the client's options.
 
     The `submit_*` methods take the arguments of their blocking twins and return a future at once. Callbacks of these
     futures run one at a time, in a dedicated thread, and may call the store. `aio` has the calls for coroutines.
@@ -618,6 +624,11 @@ class AsyncClient:
     withdrawn if it has not been sent, and has no effect; once sent, it continues in the store. A cancelled wait for a
     lock, a semaphore, a barrier or an item releases whatever it acquires. A note on the `CancelledError` says which
     case applies.
+
+    Example:
+        await store.aio.put("model", "v1")
+        async with store.aio.lock("weights") as held:
+            await store.aio.put("model", "v2", fence=held)
     """
 
     def __init__(self, client: Client) -> None:

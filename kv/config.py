@@ -40,17 +40,30 @@ FRAMING_BYTES: Final = 64
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Sizes in bytes, the shortest lease, and the version of the machine that the group runs."""
+    """The largest key, value and batch of a store, in bytes, and its shortest lease. Fixed when the store is created.
+
+    Attributes:
+        key_bytes_max: Size of one key, as UTF-8. Default: 64 KiB.
+        value_bytes_max: Body of one encoded value, also after an append: UTF-8 of a str, the bytes of bytes, else
+            msgpack or pickle. Default: 1 MiB.
+        batch_bytes_max: One put_many as a command; also the request and the answer of one get_many, and one page of a
+            scan. Default: 8 MiB.
+        lease_ttl_ms_min: Shortest time to live (TTL) of a lease. A holder renews after each third of the TTL, so its
+            lease survives a leader change that takes two thirds. With the default timeouts, replacing a frozen leader
+            takes up to 3 s. Default: 5,000 ms.
+        machine_version: Version of the commands that the store runs. Leave it as it is. Default: this release's.
+
+    Raises:
+        ConfigError: A setting is not a whole number above 0, or contradicts another.
+
+    Example:
+        store = kv.start("jobs", config=kv.Config(limits=kv.Limits(value_bytes_max=4 * 1024 * 1024)))
+    """
 
     key_bytes_max: int = 64 * 1024
-    """UTF-8 of one key."""
     value_bytes_max: int = MIB
-    """Body of one encoded value, also after an append: UTF-8 of a str, the bytes of bytes, else msgpack or pickle."""
     batch_bytes_max: int = 8 * MIB
-    """One put_many as a command; also the request and the answer of one get_many, and one page of a scan."""
     lease_ttl_ms_min: int = 5_000
-    """A holder renews after each third of the TTL, so its lease survives a leader change that takes two thirds. With
-    the default timeouts, replacing a frozen leader takes up to 3 s."""
     machine_version: int = MACHINE_VERSION
 
     def __post_init__(self) -> None:
@@ -140,16 +153,28 @@ def check_machine_version(version: object) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """`kv.start(config=...)`. Raises `ConfigError` for numbers that make no sense together."""
+    """The settings of a store, for `kv.start(config=...)`.
+
+    Attributes:
+        raft: Times and sizes of consensus. Default: `RaftConfig()`.
+        limits: Sizes of keys, values and batches. Replicated: fixed when the store is created. Default: `Limits()`.
+        sessions: How much is remembered for exactly-once. Replicated: fixed when the store is created.
+            Default: `SessionLimits()`.
+        allow_unsafe_data_dir: Accept tmpfs, network file systems and world-writable parents as a place for data.
+            Default: False.
+
+    Raises:
+        ConfigError: The largest batch does not fit in `raft.proposal_bytes_max`.
+
+    Example:
+        config = kv.Config(raft=raft_actors.RaftConfig(heartbeat_interval_ms=100))
+        store = kv.start("jobs", config=config)
+    """
 
     raft: RaftConfig = field(default_factory=RaftConfig)
-    """Times and sizes of consensus."""
     limits: Limits = field(default_factory=Limits)
-    """Sizes of keys, values and batches. Replicated: fixed when the store is created."""
     sessions: SessionLimits = field(default_factory=SessionLimits)
-    """How much is remembered for exactly-once. Replicated: fixed when the store is created."""
     allow_unsafe_data_dir: bool = False
-    """Accept tmpfs, network file systems and world-writable parents as a place for data."""
 
     def __post_init__(self) -> None:
         if self.limits.batch_bytes_max + BATCH_FRAMING_BYTES > self.raft.proposal_bytes_max:

@@ -1,7 +1,22 @@
 """Raft peers as Ray actors: a replicated, durable, linearizable state machine on a running Ray cluster.
 
-The public names are imported on first use, so that the pure parts load without Ray. `kv` and `analysis`
-are links to the folders beside this one (docs/adr/0019).
+Most programs use the key-value store that is built on it, with its locks, queues and watches: see `help(kv)`.
+
+Example:
+    import ray
+    from raft_actors import kv
+
+    ray.init()
+    store = kv.start("jobs")
+    store.put("job-17", "queued")
+
+The names, by purpose:
+
+- The store: `kv`.
+- Replicate a class of your own: write a `StateMachine`; `start` and `connect` return a `Group` that takes its commands.
+- Tune and change a group: `RaftConfig`, `SessionLimits`, `Members`.
+- Test under failures: `faults` cuts links and kills processes, and `analysis` reads the recorded run.
+- Handle failures: `RaftActorsError` is the base of the errors.
 """
 
 from __future__ import annotations
@@ -176,6 +191,8 @@ _MODULES: Final = {
 """The module that defines each public name. Unlisted names come from errors.py."""
 
 
+# The public names are imported on first use, so that the pure parts load without Ray.
+# `kv` and `analysis` are links to the folders beside this one (docs/adr/0019).
 def __getattr__(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

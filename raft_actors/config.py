@@ -25,51 +25,76 @@ def require_positive(settings: Any) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftConfig:
-    """The Raft settings of one group, shared by all its members and clients."""
+    """The Raft settings of one group, shared by all its members and clients.
+
+    They are not stored with the data: pass them again at each restart. Times are in milliseconds, sizes in bytes.
+
+    Attributes:
+        heartbeat_interval_ms: The leader's longest silence towards a follower. Heartbeats, 13 Ray calls a second in a
+            group of three, take most of an idle group's CPU time. Default: 150 ms.
+        election_timeout_ms_min: Shortest silence before an election; also how long a voter that heard its leader
+            refuses pre-votes. At least four heartbeats, so that a few lost ones or a garbage collection start no
+            election (Raft §9.3). Default: 600 ms.
+        election_timeout_ms_max: Longest silence before an election; the spread keeps candidates apart (Raft §5.2).
+            Default: 1,200 ms.
+        check_quorum_ms: A leader that no majority answered for this long steps down (dissertation §6.2).
+            Default: 1,200 ms.
+        rpc_deadline_ms: Timeout of a call between peers. The call's slot stays taken until Ray ends the call.
+            Default: 1,000 ms.
+        calls_in_flight_max: Ray calls to one follower that may be open at a time; when all are overdue, probes go out
+            one by one. Default: 6.
+        appends_in_flight_max: Non-empty AppendEntries in flight to one follower; more hide latency, fewer make bigger
+            batches. Default: 3.
+        append_bytes_max: Bytes of entries in one AppendEntries, so that a heartbeat never waits long behind one.
+            Default: 1 MiB.
+        append_entries_max: Entries in one AppendEntries. Default: 512.
+        apply_bytes_max: Bytes of entries in one call to the application. Default: 4 MiB.
+        proposal_bytes_max: Largest single proposal; above the store's largest batch (8 MiB) and its framing.
+            Default: 9 MiB.
+        uncommitted_bytes_max: Bytes that a leader accepts before a majority holds them or its own disk has written
+            them; beyond this it answers `Overloaded`. Default: 64 MiB.
+        reads_waiting_max: Reads that may wait for confirmation at once. Default: 10,000.
+        snapshot_log_bytes: Target size of the log files. A snapshot is taken each time half this much is written, and
+            the log then begins at the previous snapshot. If the state is larger than this and than 64 KiB, its size
+            counts instead. Default: 64 MiB.
+        snapshot_slice_bytes_max: Bytes of a state that travel in one call; two such slices are in memory while a
+            snapshot is written. Default: 8 MiB.
+        log_bytes_max: Size of the log since the newest snapshot at which writes are refused with `LogFull`. The log
+            gets there only if no snapshot could be taken for a long time. Default: 1,024 MiB.
+        segment_bytes_max: Size at which a log file is closed and the next one begins. Only whole files are removed.
+            Default: 8 MiB.
+        idle_mark_ms: How long after the last write group its synced mark is written, if no next group carries it.
+            Default: 100 ms.
+        application_absent_ms_max: A leader whose application is away for longer steps down: it could commit, but not
+            answer clients. Default: 2,000 ms.
+
+    Raises:
+        ConfigError: A setting is not a whole number above 0, or contradicts another.
+
+    Example:
+        raft = RaftConfig(election_timeout_ms_min=2000, election_timeout_ms_max=4000, check_quorum_ms=4000)
+        store = kv.start("jobs", config=kv.Config(raft=raft))
+    """
 
     heartbeat_interval_ms: int = 150
-    """The leader's longest silence towards a follower. Heartbeats, 13 Ray calls a second in a group of three, take most
-    of an idle group's CPU time (docs/PERFORMANCE.md)."""
     election_timeout_ms_min: int = 600
-    """Shortest silence before an election; also how long a voter that heard its leader refuses pre-votes. At least
-    four heartbeats, so that a few lost ones or a garbage collection start no election (Raft §9.3)."""
     election_timeout_ms_max: int = 1200
-    """Longest silence before an election; the spread keeps candidates apart (Raft §5.2)."""
     check_quorum_ms: int = 1200
-    """A leader that no majority answered for this long steps down (dissertation §6.2)."""
     rpc_deadline_ms: int = 1000
-    """Timeout of a call between peers. The call's slot stays taken until Ray ends the call."""
     calls_in_flight_max: int = 6
-    """Ray calls to one follower that may be open at a time; when all are overdue, probes go out one by one."""
     appends_in_flight_max: int = 3
-    """Non-empty AppendEntries in flight to one follower; more hide latency, fewer make bigger batches."""
     append_bytes_max: int = 1 * MIB
-    """Bytes of entries in one AppendEntries, so that a heartbeat never waits long behind one."""
     append_entries_max: int = 512
-    """Entries in one AppendEntries."""
     apply_bytes_max: int = 4 * MIB
-    """Bytes of entries in one call to the application."""
     proposal_bytes_max: int = 9 * MIB
-    """Largest single proposal; above the store's largest batch (8 MiB) and its framing."""
     uncommitted_bytes_max: int = 64 * MIB
-    """Bytes that a leader accepts before a majority holds them or its own disk has written them; beyond this it answers
-    `Overloaded` (bug G12: unbounded without a quorum)."""
     reads_waiting_max: int = 10_000
-    """Reads that may wait for confirmation at once."""
     snapshot_log_bytes: int = 64 * MIB
-    """Target size of the log files. A snapshot is taken each time half this much is written, and the log then begins at
-    the previous snapshot. If the state is larger than this and than 64 KiB, its size counts instead."""
     snapshot_slice_bytes_max: int = 8 * MIB
-    """Bytes of a state that travel in one call; two such slices are in memory while a snapshot is written."""
     log_bytes_max: int = 1024 * MIB
-    """Size of the log since the newest snapshot at which writes are refused with `LogFull`. The log gets there only if
-    no snapshot could be taken for a long time."""
     segment_bytes_max: int = 8 * MIB
-    """Size at which a log file is closed and the next one begins. Only whole files are removed."""
     idle_mark_ms: int = 100
-    """How long after the last write group its synced mark is written, if no next group carries it."""
     application_absent_ms_max: int = 2000
-    """A leader whose application is away for longer steps down: it could commit, but not answer clients."""
 
     def __post_init__(self) -> None:
         require_positive(self)

@@ -53,10 +53,13 @@ def _leave(lease: HeldLease, position: WaitPosition) -> BarrierResult:
 
 
 class Barrier(_Barrier):
-    """`rank, group = store.barrier("trainers", parties=4).wait()`: returns once all parties have arrived.
+    """Holds its parties until all of them have arrived.
 
     When the last party arrives, all confirm their presence. So a process that gives up, crashes or freezes while
     waiting does not count, and a restarted process counts once. The barrier can be reused at once.
+
+    Example:
+        rank, group = store.barrier("trainers", parties=4).wait(timeout_s=600)
     """
 
     @blocking

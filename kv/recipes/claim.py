@@ -36,9 +36,13 @@ class BaseClaim(BaseLease):
 
 
 class Claim(BaseClaim, Lease):
-    """A claimed item. This process renews the claim until `ack()`, `release()`, the end of its `with` block, or the
-    garbage collection of this object. A block that ends without an exception acknowledges the item; any other gives
-    it back.
+    """An item of a queue that this process works on. `Queue.claim` returns it, and `value` is the item.
+
+    No other consumer gets the item while the claim lasts. If this process dies, the claim expires and the next consumer
+    gets the item. Pass the claim as `fence=` to a write, and the write fails if the claim has ended.
+
+    This process renews the claim until `ack()`, `release()`, the end of its `with` block, or the garbage collection of
+    this object. A block that ends without an exception acknowledges the item; any other gives it back.
 
     Example:
         while job := store.queue("jobs").claim(timeout_s=60):

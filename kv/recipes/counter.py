@@ -21,7 +21,12 @@ class _Counter(Handle):
 
 
 class Counter(_Counter):
-    """`store.counter("requests").add(1)`: an ordinary int under a key, visible to reads, watches and transactions."""
+    """An ordinary int under a key, visible to reads, watches and transactions.
+
+
+    Example:
+        total = store.counter("requests").add(1)
+    """
 
     @blocking
     def add(self, amount: int = 1, *, fence: LeaseToken | None = None, timeout_s: float | None = None) -> Asked[int]:

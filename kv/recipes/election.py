@@ -53,7 +53,14 @@ class _Election(Generic[L]):
 
 
 class Election(_Election[Lock]):
-    """`store.election("scheduler")`: elects one leader at a time. Thread-safe."""
+    """`store.election("scheduler")`: elects one leader at a time. Thread-safe.
+
+    Example:
+        def schedule(term):
+            store.put("plan", "v1", fence=term)  # refused once another process leads
+
+        store.election("scheduler").run(schedule)
+    """
 
     def run(self, function: Callable[[Permit], T]) -> T | None:
         """Waits until this process leads, calls `function(term)`, then steps down. Returns the function's result, or

@@ -202,7 +202,14 @@ class _Queue(Handle):
 
 class Queue(_Queue):
     """`store.queue("jobs")`: the interface of `ray.util.queue.Queue`, built on `claim`. The items live in the store, so
-    any number of threads, tasks and actors can share the queue."""
+    any number of threads, tasks and actors can share the queue.
+
+    Example:
+        jobs = store.queue("jobs")
+        jobs.put("job-17")
+        with jobs.claim(timeout_s=60) as job:  # if this process dies, the next consumer gets the item
+            print(job.value)
+    """
 
     def __init__(self, store: Store, name: str, maxsize: int, tries: int) -> None:
         super().__init__(store, name, maxsize, tries)

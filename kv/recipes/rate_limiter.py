@@ -23,7 +23,12 @@ class _RateLimiter(Handle):
 
 
 class RateLimiter(_RateLimiter):
-    """`store.rate_limiter("llm", per_s=10).take()` returns when the call may be made. Callers are served in order."""
+    """Limits the rate of calls across all processes. Callers are served in order.
+
+
+    Example:
+        store.rate_limiter("llm", per_s=10).take()  # returns when the call may be made
+    """
 
     @blocking
     async def take(self, count: int = 1, *, timeout_s: float | None = None) -> None:

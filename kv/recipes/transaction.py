@@ -246,7 +246,15 @@ class _Transaction:
 
 
 class Transaction(_Transaction):
-    """The transaction that `Client.transaction` returns and `Client.transact` passes in. Not thread-safe."""
+    """The transaction that `Client.transaction` returns and `Client.transact` passes in. Not thread-safe.
+
+    Example:
+        def transfer(t):
+            t.put("ann", t.get("ann", 0) - 10)
+            t.put("bob", t.get("bob", 0) + 10)
+
+        store.transact(transfer)
+    """
 
     @blocking
     async def get(self, key: str, default: Any = None) -> Any:

@@ -28,7 +28,27 @@ from raft_actors.errors import ConfigError
 
 
 class StateMachine(Protocol):
-    """A replicated state machine (Raft §2). Used by one thread at a time."""
+    """A replicated state machine (Raft §2). Used by one thread at a time.
+
+    Example:
+        class Tally:
+            total = 0
+
+            def apply(self, index, command):
+                self.total += int(command)
+                return b"%d" % self.total
+
+            def query(self, request):
+                return b"%d" % self.total
+
+            def snapshot(self):
+                return iter([b"%d" % self.total])
+
+            def restore(self, chunks):
+                self.total = int(b"".join(bytes(chunk) for chunk in chunks))
+
+        group = raft_actors.start("tally", Tally)
+    """
 
     def apply(self, index: int, command: bytes) -> bytes:
         """Apply one command of the log entry at `index` and return its result. Several commands may share an index."""

@@ -13,16 +13,27 @@ SETTINGS_VERSION: Final = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionLimits:
-    """How much is remembered so that a command happens once. Raises `ConfigError` unless all are above 0."""
+    """How much a group remembers of its clients, so that a retried command takes effect once.
+
+    Attributes:
+        commands_max: Commands of one session whose results are kept, and so how far a client may run ahead of what it
+            acknowledged. Default: 32,768.
+        result_bytes_max: Bytes of results kept per session. At this limit, only the client's oldest unfinished batch is
+            applied. Default: 8 MiB.
+        sessions_max: Sessions kept at a time; beyond this, the least recently used are dropped. Default: 100,000.
+        idle_ms_max: A session expires after this much log time without a command: an hour. Default: 3,600,000 ms.
+
+    Raises:
+        ConfigError: A setting is not a whole number above 0.
+
+    Example:
+        store = kv.start("jobs", config=kv.Config(sessions=raft_actors.SessionLimits(sessions_max=500_000)))
+    """
 
     commands_max: int = 32_768
-    """Commands of one session whose results are kept, and so how far a client may run ahead of what it acknowledged."""
     result_bytes_max: int = 8 * 1024 * 1024
-    """Bytes of results kept per session. At this limit, only the client's oldest unfinished batch is applied."""
     sessions_max: int = 100_000
-    """Sessions kept at a time; beyond this, the least recently used are dropped."""
     idle_ms_max: int = 3_600_000
-    """A session expires after this much log time without a command: an hour."""
 
     def __post_init__(self) -> None:
         require_positive(self)

@@ -149,7 +149,13 @@ def connect(
 
 
 class Group:
-    """A handle to a running group. It can be pickled, and finds the leader by itself."""
+    """A handle to a running group. It can be pickled, and finds the leader by itself.
+
+    Example:
+        group = raft_actors.connect("tally")
+        group.submit(b"5")
+        total = int(group.query(b""))
+    """
 
     def __init__(
         self,

@@ -147,7 +147,14 @@ def _within_timeout(method: Callable[P, T]) -> Callable[P, T]:
 
 
 class Members:
-    """The members of one group. Every call takes `timeout_s`, and raises `MembershipError`s and `HeadUnreachable`."""
+    """The members of one group. Every call takes `timeout_s`, and raises `MembershipError`s and `HeadUnreachable`.
+
+    Example:
+        members = kv.membership("jobs")
+        added = members.add()
+        members.move_leader(added)
+        members.remove(0)
+    """
 
     def __init__(self, group: str) -> None:
         """Raises `InvalidName`, `RayNotInitialised`."""

@@ -42,6 +42,13 @@ class Faults(Words[str | None]):
     Name a member by its number, its server as `"s0"`, a client by its label (`kv.connect(..., label="c1")`). Message
     faults are inherited from `Words`: partition, isolate, cut, drop, delay, reorder, duplicate, unreliable,
     long_reordering, long_delays. They return the fault's id, for `remove`.
+
+    Example:
+        store = kv.start("jobs", faults=True)
+        injector = faults.connect("jobs")
+        injector.isolate(kv.status("jobs").leader)
+        store.put("a", 1, timeout_s=30)  # the others elect a new leader
+        injector.heal()
     """
 
     def __init__(self, group: str, injector: Any) -> None:
