@@ -62,11 +62,21 @@ HAS_PARQUET: Final = read_schema is not None
 
 
 def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
-    """Loads the run in this directory. `ops` limits that frame to these columns and `OPS_ALWAYS`, for runs that do not
-    fit in memory. A function that needs another column then raises ValueError.
+    """Loads a recorded run. A torn line is not damage: it is skipped and counted.
 
-    Raises `NotARun` if the directory holds no run, `NewerRunFormat`, `RunDamaged` (with file, line or column) if a file
-    violates the schema, and ValueError for an unknown column. A torn line is not damage: it is skipped and counted.
+    Args:
+        path: The run's directory.
+        ops: Limits that frame to these columns and `OPS_ALWAYS`, for runs that do not fit in memory. A function that
+            needs another column then raises ValueError.
+
+    Returns:
+        The run, with a dataframe for each kind of row.
+
+    Raises:
+        NotARun: The directory holds no run.
+        NewerRunFormat: The run has a newer format than this version reads.
+        RunDamaged: A file violates the schema. The message names the file, and the line or column.
+        ValueError: `ops` names an unknown column.
     """
     directory = Path(path)
     meta = _read_meta(directory)
@@ -107,8 +117,15 @@ def _categories(names: Iterable[int | str]) -> pd.CategoricalDtype:
 def concat(runs: Mapping[str, Run], frame: str = "ops") -> pd.DataFrame:
     """Concatenates this frame of several runs, and adds a column `run` with each run's name.
 
-    Times of different runs are unrelated: each run counts from its own start. Raises TypeError unless `runs` maps names
-    to runs, ValueError if it is empty or there is no such frame.
+    Times of different runs are unrelated: each run counts from its own start.
+
+    Args:
+        runs: The runs, by name.
+        frame: The frame's name.
+
+    Raises:
+        TypeError: `runs` does not map names to runs.
+        ValueError: `runs` is empty, or there is no such frame.
     """
     if not isinstance(runs, Mapping):
         raise TypeError('pass the runs by name, as in {"before": one, "after": other}')
@@ -126,11 +143,19 @@ def concat(runs: Mapping[str, Run], frame: str = "ops") -> pd.DataFrame:
 
 
 def close_run(path: str | Path) -> bool:
-    """Convert the JSON lines of a closed run to parquet; True when all its frames are parquet now.
+    """Converts the JSON lines of a closed run to parquet. May be called again.
 
-    False when pyarrow is missing, or for a frame with lines that cannot be read: they stay, and load as before. May be
-    called again. Raises `RunNotClosed` for a run without a closing meta (its writer may still be at work), and whatever
-    `load_run` raises.
+    A frame with lines that cannot be read stays as it is, and loads as before; so do all frames if pyarrow is missing.
+    The call also raises what `load_run` raises.
+
+    Args:
+        path: The run's directory.
+
+    Returns:
+        Whether all frames are parquet now.
+
+    Raises:
+        RunNotClosed: The run has no closing meta: its writer may still be at work.
     """
     directory = Path(path)
     meta = _read_meta(directory)
@@ -154,10 +179,16 @@ def close_run(path: str | Path) -> bool:
 
 
 def frame_from_rows(name: str, rows: Iterable[Row], *, utc_start_ns: int = 0) -> pd.DataFrame:
-    """Converts rows, as `record` takes them, to the frame that `load_run` would return for them.
+    """Converts rows to the frame that `load_run` would return for them.
 
-    `utc_start_ns`: the start of the run in UTC, ns since 1970, for the column `time`. Raises `RunDamaged` for a row
-    that does not fit the schema, KeyError for an unknown frame.
+    Args:
+        name: The frame's name, such as "ops".
+        rows: The rows, as `record` takes them.
+        utc_start_ns: The start of the run in UTC, ns since 1970, for the column `time`.
+
+    Raises:
+        RunDamaged: A row does not fit the schema.
+        KeyError: There is no such frame.
     """
     frame, rows = FRAMES[name], list(rows)
     try:
@@ -173,9 +204,17 @@ def frame_from_rows(name: str, rows: Iterable[Row], *, utc_start_ns: int = 0) ->
 
 
 def detail(frame: Run | pd.DataFrame, name: str, *, column: str | None = None) -> pd.Series[Any]:
-    """One entry of the `details` of events or the `params` of faults, row by row; None where it is not given.
+    """Returns one entry of the `details` of events or the `params` of faults, row by row; None where it is missing.
 
-    Of a run it reads the events. `column` names another column of type json. Raises TypeError, ValueError."""
+    Args:
+        frame: The frame; or a run, of which the events are read.
+        name: The entry's key.
+        column: Another column of type json to read.
+
+    Raises:
+        TypeError: The data is neither a run nor a frame.
+        ValueError: The frame does not have the column.
+    """
     column = column or ("params" if isinstance(frame, pd.DataFrame) and "params" in frame else "details")
     holder = next((each.name for each in FRAMES.values() if column in each.column_names), "events")
     return entry(frame_of(frame, holder, column)[column], name)

@@ -77,24 +77,47 @@ def start(
     start_timeout_s: float = 60.0,
     on_progress: Progress = tell_nobody,
 ) -> Client:
-    """Start the store `name` on the connected Ray cluster, or attach to it; returns after one committed write.
+    """Starts a store on the connected Ray cluster, or attaches to it. Returns after one committed write.
 
-    members: 3 by default. data_dir: root of the data directories, expanded on each member's node; by default
-    `$RAFT_ACTORS_HOME` or `~/.raft_actors`, with `<name>/<member>` below. Existing data is found and resumed.
-    placement: one label selector per member; by default the members are spread over the machines and pinned to their
-    addresses. record_dir: record this store's run there. replace_after_s: seconds of silence after which an empty
-    directory automatically replaces a member, on its node or on one without a member; at most a minority is replaced,
-    and by default none. faults: let `raft_actors.faults.connect` cut the store's links and kill its processes, which it
-    cannot do otherwise. runtime_env: Ray's runtime environment for the members, which do not inherit this job's. An
-    explicit option that differs from the running store's raises `OptionsDiffer`. must_exist: if neither the store nor
-    its data is found, leave nothing behind and raise `NothingToResume`, which lists the places searched. on_progress:
-    called with a sentence whenever the state of the start changes.
+    Failures that a new store would not survive are logged as warnings. A start that is refused for its options or its
+    `data_dir` leaves nothing running.
 
-    The client's `began` is "created", "resumed" (data existed) or "running". Failures that a new store would not
-    survive are logged as warnings. Also raises `RayNotInitialised`, `InvalidName`, `ConfigError`, `VersionDiffers`,
-    `UnsupportedSystem`, `HeadUnreachable`, `StartTimeout` (says which member waits for what), and `StartFailed` within
-    seconds if a node cannot hold a new member, or if the keeper or too many members fail. A start that is refused for
-    its options or its `data_dir` leaves nothing running.
+    Args:
+        name: The store's name.
+        members: Number of members, 1 to 15; 3 for a new store by default.
+        data_dir: Root of the data directories, expanded on each member's node; by default `$RAFT_ACTORS_HOME` or
+            `~/.raft_actors`, with `<name>/<member>` below. Existing data is found and resumed.
+        placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
+            their addresses.
+        config: Timing, sizes and limits; by default `Config()`.
+        record_dir: Directory in which the run is recorded, for `analysis`; by default nothing is recorded.
+        faults: Whether `raft_actors.faults.connect` may cut its links and kill its processes.
+        allow_pickle: Whether the client may pickle and unpickle values.
+        replace_after_s: Seconds of silence, at least 5, after which an empty directory replaces a member, on its node
+            or on one without a member. At most a minority is replaced, and by default none.
+        must_exist: Whether to refuse to create it if it neither runs nor has data.
+        runtime_env: Ray's runtime environment for the members, which do not inherit this job's.
+        start_timeout_s: Seconds that the start may take.
+        on_progress: Called with a sentence whenever the state of the start changes.
+
+    Returns:
+        A client. Its `began` is "created", "resumed" (data existed) or "running".
+
+    Raises:
+        OptionsDiffer: An explicit option differs from the running one's.
+        NothingToResume: `must_exist` is set, and nothing was found. The message lists the places searched.
+        StartTimeout: `start_timeout_s` has passed. The message says which member waits for what.
+        StartFailed: A node cannot hold a new member, or the keeper or too many members fail. Raised within seconds.
+        ConfigError: An option is invalid.
+        VersionDiffers: It runs another version of raft-actors.
+        UnsupportedSystem: raft-actors does not run on this system.
+        InvalidName: The name is not valid.
+        RayNotInitialised: `ray.init` has not been called.
+        HeadUnreachable: Ray's head does not answer in time.
+
+    Example:
+        store = kv.start("jobs", members=3, data_dir="~/stores")
+        store.put("job-17", "queued")
     """
     check_group(name)
     options = store_options(
@@ -136,11 +159,21 @@ def connect(
     allow_pickle: bool = True,
     label: str | None = None,
 ) -> Client:
-    """A client of the running store `name`, from any driver, task or actor.
+    """Returns a client of a running store, in any driver, task or actor.
 
-    timeout_s: the default timeout of an operation. label: this client's name in a recorded run and to a fault injector.
-    Raises `UnknownGroup`, `RayNotInitialised`, `HeadUnreachable`, and `RecorderSilent` if a recorded run would miss
-    this client's operations.
+    Args:
+        name: The store's name.
+        connect_timeout_s: Seconds to search for the servers.
+        timeout_s: Seconds that each later call may take, unless it says otherwise.
+        allow_pickle: Whether the client may pickle and unpickle values.
+        label: This client's name in a recorded run and to a fault injector.
+
+    Raises:
+        UnknownGroup: Nothing of this name runs on the Ray cluster.
+        RecorderSilent: A recorded run would miss this client's operations.
+        InvalidName: The name is not valid.
+        RayNotInitialised: `ray.init` has not been called.
+        HeadUnreachable: Ray's head does not answer in time.
     """
     check_group(name)
     with head_timeout(connect_timeout_s):
@@ -191,22 +224,46 @@ class Status:
 
 
 def status(name: str = "default") -> Status:
-    """Asks every member for its status. Raises `UnknownGroup`, `RayNotInitialised`, `HeadUnreachable`."""
+    """Asks every member for its status.
+
+    Args:
+        name: The store's name.
+
+    Returns:
+        Each member's report, and from them the leader and whether there is a quorum.
+
+    Raises:
+        UnknownGroup: Nothing of this name runs on the Ray cluster.
+        RayNotInitialised: `ray.init` has not been called.
+        HeadUnreachable: Ray's head does not answer in time.
+    """
     return Status(name=name, members=group_status(name))
 
 
 def membership(name: str = "default") -> Members:
-    """The members of the running store, for changing them: `kv.membership().replace(2)`.
+    """Returns the members of a running store, for changing them: `kv.membership().replace(2)`.
 
-    Raises `InvalidName`, `RayNotInitialised`; its calls raise `MembershipError`s and `HeadUnreachable`.
+    Args:
+        name: The store's name.
+
+    Raises:
+        InvalidName: The name is not valid.
+        RayNotInitialised: `ray.init` has not been called.
     """
     return Members(name)
 
 
 def shutdown(name: str = "default", *, delete_data: bool = False) -> None:
-    """Stops every member and the keeper cleanly. The data stays, unless `delete_data` is set.
+    """Stops every member and the keeper cleanly.
 
-    Raises `UnknownGroup`, and `PeerFailed` with the failures that members had recorded; they are stopped regardless.
-    After `HeadUnreachable` with the outcome "unknown" the store may be partly stopped: call again.
+    Args:
+        name: The store's name.
+        delete_data: Whether to delete the members' data, too.
+
+    Raises:
+        PeerFailed: Members had recorded failures. They are stopped regardless.
+        HeadUnreachable: Ray's head does not answer. With the outcome "unknown" the store may be partly stopped: call
+            again.
+        UnknownGroup: Nothing of this name runs on the Ray cluster.
     """
     stop_group(name, delete_data=delete_data)

@@ -54,11 +54,28 @@ def save_snapshot(
     begun: Told = lambda _: None,
     progress: Told = lambda _: None,
 ) -> Backup:
-    """Write the running store `name` to the file `path`: every write acknowledged before this call is in it.
+    """Writes a running store to a file that holds every write acknowledged before this call.
 
-    The file gets its name only once it is complete on disk. `begun` receives the member whose state is saved,
-    `progress` the number of newly written bytes. Raises `AlreadyThere` if the file exists (force=True replaces it),
-    `UnknownGroup`, `NoQuorum`, `BackupFailed`, `RayNotInitialised`, `HeadUnreachable`.
+    The file gets its name only once it is complete on disk.
+
+    Args:
+        name: The store's name.
+        path: The file to write.
+        force: Whether to replace an existing file.
+        timeout_s: Seconds that saving may take.
+        begun: Called with the id of the member whose state is saved.
+        progress: Called with the number of newly written bytes.
+
+    Returns:
+        A description of the file.
+
+    Raises:
+        AlreadyThere: The file exists, and `force` is not set.
+        NoQuorum: The store has no working majority.
+        BackupFailed: The state could not be fetched or written.
+        UnknownGroup: Nothing of this name runs on the Ray cluster.
+        RayNotInitialised: `ray.init` has not been called.
+        HeadUnreachable: Ray's head does not answer in time.
     """
     with head_timeout(timeout_s):
         return save_group(name, path, replace=force, timeout_s=timeout_s, begun=begun, told_bytes=progress)
@@ -79,17 +96,40 @@ def restore_snapshot(
     verified: Told = lambda _: None,
     progress: Told = lambda _: None,
 ) -> Client:
-    """Start a new store `name` with the keys, values, versions and sessions of a file that `save_snapshot` wrote.
+    """Starts a new store with the keys, values, versions and sessions of a file that `save_snapshot` wrote.
 
-    Verifies the whole file first, then calls `verified` with its size. The result is a new cluster with its own id,
-    which never reuses a version that an earlier store may have assigned. It serves as soon as its first member does;
-    the others join automatically, and `kv.membership(name).wait_for_all()` waits for them. members: defaults to the
-    saved store's count. Size and session limits come from the file, the remaining settings from `config`. The other
-    options are those of `kv.start`.
+    The result is a new cluster with its own id, which never reuses a version that an earlier store may have assigned.
+    It serves as soon as its first member does; the others join automatically, and `kv.membership(name).wait_for_all()`
+    waits for them.
 
-    Raises `BackupRefused` (`BackupDamaged`: truncated or altered; `BackupForeign`, `BackupNewer`), `AlreadyThere` if a
-    store of that name runs or has data on a live node, `ConfigError`, `CannotRecover`; then nothing changed. Raises the
-    errors of `kv.start` if the store is restored but does not start, and `HeadUnreachable`.
+    The errors below, but for `HeadUnreachable`, mean that nothing changed. A store that is restored but does not start
+    raises the errors of `kv.start`.
+
+    Args:
+        path: The backup file. All of it is verified first.
+        name: The new store's name.
+        members: Number of members; by default that of the saved store.
+        data_dir: Root of the data directories, as in `kv.start`.
+        placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
+            their addresses.
+        config: The settings, except for size and session limits, which come from the file.
+        record_dir: Directory in which the run is recorded, for `analysis`; by default nothing is recorded.
+        runtime_env: Ray's runtime environment for the members, which do not inherit this job's.
+        allow_pickle: Whether the client may pickle and unpickle values.
+        start_timeout_s: Seconds that the start may take.
+        verified: Called with the size in bytes once the file is verified.
+        progress: Called with the number of newly copied bytes.
+
+    Returns:
+        A client of the new store.
+
+    Raises:
+        BackupRefused: The file is truncated or altered (`BackupDamaged`), not a store's (`BackupForeign`), or of a
+            newer format (`BackupNewer`).
+        AlreadyThere: A store of that name runs, or has data on a live node.
+        ConfigError: An option is invalid, or contradicts the file.
+        CannotRecover: No node can hold the first member, or the state could not be written there.
+        HeadUnreachable: Ray's head does not answer in time.
     """
     check_group(name)
     with head_timeout(silence_s=start_timeout_s), closing(BackupReader(path)) as reader:
@@ -138,10 +178,21 @@ def _as_in_the_file(config: Config | None, reader: BackupReader) -> Config:
 
 @head_timeout()
 def plan_recovery(name: str, member: int, *, data_dir: str | None = None) -> RecoveryPlan:
-    """Reports the state that `recover` would start from, what the other reachable members hold, and what may be lost.
+    """Plans the recovery of a store that lost its quorum for good. Changes nothing.
 
-    Changes nothing. data_dir: used only if no part of the store is running. Raises `HasQuorum`, `CannotRecover`,
-    `RayNotInitialised`, `HeadUnreachable`.
+    Args:
+        name: The store's name.
+        member: Id of the member whose data the new cluster would start from.
+        data_dir: Root of the data directories; used only if no part of the store is running.
+
+    Returns:
+        The state that `recover` would start from, what the other reachable members hold, and what may be lost.
+
+    Raises:
+        HasQuorum: The store still has a majority.
+        CannotRecover: The member's data cannot be found or used.
+        RayNotInitialised: `ray.init` has not been called.
+        HeadUnreachable: Ray's head does not answer in time.
     """
     running = _running(name)
     return plan_of(name, MemberId(member), running["data_dir"] if running else data_root(data_dir))
@@ -158,12 +209,26 @@ def recover(
 ) -> Client:
     """Stops what is left of a store that lost its quorum for good, and starts a new cluster from one member's data.
 
-    `plan.risks()` lists what may be lost; force_new_cluster=True accepts that. Keys, versions and sessions carry over.
-    Members of the old cluster are refused for ever. The old data directory stays beside the new one, with the suffix
-    `.aside`. The store keeps its options; `data_dir` and `config` apply only if no part of it is running.
+    Keys, versions and sessions carry over, and the store keeps its options. Members of the old cluster are refused for
+    ever. The old data directory stays beside the new one, with the suffix `.aside`. The call also raises the errors of
+    reading that directory (`LogDamaged`, ...) and those of `kv.start`.
 
-    Raises `ConfigError` without force_new_cluster, `HasQuorum`, `CannotRecover`, `AlreadyThere` while another process
-    starts the store, what reading the directory raises (`LogDamaged`, ...), and what `kv.start` raises.
+    Args:
+        plan: The result of `plan_recovery`.
+        force_new_cluster: Must be True, to accept the losses that `plan.risks()` lists.
+        data_dir: Root of the data directories; used only if no part of the store is running.
+        config: The settings; used only if no part of the store is running.
+        allow_pickle: Whether the client may pickle and unpickle values.
+        start_timeout_s: Seconds that the start may take.
+
+    Returns:
+        A client of the recovered store.
+
+    Raises:
+        ConfigError: `force_new_cluster` is not set.
+        HasQuorum: The store still has a majority.
+        CannotRecover: The member's data cannot be found or used.
+        AlreadyThere: Another process is starting the store.
     """
     if not force_new_cluster:
         raise ConfigError(

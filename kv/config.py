@@ -81,7 +81,15 @@ class Limits:
             )
 
     def check_key(self, key: bytes) -> None:
-        """Raise `KeyInvalid` or `KeyTooLarge` unless these are 1 to key_bytes_max bytes of UTF-8."""
+        """Checks that a key is 1 to `key_bytes_max` bytes of UTF-8.
+
+        Args:
+            key: The key's bytes.
+
+        Raises:
+            KeyInvalid: The key is empty, or not UTF-8.
+            KeyTooLarge: The key is longer.
+        """
         self.check_key_size(len(key))
         try:
             key.decode("utf-8")
@@ -89,20 +97,53 @@ class Limits:
             raise KeyInvalid.of() from None
 
     def check_key_size(self, size_bytes: int) -> None:
+        """Checks the size of a key.
+
+        Args:
+            size_bytes: The size in bytes.
+
+        Raises:
+            KeyInvalid: The size is 0.
+            KeyTooLarge: The size is above `key_bytes_max`.
+        """
         if size_bytes > self.key_bytes_max:
             raise KeyTooLarge.of(size_bytes=size_bytes, size_bytes_max=self.key_bytes_max)
         if size_bytes == 0:
             raise KeyInvalid.of()
 
     def check_value(self, size_bytes: int) -> None:
+        """Checks the size of an encoded value's body.
+
+        Args:
+            size_bytes: The size in bytes.
+
+        Raises:
+            ValueTooLarge: The size is above `value_bytes_max`.
+        """
         if size_bytes > self.value_bytes_max:
             raise ValueTooLarge.of(size_bytes=size_bytes, size_bytes_max=self.value_bytes_max)
 
     def check_ttl(self, ttl_ms: int) -> None:
+        """Checks the time to live of a lease.
+
+        Args:
+            ttl_ms: The time in milliseconds.
+
+        Raises:
+            LeaseTtlInvalid: The time is below `lease_ttl_ms_min`, or above a day.
+        """
         if not self.lease_ttl_ms_min <= ttl_ms <= LEASE_TTL_MS_MAX:
             raise LeaseTtlInvalid.of(ttl_ms=ttl_ms, ttl_ms_min=self.lease_ttl_ms_min, ttl_ms_max=LEASE_TTL_MS_MAX)
 
     def check_batch(self, size_bytes: int) -> None:
+        """Checks the size of a batch.
+
+        Args:
+            size_bytes: The size in bytes.
+
+        Raises:
+            BatchTooLarge: The size is above `batch_bytes_max`.
+        """
         if size_bytes > self.batch_bytes_max:
             raise BatchTooLarge.of(size_bytes=size_bytes, size_bytes_max=self.batch_bytes_max)
 

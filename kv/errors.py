@@ -37,7 +37,11 @@ class StoreRefusal(KVError):
 
     @classmethod
     def of(cls, **details: int | str) -> Self:
-        """The refusal with these details; they must be exactly those of `detail_names`."""
+        """Returns the refusal with its standard message.
+
+        Args:
+            **details: Exactly the details that `detail_names` lists.
+        """
         assert details.keys() == set(cls.detail_names), f"{cls.__name__} needs {cls.detail_names}"
         seconds = {name.replace("_ms", "_s"): f"{int(ms) / 1000:.10g}" for name, ms in details.items() if "_ms" in name}
         return cls(cls.sentence.format(**details, **seconds), outcome="not_done", **details)

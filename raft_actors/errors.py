@@ -76,7 +76,11 @@ class UnknownGroup(RefusedError):
 
     @classmethod
     def of(cls, group: str) -> Self:
-        """Returns the error with the standard message for this group."""
+        """Returns the error with the standard message for this group.
+
+        Args:
+            group: The name that was not found.
+        """
         return cls(f"no group {group!r} runs on this Ray cluster; start it first, or look with `raft-kv list`")
 
 

@@ -45,9 +45,18 @@ from raft_actors.recording.schema import DIGITS, Fingerprint
 
 
 def write_porcupine(calls: Iterable[Call], file: TextIO) -> int:
-    """Writes the calls, sorted by invocation, and returns the number of lines. Times must be in nanoseconds.
+    """Writes a history for the Porcupine checker, sorted by invocation.
 
-    Raises TypeError for anything but calls."""
+    Args:
+        calls: The calls, as `run_calls` returns them. Times must be in nanoseconds.
+        file: An open text file.
+
+    Returns:
+        The number of lines written.
+
+    Raises:
+        TypeError: `calls` holds anything but calls.
+    """
     listed: list[Any] = list(calls) if hasattr(calls, "__iter__") else [calls]
     if not all(isinstance(call, Call) for call in listed):
         raise TypeError("pass the calls of a history, as `analysis.run_calls(run)` returns them")

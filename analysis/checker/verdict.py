@@ -91,10 +91,21 @@ def check_run(
     memory_budget_mb: int = MEMORY_BUDGET_MB,
     progress: Progress | None = None,
 ) -> RunVerdict:
-    """Checks all operations of a run for linearizability. The budgets limit the search: seconds for all keys together,
-    megabytes per key. `progress` is called with the number of keys done and the total.
+    """Checks all operations of a run for linearizability.
 
-    Raises TypeError for anything but a run, ValueError for one that was loaded without the columns of its history."""
+    Args:
+        run: A run, from `load_run`.
+        time_budget_s: Seconds that the search may take, for all keys together.
+        memory_budget_mb: Megabytes that the search may use per key.
+        progress: Called with the number of keys done and the total.
+
+    Returns:
+        The verdict on the run, with the keys whose history is illegal.
+
+    Raises:
+        TypeError: `run` is not a run.
+        ValueError: The run was loaded without the columns of its history.
+    """
     frame_of(require_run(run), "ops", *_COLUMNS)
     states_max = memory_budget_mb * 1_000_000 // STATE_BYTES
     judge = partial(_judged, states_max=states_max, progress=progress)
@@ -198,7 +209,14 @@ _NOTHING_TOLD: Final = "no operation has a result that can be checked: record a 
 
 
 def run_calls(run: Run | pd.DataFrame) -> list[Call]:
-    """The calls of a run's history, for judges and exports. Takes a run or its `ops`, else raises TypeError."""
+    """Returns the calls of a run's history, for checkers and exports.
+
+    Args:
+        run: A run, or its `ops`.
+
+    Raises:
+        TypeError: The data is neither a run nor a frame.
+    """
     return calls_of(_rows(frame_of(run, "ops", *_COLUMNS)))
 
 

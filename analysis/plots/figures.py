@@ -87,13 +87,21 @@ class Picture(Figure):
 
 
 def overview(run: Run) -> Figure:
-    """Returns a figure of three stacked plots: operations per second, latencies, and the members' roles."""
+    """Returns a figure of three stacked plots: operations per second, latencies, and the members' roles.
+
+    Args:
+        run: A run, from `load_run`.
+    """
     lanes = max(3, require_run(run).events["member"].nunique())
     return _stacked(run, [plot_rate, plot_latency, plot_members], [2.2, 3.6, 0.4 * lanes])
 
 
 def resources(run: Run) -> Figure:
-    """Returns a figure of four stacked plots, with a line for each member: CPU, memory, fsync time and log size."""
+    """Returns a figure of four stacked plots, with a line for each member: CPU, memory, fsync time and log size.
+
+    Args:
+        run: A run, from `load_run`.
+    """
     return _stacked(require_run(run), [partial(plot_samples, column=column) for column in GAUGES], [1.7] * len(GAUGES))
 
 
@@ -145,7 +153,16 @@ def _load(ops: pd.DataFrame) -> str:
 
 
 def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
-    """Operations per second: those acknowledged, by operation, and those that failed. A window begins at each fault."""
+    """Operations per second: those acknowledged, by operation, and those that failed. A window begins at each fault.
+
+    Args:
+        run: A run, from `load_run`.
+        window: Length of a window, as pandas writes it: "1s", "100ms".
+        ax: The axes to draw on; by default those of a new figure.
+
+    Returns:
+        The axes.
+    """
     axes, ops = _axes(ax, run), run.ops
     edges, is_ok = edges_at_faults(run, window), ops["status"] == "ok"
     names = ops["op"].astype("string").where(is_ok, ops["status"].astype("string"))
@@ -169,7 +186,15 @@ def _while_present(rates: pd.Series[float]) -> pd.Series[float]:
 
 def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
     """One point for each operation: when it was invoked, and how long it took. Shape and colour name the operation; one
-    that failed is larger, and has the colour of its outcome."""
+    that failed is larger, and has the colour of its outcome.
+
+    Args:
+        run: A run, from `load_run`.
+        ax: The axes to draw on; by default those of a new figure.
+
+    Returns:
+        The axes.
+    """
     axes, ops = _axes(ax, run), run.ops[run.ops["latency_ms"].notna()]
     title = "Latency of each operation, at its invocation"
     if len(ops) > POINTS_MAX:
@@ -199,7 +224,16 @@ def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
 
 
 def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
-    """Latency quantiles of the operations acknowledged in each window, if it has enough. One begins at each fault."""
+    """Latency quantiles of the operations acknowledged in each window, if it has enough. One begins at each fault.
+
+    Args:
+        run: A run, from `load_run`.
+        window: Length of a window, as pandas writes it: "1s", "100ms".
+        ax: The axes to draw on; by default those of a new figure.
+
+    Returns:
+        The axes.
+    """
     axes, edges = _axes(ax, run), edges_at_faults(run, window)
     found = percentiles_between(edges, end_of(run.ops).to_numpy(), run.ops, (*QUANTILES, 1))
     styles = dict(zip(found, _styles(), strict=False)) | {"max_ms": {"color": "#777777", "linewidth": 0.9}}
@@ -210,7 +244,15 @@ def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) ->
 
 
 def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
-    """A lane for each member: its role, the terms in which it led, and when it was down or paused."""
+    """A lane for each member: its role, the terms in which it led, and when it was down or paused.
+
+    Args:
+        run: A run, from `load_run`.
+        ax: The axes to draw on; by default those of a new figure.
+
+    Returns:
+        The axes.
+    """
     axes, end = _axes(ax, run), end_ns(run)
     members, shown = sorted(run.events["member"].dropna().unique()), set()
     for lane, member in enumerate(members):
@@ -229,7 +271,15 @@ def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
 
 
 def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
-    """How many committed entries each member did not know yet. A member that is down or paused has no line."""
+    """How many committed entries each member did not know yet. A member that is down or paused has no line.
+
+    Args:
+        run: A run, from `load_run`.
+        ax: The axes to draw on; by default those of a new figure.
+
+    Returns:
+        The axes.
+    """
     axes = _axes(ax, run)
     named = _member_lines(axes, run, replication_lag(run), "behind_entries")
     low, high = axes.get_ylim()
@@ -240,7 +290,19 @@ def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
 
 
 def plot_samples(run: Run, column: str = "cpu_percent", *, ax: Axes | None = None) -> Axes:
-    """A column of `run.samples`, with a line for each member. Raises ValueError for a column that it does not have."""
+    """A column of `run.samples`, with a line for each member.
+
+    Args:
+        run: A run, from `load_run`.
+        column: The column's name.
+        ax: The axes to draw on; by default those of a new figure.
+
+    Returns:
+        The axes.
+
+    Raises:
+        ValueError: `run.samples` does not have the column.
+    """
     axes = _axes(ax, run)
     columns_of(run.samples, column, "samples")
     title, unit, factor = GAUGES.get(column, (column, column, 1))
@@ -278,12 +340,29 @@ def _member_lines(axes: Axes, run: Run, samples: pd.DataFrame, column: str) -> l
 
 
 def plot_tail(run: Run, by: str = "op", *, ax: Axes | None = None) -> Axes:
-    """Plots, for each latency, the fraction of acknowledged operations that took longer, on log-log axes."""
+    """Plots, for each latency, the fraction of acknowledged operations that took longer, on log-log axes.
+
+    Args:
+        run: A run, from `load_run`.
+        by: The column of `ops` whose values get a line each.
+        ax: The axes to draw on; by default those of a new figure.
+
+    Returns:
+        The axes.
+    """
     return _tail(_axes(ax, run), ecdf(run, by), by, _op_styles(run) if by == "op" else {})
 
 
 def plot_tails(runs: Mapping[str, Run], *, ax: Axes | None = None) -> Axes:
-    """Like `plot_tail`, for several runs by name: a line for each, of all their acknowledged operations."""
+    """Like `plot_tail`, for several runs by name: a line for each, of all their acknowledged operations.
+
+    Args:
+        runs: The runs, by name.
+        ax: The axes to draw on; by default those of a new figure.
+
+    Returns:
+        The axes.
+    """
     found = ecdf(concat(runs), "run")
     return _tail(_axes(ax, *runs.values()), found, "run", {})
 

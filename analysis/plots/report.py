@@ -128,7 +128,17 @@ for (const table of document.querySelectorAll("table")) {
 
 
 def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
-    """Write the page. Raises TypeError for anything but a run and its verdict, OSError."""
+    """Writes a run's report as one HTML page.
+
+    Args:
+        run: A run, from `load_run`.
+        verdict: The result of `check_run(run)`.
+        path: The HTML file to write.
+
+    Raises:
+        TypeError: The arguments are not a run and a verdict.
+        OSError: The file cannot be written.
+    """
     faults = _named(require_run(run), unavailability(run))
     if not isinstance(verdict, RunVerdict):
         raise TypeError("pass the run's verdict, as `analysis.check_run(run)` returns it")
@@ -169,7 +179,17 @@ def _from_invocation(ops: pd.DataFrame) -> pd.DataFrame:
 
 
 def write_comparison(one: Run, other: Run, path: str | Path) -> None:
-    """Write a page that says whether the other run was faster, and shows both. Raises TypeError, OSError."""
+    """Write a page that says whether the other run was faster, and shows both.
+
+    Args:
+        one: The baseline run.
+        other: The run that is compared with it.
+        path: The HTML file to write.
+
+    Raises:
+        TypeError: `one` or `other` is not a run.
+        OSError: The file cannot be written.
+    """
     runs = {"one": require_run(one), "other": require_run(other)}
     table = compare(one, other)
     findings = [

@@ -196,8 +196,16 @@ def timeline(calls: Sequence[Call], *, title: str = "", calls_max: int = 30, is_
 
 
 def save_timeline(verdict: Verdict | OrderVerdict, path: str | Path) -> None:
-    """Writes the picture of an illegal history as PNG or SVG, by the suffix. Raises ValueError for another suffix, and
-    for a history that is not illegal; TypeError for anything but a part of a `RunVerdict`."""
+    """Writes the picture of an illegal history.
+
+    Args:
+        verdict: One of `illegal`, or the `order`, of a `RunVerdict`.
+        path: The file to write, ending in .png or .svg.
+
+    Raises:
+        ValueError: The suffix is another, or the history is not illegal.
+        TypeError: `verdict` is not a part of a `RunVerdict`.
+    """
     if not isinstance(verdict, Verdict | OrderVerdict):
         raise TypeError("pass one of `verdict.illegal`, or `verdict.order`, of `verdict = analysis.check_run(run)`")
     path = Path(path)

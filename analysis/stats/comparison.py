@@ -38,7 +38,15 @@ def compare(
     for all rows jointly), verdict: `other` is "faster" or "slower", "no change", or "too short": a run has fewer than
     five seconds with such operations, or too few operations for this quantile, which is then NaN.
 
-    Takes runs or their `ops`. Raises TypeError for neither, ValueError for a column that `ops` does not have.
+    Args:
+        one: The baseline: a run, or its `ops`.
+        other: The run that is compared with it, or its `ops`.
+        by: The column to group by.
+        quantiles: The quantiles, each from 0 to 1.
+
+    Raises:
+        TypeError: The data is neither a run nor a frame.
+        ValueError: `ops` does not have a column of `by`.
     """
     groups = [dict(list(_acknowledged(run, by).groupby(by, observed=True))) for run in (one, other)]
     rows = []

@@ -69,7 +69,7 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
 
     gap_ms: the longest time of the period in which a client waited and no write, or no read, was acknowledged; NaN if
     no client waited. Stale reads do not count. A gap that outlasts the period is given in full. write_gap_ms,
-    read_gap_ms: how long each kind had no answer at that time. `writes`: the operations that write; all others read.
+    read_gap_ms: how long each kind had no answer at that time.
     last_ok_before, first_ok_after: the acknowledgements around the gap, ns since run start, or null.
 
     detect_ms, elect_ms: from the fault until a member campaigned, and until a member led. first_commit_ms: until a
@@ -77,8 +77,15 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
     before the next fault. longest_ms: the longest latency of the operations in flight in the period, but for those that
     ran mostly after the next fault began; NaN without any. n_unknown, n_not_done: how many of them had that outcome.
 
-    If several machines stamped the rows, values that their clock skew makes uncertain are missing. Raises TypeError for
-    anything but a run, `RunDamaged` for a `leader` event without member or term.
+    If several machines stamped the rows, values that their clock skew makes uncertain are missing.
+
+    Args:
+        run: A run, from `load_run`.
+        writes: The operations that write; all others read.
+
+    Raises:
+        TypeError: `run` is not a run.
+        RunDamaged: A `leader` event has no member or term.
     """
     ops, end = require_run(run).ops, run_end(run.ops, run.events, run.meta.get("t_end"))
     starts, ends = run.faults["t_start"], run.faults["t_end"].fillna(run.faults["t_start"])
@@ -130,10 +137,6 @@ def leader_gaps(
 ) -> pd.DataFrame:
     """Returns the gap in acknowledgements around each change of leader: a row per term that had a leader, in order.
 
-    Takes a run, or its `ops` and `events` with what a run knows itself: `t_end`, its end in ns since its start, and
-    `clock_bound_ns`, how far clients' clocks may be off; a gap shorter than twice this bound is unknown. `writes`: the
-    operations that write; all others read.
-
     A change's period begins when the member became leader, or with the first acknowledgement that names its term if
     that came earlier: an event of another host may be late. It ends with the first acknowledgement that is surely not a
     late answer of the former leader. Two changes without an acknowledgement between them share one gap.
@@ -142,8 +145,18 @@ def leader_gaps(
     last_ok_before, first_ok_after, n_unknown, n_not_done: as in `unavailability`, where the last two count the
     operations in flight since the gap began; recovered: whether this or a later leader acknowledged anything.
 
-    Raises TypeError for neither a run nor two frames, ValueError for other frames or those of several runs (`concat`),
-    `RunDamaged` for a `leader` event without member or term.
+    Args:
+        ops: A run, or its `ops`.
+        events: The run's `events`, if `ops` is a frame.
+        t_end: The run's end in ns since its start, which a run knows itself.
+        writes: The operations that write; all others read.
+        clock_bound_ns: Nanoseconds that clients' clocks may be off, which a run knows itself. A gap shorter than twice
+            this bound is unknown.
+
+    Raises:
+        TypeError: The data is neither a run nor two frames.
+        ValueError: The frames are other ones, or those of several runs (`concat`).
+        RunDamaged: A `leader` event has no member or term.
     """
     if isinstance(ops, Run):
         t_end = ops.meta.get("t_end") if t_end is None else t_end

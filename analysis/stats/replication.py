@@ -32,8 +32,10 @@ def elections(events: Run | pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.Data
     member asks for a long time, but does not lengthen the election. With several runs (`concat`), each run has its own
     rows, named in the column `run`.
 
-    `clock_bound_ns`: how far members' clocks may be off, which a run knows itself; `campaign_ms` is NaN if it is less
-    than twice this bound.
+    Args:
+        events: A run, or its `events`.
+        clock_bound_ns: Nanoseconds that members' clocks may be off, which a run knows itself. `campaign_ms` is NaN if
+            it is less than twice this bound.
     """
     clock_bound_ns = clock_bound_ns or clock_bound(events, "events")
     events = frame_of(events, "events", "t_event", "member", "kind", "details")
@@ -62,6 +64,9 @@ def replication_lag(samples: Run | pd.DataFrame) -> pd.DataFrame:
     That is the number of entries that some member knew to be committed by then, and this one did not. Members answer
     milliseconds apart, and so the lag of a busy store is never quite 0. One clock, the recorder's, stamps the samples
     of all machines. Several runs (`concat`) are treated separately, and named in the column `run`.
+
+    Args:
+        samples: A run, or its `samples`.
     """
     samples = frame_of(samples, "samples", "t_sample", "time", "member", "commit_index")
     by = _run_of(samples)
@@ -88,8 +93,14 @@ def rpc_latency(rpcs: Run | pd.DataFrame, by: str | Sequence[str] = ("method", "
     """One row for each value of `by` (columns of `rpcs`): how many calls, how they ended, how long they took.
 
     Columns: `count`, `ok`, `dropped`, `unavailable`: calls; `bytes`: the total size of their requests; `p50_ms` ...
-    `max_ms`: latency quantiles of the answered calls, NaN with too few calls. Raises ValueError for a column that
-    `rpcs` does not have.
+    `max_ms`: latency quantiles of the answered calls, NaN with too few calls.
+
+    Args:
+        rpcs: A run, or its `rpcs`.
+        by: The column or columns to group by.
+
+    Raises:
+        ValueError: `rpcs` does not have a column of `by`.
     """
     rpcs = frame_of(rpcs, "rpcs", "outcome", "bytes", "latency_ms")
     by = columns_of(rpcs, by, "rpcs")
@@ -103,7 +114,11 @@ def rpc_latency(rpcs: Run | pd.DataFrame, by: str | Sequence[str] = ("method", "
 
 def batch_sizes(rpcs: Run | pd.DataFrame) -> pd.DataFrame:
     """Returns the distribution of the clients' batch sizes: `operations` per call, the `count` of such calls, and the
-    `share` of all operations that went in calls of at most this size."""
+    `share` of all operations that went in calls of at most this size.
+
+    Args:
+        rpcs: A run, or its `rpcs`.
+    """
     rpcs = frame_of(rpcs, "rpcs", "operations")
     counts = rpcs.loc[rpcs["operations"] > 0, "operations"].astype("int64").value_counts().sort_index()
     found = counts.rename_axis("operations").reset_index(name="count")

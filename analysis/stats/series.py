@@ -28,8 +28,16 @@ def rate(ops: Run | pd.DataFrame, window: str = "1s", *, by: str = "status") -> 
     """Returns the operations that ended per second: a row per window, by its end (UTC), a column per value of `by`.
 
     An operation that never returned counts at its invocation. Empty windows show 0. The first and the last window count
-    only their time between the first invocation and the last return. Raises TypeError for neither a run nor a frame,
-    ValueError for a column that `ops` does not have.
+    only their time between the first invocation and the last return.
+
+    Args:
+        ops: A run, or its `ops`.
+        window: Length of a window, as pandas writes it: "1s", "100ms".
+        by: The column to group by.
+
+    Raises:
+        TypeError: The data is neither a run nor a frame.
+        ValueError: `ops` does not have a column of `by`.
     """
     ops, _ = grouped_ops(ops, by, *TIMES)
     ended, edges, index = _regular_windows(ops, window)
@@ -40,7 +48,15 @@ def percentiles(ops: Run | pd.DataFrame, window: str = "1s", quantiles: Sequence
     """Returns latency quantiles in ms of the operations that were acknowledged in each window: a row per window, by its
     end (UTC), and a column per quantile, such as `p99_ms`. A quantile is NaN if its window has too few operations.
 
-    Raises TypeError for neither a run nor a frame, ValueError for another frame than `ops`."""
+    Args:
+        ops: A run, or its `ops`.
+        window: Length of a window, as pandas writes it: "1s", "100ms".
+        quantiles: The quantiles, each from 0 to 1.
+
+    Raises:
+        TypeError: The data is neither a run nor a frame.
+        ValueError: The frame is not `ops`.
+    """
     ops = frame_of(ops, "ops", *TIMES, "status", "latency_ms")
     ended, edges, index = _regular_windows(ops, window)
     return percentiles_between(edges, ended, ops, quantiles).set_axis(index)
@@ -99,7 +115,14 @@ def _window_of(edges: Any, ended: Any) -> Any:
 def ecdf(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op") -> pd.DataFrame:
     """The share of acknowledged operations that took no longer, for each latency: columns `by`, latency_ms, share.
 
-    Raises TypeError for neither a run nor a frame, ValueError for a column that `ops` does not have."""
+    Args:
+        ops: A run, or its `ops`.
+        by: The column or columns to group by.
+
+    Raises:
+        TypeError: The data is neither a run nor a frame.
+        ValueError: `ops` does not have a column of `by`.
+    """
     ops, by = grouped_ops(ops, by, "status", "latency_ms")
     ok = ops.loc[(ops["status"] == "ok") & ops["latency_ms"].notna(), [*by, "latency_ms"]]
     ordered = ok.sort_values([*by, "latency_ms"], ignore_index=True)

@@ -40,7 +40,14 @@ def summary(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, include_
     because a quantile that hides its timeouts means nothing. With `include_failed` they cover all operations that
     ended, timeouts too.
 
-    Raises TypeError for neither a run nor a frame, ValueError for a column that `ops` does not have.
+    Args:
+        ops: A run, or its `ops`.
+        by: The column or columns to group by.
+        include_failed: Whether the latencies also cover operations that failed.
+
+    Raises:
+        TypeError: The data is neither a run nor a frame.
+        ValueError: `ops` does not have a column of `by`.
     """
     ops, by = grouped_ops(ops, by, "status", "t_invoke", "t_return", "latency_ms")
     if not by:
@@ -133,12 +140,24 @@ def run_end(ops: pd.DataFrame, events: pd.DataFrame, t_end: int | None) -> int:
 def phases(
     ops: Run | pd.DataFrame, faults: pd.DataFrame | None = None, *, after: str = "10s", clock_bound_ns: int = 0
 ) -> pd.Series[Any]:
-    """Labels each operation "during" if it was in flight during a fault, "after" if it was invoked within `after` of a
-    fault's end, else "steady". Takes a run, or its `ops` and `faults`. `summary(run, "phase")` compares the phases.
+    """Labels each operation by its relation to the faults. `summary(run, "phase")` compares the phases.
 
-    A fault without an end, such as a kill, lasts an instant. `clock_bound_ns`: the possible skew between the clocks of
-    clients and of faults, which a run knows itself; an operation that close to a boundary has no phase (null). Raises
-    TypeError for neither a run nor two frames, ValueError for other frames or those of several runs (`concat`).
+    An operation is "during" if it was in flight during a fault, "after" if it was invoked within `after` of a fault's
+    end, else "steady". A fault without an end, such as a kill, lasts an instant.
+
+    Args:
+        ops: A run, or its `ops`.
+        faults: The run's `faults`, if `ops` is a frame.
+        after: Length of the phase after a fault, as pandas writes it.
+        clock_bound_ns: The possible skew in nanoseconds between the clocks of clients and of faults, which a run knows
+            itself. An operation that close to a boundary has no phase (null).
+
+    Returns:
+        A label for each operation.
+
+    Raises:
+        TypeError: The data is neither a run nor two frames.
+        ValueError: The frames are other ones, or those of several runs (`concat`).
     """
     clock_bound_ns = clock_bound_ns or clock_bound(ops, "ops", "faults")
     faults = frame_of(ops if faults is None and isinstance(ops, Run) else faults, "faults", "t_start", "t_end")

@@ -75,10 +75,17 @@ def encode(value: Any, *, allow_pickle: bool = True, value_bytes_max: int) -> En
 
 
 def decode(encoded: Any, allow_pickle: bool = True) -> Any:
-    """Returns the value that was put. Anything but an `Encoded` is a value already, and is returned as it is.
+    """Returns the value that was put.
 
-    **Opening an opaque value runs its writer's code**, like any unpickling: with allow_pickle=False it raises
-    `ValueOpaque` instead. Raises `ValueUnreadable` for damaged bytes, and for a pickle whose classes are not here.
+    **Opening an opaque value runs its writer's code**, like any unpickling.
+
+    Args:
+        encoded: An `Encoded`. Anything else is a value already, and is returned as it is.
+        allow_pickle: Whether a pickled value may be opened.
+
+    Raises:
+        ValueOpaque: The value is pickled, and `allow_pickle` is False.
+        ValueUnreadable: The bytes are damaged, or the pickle's classes are not here.
     """
     if not isinstance(encoded, Encoded):
         return encoded

@@ -59,12 +59,22 @@ class Barrier(_Barrier):
     waiting does not count, and a restarted process counts once. The barrier can be reused at once.
 
     Example:
-        rank, group = store.barrier("trainers", parties=4).wait(timeout_s=600)
+        rank, number = store.barrier("trainers", parties=4).wait(timeout_s=600)
     """
 
     @blocking
     async def wait(self, *, timeout_s: float | None = None) -> BarrierResult:
-        """Waits for the others. Raises `Timeout` if they do not come within `timeout_s` seconds."""
+        """Waits for the other parties.
+
+        Args:
+            timeout_s: Seconds to wait; by default the barrier's.
+
+        Returns:
+            This party's `rank`, from 0 in order of arrival, and the `number` of the round.
+
+        Raises:
+            Timeout: The others did not come in time.
+        """
         return await self._acquire(timeout_s, _leave)
 
 

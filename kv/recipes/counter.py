@@ -30,15 +30,31 @@ class Counter(_Counter):
 
     @blocking
     def add(self, amount: int = 1, *, fence: LeaseToken | None = None, timeout_s: float | None = None) -> Asked[int]:
-        """Adds `amount`, which may be negative. Returns the new value. A missing key counts as 0.
+        """Adds to the counter. A missing key counts as 0.
 
-        fence: see `Client.put`.
+        Args:
+            amount: What to add; may be negative.
+            fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Returns:
+            The new value.
+
+        Raises:
+            NotANumber: The key holds anything but an int.
         """
         return self._requests.fenced(self._requests.add(self._key, amount), fence), timeout_s
 
     @blocking
     def get(self, *, timeout_s: float | None = None) -> Asked[int]:
-        """Returns the current value. Like `add`, raises `NotANumber` if the key holds anything but an int."""
+        """Returns the current value.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Raises:
+            NotANumber: The key holds anything but an int.
+        """
         return self._requests.count(self._key), timeout_s
 
 

@@ -63,8 +63,17 @@ class Election(_Election[Lock]):
     """
 
     def run(self, function: Callable[[Permit], T]) -> T | None:
-        """Waits until this process leads, calls `function(term)`, then steps down. Returns the function's result, or
-        None if `cancel` came first. Raises `LeaseEnded` if leadership was lost meanwhile: check `term.alive`."""
+        """Waits until this process leads, calls `function(term)`, then steps down.
+
+        Args:
+            function: The leader's work. It receives a `Permit`, to check `term.alive` and to fence its writes.
+
+        Returns:
+            The function's result, or None if `cancel` came first.
+
+        Raises:
+            LeaseEnded: Leadership was lost meanwhile.
+        """
         try:
             term = self._lock.acquire()
         except Cancelled:

@@ -220,10 +220,18 @@ class Queue(_Queue):
     def claim(
         self, *, ack: LeaseToken | None = None, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
     ) -> Claim | None:
-        """Claims the next item. Returns None if none arrives within `timeout_s`; with 0 it does not wait.
+        """Claims the next item. It stays in the store until the claim is acknowledged.
 
-        If this process crashes, freezes or is cut off, the next consumer gets the item after `ttl_s`. ack: a claim to
-        acknowledge in the same command; if that claim has ended, raises `ClaimLost` and claims nothing.
+        Args:
+            ack: A claim to acknowledge in the same command.
+            ttl_s: Seconds after which the next consumer gets the item if this process crashes, freezes or is cut off.
+            timeout_s: Seconds to wait for an item; by default the client's. With 0 the call does not wait.
+
+        Returns:
+            The claim, or None if no item arrived in time.
+
+        Raises:
+            ClaimLost: The claim `ack` has ended. Nothing is claimed.
         """
         until_s = self._calls.until_s(timeout_s or None)
         held = self._calls.run(self._claim(ack, ttl_s, until_s, waits=timeout_s != 0))
@@ -233,28 +241,57 @@ class Queue(_Queue):
     async def put(
         self, item: Any, block: bool = True, timeout: float | None = None, *, fence: LeaseToken | None = None
     ) -> None:
-        """Appends an item. Raises `Full` if there is no room; with `block`, after waiting up to `timeout` seconds.
+        """Appends an item.
 
-        fence: see `Client.put`.
+        Args:
+            item: The item, any value that the store can hold.
+            block: Whether to wait for room in a full queue.
+            timeout: Seconds to wait if `block` is set; None: for ever.
+            fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
+
+        Raises:
+            Full: There is no room, or none came in time.
         """
         await self._put([item], block, timeout, fence)
 
     @blocking
     async def put_nowait(self, item: Any) -> None:
-        """`put(item, block=False)`."""
+        """Appends an item without waiting for room.
+
+        Args:
+            item: The item, any value that the store can hold.
+
+        Raises:
+            Full: There is no room.
+        """
         await self._put([item], block=False)
 
     @blocking
     async def put_nowait_batch(self, items: Iterable[Any]) -> None:
-        """Appends all items or none. Raises `Full`, and `TooManyKeys` above 10,000 items."""
+        """Appends all items or none.
+
+        Args:
+            items: The items, in order.
+
+        Raises:
+            Full: There is no room for all of them.
+            TooManyKeys: There are more than 10,000 items.
+        """
         await self._put(items, block=False)
 
     @blocking
     async def get(self, block: bool = True, timeout: float | None = None) -> Any:
-        """Removes and returns the next item. Raises `Empty` if there is none; with `block`, after `timeout` seconds.
+        """Removes and returns the next item.
 
         The item is the caller's alone, and is lost if the caller crashes: use `claim` for work that must get done. If
         the call is cancelled while the item is being removed, the item goes to the back of the queue.
+
+        Args:
+            block: Whether to wait for an item.
+            timeout: Seconds to wait if `block` is set; None: for ever.
+
+        Raises:
+            Empty: There is no item, or none came in time.
         """
         return await self._get(block, timeout)
 
@@ -265,9 +302,18 @@ class Queue(_Queue):
 
     @blocking
     async def get_nowait_batch(self, num_items: int) -> list[Any]:
-        """Removes and returns `num_items` items. Raises `Empty`, and takes none, if fewer are waiting. Returns fewer if
-        a claim is lost or the store fails meanwhile; the other items stay in the queue. Raises `TooManyKeys` above
-        10,000 items."""
+        """Removes several items without waiting.
+
+        Args:
+            num_items: How many to take.
+
+        Returns:
+            The items. They are fewer if a claim is lost or the store fails meanwhile; the others stay in the queue.
+
+        Raises:
+            Empty: Fewer are waiting. None is taken.
+            TooManyKeys: `num_items` is above 10,000.
+        """
         return await self._get_many(num_items)
 
     @blocking
@@ -309,7 +355,12 @@ class Queue(_Queue):
         return await self._purge(DROP_ALL)
 
     def shutdown(self, force: bool = False, grace_period_s: float = 5) -> None:
-        """Does nothing: unlike Ray's queue, this queue keeps its items for the next user. `clear` deletes them."""
+        """Does nothing: unlike Ray's queue, this queue keeps its items for the next user. `clear` deletes them.
+
+        Args:
+            force: Ignored; Ray's queue takes it.
+            grace_period_s: Ignored; Ray's queue takes it.
+        """
 
 
 class AsyncQueue(_Queue):

@@ -32,8 +32,15 @@ class RateLimiter(_RateLimiter):
 
     @blocking
     async def take(self, count: int = 1, *, timeout_s: float | None = None) -> None:
-        """Takes `count` tokens and waits until they are available. Raises `RateExceeded` at once, and takes none, if
-        the wait would exceed `timeout_s`. A caller that stops waiting has still spent its tokens."""
+        """Takes tokens, and waits until they are available. A caller that stops waiting has still spent its tokens.
+
+        Args:
+            count: Number of tokens.
+            timeout_s: Longest acceptable wait in seconds; by default the client's.
+
+        Raises:
+            RateExceeded: The wait would exceed `timeout_s`. Raised at once, and no token is taken.
+        """
         wait_s = 0.0 if timeout_s == 0 else min(self._calls.seconds(timeout_s), TIMEOUT_S_MAX)
         request = self._requests.take(self._name, count, self._per_s, self._burst, wait_s)
         if wait_ms := await self._waiter.call(request):

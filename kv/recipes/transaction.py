@@ -118,7 +118,13 @@ class _Transaction:
         return self._has_begun and not self._is_over
 
     def put(self, key: str, value: Any, *, lease: LeaseToken | None = None) -> None:
-        """Set the key when the transaction is committed. Later reads in it find this value."""
+        """Set the key when the transaction is committed. Later reads in it find this value.
+
+        Args:
+            key: The key, a str of at least one character.
+            value: The value.
+            lease: The key is deleted when this lease ends, unless it was overwritten.
+        """
         self._require_open()
         key = self._requests.key(key)
         lease_id = 0 if lease is None else self._requests.lease_id(lease)
@@ -130,7 +136,11 @@ class _Transaction:
             self._leases[key] = lease_id
 
     def delete(self, key: str) -> None:
-        """Remove the key when the transaction is committed, if it is there."""
+        """Remove the key when the transaction is committed, if it is there.
+
+        Args:
+            key: The key, a str of at least one character.
+        """
         self._require_open()
         key = self._requests.key(key)
         self._name((key,))
@@ -258,21 +268,40 @@ class Transaction(_Transaction):
 
     @blocking
     async def get(self, key: str, default: Any = None) -> Any:
-        """Returns the key's value, or `default`. Reads are repeatable, and see the transaction's own writes."""
+        """Returns the key's value, or `default`. Reads are repeatable, and see the transaction's own writes.
+
+        Args:
+            key: The key, a str of at least one character.
+            default: What to return if the key is missing.
+        """
         found = await self._read((key,))
         return self._requests.decode(found[plain(key)]) if found else default
 
     @blocking
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        """Returns the values of these keys. Missing keys are left out."""
+        """Returns the values of these keys. Missing keys are left out.
+
+        Args:
+            keys: The keys to read.
+        """
         return self._decoded(await self._read(keys))
 
     @blocking
     async def scan(
         self, prefix: str = "", *, start_after: str | None = None, limit: int | None = None
     ) -> dict[str, Any]:
-        """All keys with this prefix, or the first `limit` of them, ascending. A key that another writer adds to the
-        scanned range also causes a conflict. Raises `TooManyKeys` once the transaction has scanned more than 10,000."""
+        """Returns keys with their values, ascending.
+
+        A key that another writer adds to the scanned range also causes a conflict.
+
+        Args:
+            prefix: Only keys that begin with it.
+            start_after: Only keys after this one.
+            limit: The most keys to return; by default all.
+
+        Raises:
+            TooManyKeys: The transaction has scanned more than 10,000 keys.
+        """
         self._require_open()
         prefix, start_after, limit = plain(prefix), plain(start_after), plain(limit)
         values: dict[str, Encoded] = {}

@@ -51,10 +51,25 @@ class StateMachine(Protocol):
     """
 
     def apply(self, index: int, command: bytes) -> bytes:
-        """Apply one command of the log entry at `index` and return its result. Several commands may share an index."""
+        """Applies one committed command. Every member must compute the same state and result.
+
+        Args:
+            index: Index of the log entry. Several commands may share an index.
+            command: The bytes that a client submitted.
+
+        Returns:
+            The result for that client.
+        """
 
     def query(self, request: bytes) -> bytes:
-        """Answer from the state without changing it. An exception fails only this query."""
+        """Answer from the state without changing it. An exception fails only this query.
+
+        Args:
+            request: The bytes that a client sent.
+
+        Returns:
+            The answer for that client.
+        """
 
     def snapshot(self) -> Iterator[bytes]:
         """Yield the whole state, as it is when the first piece is requested, in pieces of any size.
@@ -64,7 +79,11 @@ class StateMachine(Protocol):
         """
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
-        """Replace the state with the output of `snapshot`. The bytes are the same, but the chunk boundaries differ."""
+        """Replaces the state with the output of `snapshot`.
+
+        Args:
+            chunks: The same bytes that `snapshot` yielded, but cut at other boundaries.
+        """
 
 
 class BatchMachine:

@@ -88,9 +88,48 @@ def start(
     start_timeout_s: float = 60.0,
     on_progress: Progress = tell_nobody,
 ) -> Group:
-    """Start a replicated `state_machine`, or attach to the group of this name; returns after one committed write.
+    """Starts a replicated state machine, or attaches to the group of this name. Returns after one committed write.
 
-    The options are those of `kv.start`; `storage` opens a member's persister on its node. Raises what `kv.start` does.
+    Args:
+        name: The group's name.
+        state_machine: A class with the methods of `StateMachine`. Each member calls it without arguments.
+        members: Number of members, 1 to 15; 3 for a new group by default.
+        data_dir: Root of the data directories, expanded on each member's node; by default `$RAFT_ACTORS_HOME` or
+            `~/.raft_actors`, with `<name>/<member>` below. Existing data is found and resumed.
+        placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
+            their addresses.
+        config: Timing and sizes of consensus; by default `RaftConfig()`.
+        sessions: How much the group remembers of its clients; by default `SessionLimits()`.
+        storage: Opens a member's log and snapshots, on its node.
+        allow_unsafe_data_dir: Whether to accept tmpfs, network file systems and world-writable parents as a place for
+            data.
+        record_dir: Directory in which the run is recorded, for `analysis`; by default nothing is recorded.
+        replace_after_s: Seconds of silence, at least 5, after which an empty directory replaces a member, on its node
+            or on one without a member. At most a minority is replaced, and by default none.
+        faults: Whether `raft_actors.faults.connect` may cut its links and kill its processes.
+        must_exist: Whether to refuse to create it if it neither runs nor has data.
+        runtime_env: Ray's runtime environment for the members, which do not inherit this job's.
+        start_timeout_s: Seconds that the start may take.
+        on_progress: Called with a sentence whenever the state of the start changes.
+
+    Returns:
+        A handle to the group.
+
+    Raises:
+        OptionsDiffer: An explicit option differs from the running one's.
+        NothingToResume: `must_exist` is set, and nothing was found. The message lists the places searched.
+        StartTimeout: `start_timeout_s` has passed. The message says which member waits for what.
+        StartFailed: A node cannot hold a new member, or the keeper or too many members fail. Raised within seconds.
+        ConfigError: An option is invalid.
+        VersionDiffers: It runs another version of raft-actors.
+        UnsupportedSystem: raft-actors does not run on this system.
+        InvalidName: The name is not valid.
+        RayNotInitialised: `ray.init` has not been called.
+        HeadUnreachable: Ray's head does not answer in time.
+
+    Example:
+        group = raft_actors.start("tally", Tally)  # `StateMachine` shows this class
+        group.submit(b"5")
     """
     check_group(name)
     settings = encode_settings(ApplicationSettings(sessions=sessions or SessionLimits(), machine=b""))
@@ -132,9 +171,20 @@ def start(
 def connect(
     name: str, *, connect_timeout_s: float = 5.0, timeout_s: float = TIMEOUT_S, label: str | None = None
 ) -> Group:
-    """Connects to the running group `name`. `label` names this client in recorded runs and to a fault injector.
+    """Returns a handle to a running group, in any driver, task or actor.
 
-    Raises `UnknownGroup`, `RayNotInitialised`, `HeadUnreachable`, `RecorderSilent`.
+    Args:
+        name: The group's name.
+        connect_timeout_s: Seconds to search for the servers.
+        timeout_s: Seconds that each later call may take, unless it says otherwise.
+        label: This client's name in a recorded run and to a fault injector.
+
+    Raises:
+        UnknownGroup: Nothing of this name runs on the Ray cluster.
+        RecorderSilent: A recorded run would miss this client's operations.
+        InvalidName: The name is not valid.
+        RayNotInitialised: `ray.init` has not been called.
+        HeadUnreachable: Ray's head does not answer in time.
     """
     check_group(name)
     with head_timeout(connect_timeout_s):
@@ -190,13 +240,36 @@ class Group:
         self.close()
 
     def submit(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
-        """Apply `command` exactly once, and return the state machine's result. Raises `OperationError`s."""
+        """Applies a command exactly once.
+
+        Args:
+            command: The bytes for `StateMachine.apply`.
+            timeout_s: Seconds that the call may take; by default the handle's.
+
+        Returns:
+            The state machine's result.
+
+        Raises:
+            OperationError: The call failed. Its `outcome` says whether the command may still be applied.
+        """
         return self._requester.submit(_Command(command), timeout_s).result()
 
     def query(
         self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency = "linearizable"
     ) -> bytes:
-        """Query the state machine, linearizably unless consistency="stale". Raises `OperationError`s."""
+        """Queries the state machine.
+
+        Args:
+            request: The bytes for `StateMachine.query`.
+            timeout_s: Seconds that the call may take; by default the handle's.
+            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+
+        Returns:
+            The state machine's answer.
+
+        Raises:
+            OperationError: The call failed.
+        """
         return self._requester.submit(_Query(request, consistency), timeout_s).result()
 
     @property
@@ -219,7 +292,14 @@ class Group:
         return Members(self.name)
 
     def shutdown(self, *, delete_data: bool = False) -> None:
-        """Shut every member down cleanly; the data stays unless `delete_data`. Raises `PeerFailed`."""
+        """Stops every member cleanly, and closes this handle.
+
+        Args:
+            delete_data: Whether to delete the members' data, too.
+
+        Raises:
+            PeerFailed: Members had recorded failures. They are stopped regardless.
+        """
         self.close()
         stop_group(self.name, delete_data=delete_data)
 
@@ -236,13 +316,36 @@ class AsyncGroup:
         self._requester = requester
 
     async def submit(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
-        """Apply `command` exactly once, and return the state machine's result. Raises `OperationError`s."""
+        """Applies a command exactly once.
+
+        Args:
+            command: The bytes for `StateMachine.apply`.
+            timeout_s: Seconds that the call may take; by default the handle's.
+
+        Returns:
+            The state machine's result.
+
+        Raises:
+            OperationError: The call failed. Its `outcome` says whether the command may still be applied.
+        """
         return await self._requester.perform(_Command(command), timeout_s)
 
     async def query(
         self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency = "linearizable"
     ) -> bytes:
-        """Query the state machine, linearizably unless consistency="stale". Raises `OperationError`s."""
+        """Queries the state machine.
+
+        Args:
+            request: The bytes for `StateMachine.query`.
+            timeout_s: Seconds that the call may take; by default the handle's.
+            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+
+        Returns:
+            The state machine's answer.
+
+        Raises:
+            OperationError: The call failed.
+        """
         return await self._requester.perform(_Query(request, consistency), timeout_s)
 
 

@@ -163,7 +163,14 @@ class Members:
 
     @_within_timeout
     def list(self, *, timeout_s: float = TIMEOUT_S) -> list[MemberRow]:
-        """All places, confirmed by the leader. Raises `NoLeader`."""
+        """Returns a row for each place of the group, confirmed by the leader.
+
+        Args:
+            timeout_s: Seconds that the call may take.
+
+        Raises:
+            NoLeader: No leader answered in time.
+        """
         view = self._view(time.monotonic() + timeout_s)
         return [_row(view, line) for line in view.lines]
 
@@ -176,11 +183,21 @@ class Members:
         timeout_s: float = FILL_TIMEOUT_S,
         on_progress: Progress | None = None,
     ) -> int:
-        """Adds a member, waits until it votes and returns its id: `member_id`, or else the lowest free id.
+        """Adds a member, and waits until it votes.
 
-        `node` places it by address, node id or LABEL=VALUE; by default the keeper chooses. After `timeout_s` the call
-        raises `ChangeUnderWay` (a `TimeoutError`) while the keeper continues; call again with that id to keep waiting.
-        Raises `AlreadyMember`.
+        Args:
+            member_id: The new member's id; by default the lowest free one.
+            node: Where to place the member: an address, a node id or LABEL=VALUE. By default the keeper chooses.
+            timeout_s: Seconds that the call may take.
+            on_progress: Called with a sentence whenever a member's progress changes.
+
+        Returns:
+            The member's id.
+
+        Raises:
+            ChangeUnderWay: `timeout_s` has passed (a `TimeoutError`). The keeper continues; call again with that id to
+                keep waiting.
+            AlreadyMember: The id is taken.
         """
         deadline_s, change_s = self._deadlines(timeout_s)
         self._require_node(node)
@@ -209,7 +226,12 @@ class Members:
     def wait_for_all(self, *, timeout_s: float = FILL_TIMEOUT_S, on_progress: Progress | None = None) -> None:
         """Waits until every place has a voter; the keeper fills the places after a restore or a recovery.
 
-        Raises `ChangeUnderWay` (a `TimeoutError`) after `timeout_s`; the keeper continues.
+        Args:
+            timeout_s: Seconds that the call may take.
+            on_progress: Called with a sentence whenever a member's progress changes.
+
+        Raises:
+            ChangeUnderWay: `timeout_s` has passed (a `TimeoutError`). The keeper continues.
         """
         deadline_s = time.monotonic() + timeout_s
         for line in self._view(deadline_s).lines:
@@ -220,7 +242,14 @@ class Members:
     def remove(self, member_id: int, *, timeout_s: float = TIMEOUT_S) -> None:
         """Removes a member. Its actors are stopped, and its data stays on disk.
 
-        Raises `NotMember`, `LastVoter`, `TooFewLeft` (the others could not go on without it).
+        Args:
+            member_id: The member's id.
+            timeout_s: Seconds that the call may take.
+
+        Raises:
+            NotMember: The group has no such member.
+            LastVoter: The member is the only voter.
+            TooFewLeft: The others could not go on without the member.
         """
         deadline_s = time.monotonic() + timeout_s
         line = self._line(member_id, deadline_s)
@@ -234,7 +263,14 @@ class Members:
     def promote(self, member_id: int, *, timeout_s: float = TIMEOUT_S) -> None:
         """Makes a member a voter now. The keeper does so automatically once the member has caught up.
 
-        Raises `NotMember`, `AlreadyVoter`, `MemberLags`.
+        Args:
+            member_id: The member's id.
+            timeout_s: Seconds that the call may take.
+
+        Raises:
+            NotMember: The group has no such member.
+            AlreadyVoter: The member votes already.
+            MemberLags: The member has not caught up, or its place is vacant.
         """
         deadline_s = time.monotonic() + timeout_s
         line = self._line(member_id, deadline_s)
@@ -263,9 +299,19 @@ class Members:
         """Replaces the member's directory with an empty one, and waits until the member votes again.
 
         Use it after a lost or damaged disk, a lost node or a wrong state. The other members first commit the old
-        directory's removal; then the keeper adds a new one (docs/adr/0013). `node` works as in `add`. If this call ends
-        early, the keeper continues (`list` shows the progress), and repeating the call while the place has no voter
-        resumes the wait. Raises `NotMember`, `LastVoter`, `TooFewLeft`.
+        directory's removal; then the keeper adds a new one. If this call ends early, the keeper continues (`list` shows
+        the progress), and repeating the call while the place has no voter resumes the wait.
+
+        Args:
+            member_id: The member's id.
+            node: Where to place the member: an address, a node id or LABEL=VALUE. By default the keeper chooses.
+            timeout_s: Seconds that the call may take.
+            on_progress: Called with a sentence whenever a member's progress changes.
+
+        Raises:
+            NotMember: The group has no such member.
+            LastVoter: The member is the only voter.
+            TooFewLeft: The others could not go on without the member.
         """
         deadline_s, change_s = self._deadlines(timeout_s)
         self._require_node(node)
@@ -285,9 +331,19 @@ class Members:
 
     @_within_timeout
     def move_leader(self, to: int | None = None, *, timeout_s: float = TIMEOUT_S) -> int:
-        """Transfers leadership (dissertation §3.10) to `to`, or to the most up-to-date voter. Returns the new leader.
+        """Transfers leadership (dissertation §3.10).
 
-        Raises `NotMember`, `TransferFailed` (a different member leads), `NoLeader`.
+        Args:
+            to: Id of the member that is to lead; by default the most up-to-date voter.
+            timeout_s: Seconds that the call may take.
+
+        Returns:
+            The new leader's id.
+
+        Raises:
+            TransferFailed: A different member leads.
+            NotMember: The group has no such member.
+            NoLeader: No leader answered in time.
         """
         deadline_s = time.monotonic() + timeout_s
         while True:

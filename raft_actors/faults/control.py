@@ -67,19 +67,38 @@ class Faults(Words[str | None]):
     # -- the network --------------------------------------------------------------------------------------------------
 
     def add(self, word: str, *rules: Rule) -> str | None:
-        """Adds rules as `Words.add` does. Returns the fault's id, None for a profile that was switched off."""
+        """Adds rules as `Words.add` does. Returns the fault's id, None for a profile that was switched off.
+
+        Args:
+            word: The fault's name, such as "cut".
+            *rules: The rules.
+
+        Raises:
+            FaultFailed: A "drop" comes without rules.
+        """
         if not rules and word == "drop":
             raise FaultFailed("drop adds no rule with these arguments: pass the fraction to drop as request= or reply=")
         fault: str | None = self._ask("add", word, rules)
         return fault
 
     def obey(self, *rules: Rule) -> str | None:
-        """Replaces all rules with these (raft_actors.network.fault_rules). They count as one fault; returns its id."""
+        """Replaces all rules with these (raft_actors.network.fault_rules). They count as one fault; returns its id.
+
+        Args:
+            *rules: The rules.
+        """
         fault: str | None = self._ask("obey", rules)
         return fault
 
     def remove(self, fault: str | None) -> None:
-        """Removes this fault's rules."""
+        """Removes this fault's rules.
+
+        Args:
+            fault: The id that adding the fault returned. None does nothing.
+
+        Raises:
+            FaultFailed: There was no such fault.
+        """
         if fault is not None:  # switching a profile off returns None
             self._ask("remove", fault)
 
@@ -94,7 +113,13 @@ class Faults(Words[str | None]):
     # -- single messages ----------------------------------------------------------------------------------------------
 
     def held(self, *, src: Node | None = None, dst: Node | None = None, method: str | None = None) -> list[HeldCall]:
-        """Messages that wait at a link that is cut with `held`, the oldest first."""
+        """Messages that wait at a link that is cut with `held`, the oldest first.
+
+        Args:
+            src: Only messages from this node.
+            dst: Only messages to this node.
+            method: Only calls of this method.
+        """
         return [
             each
             for each in self._ask("held")
@@ -104,7 +129,16 @@ class Faults(Words[str | None]):
         ]
 
     def wait_for_held(self, count: int = 1, *, timeout_s: float = 10.0, **where: Unpack[Where]) -> list[HeldCall]:
-        """Waits until `held` finds at least `count` messages and returns them. Raises `FaultFailed` on timeout."""
+        """Waits until `held` finds at least `count` messages and returns them.
+
+        Args:
+            count: The number of messages to wait for.
+            timeout_s: Seconds to wait.
+            **where: `src`, `dst` and `method` select the messages; by default all.
+
+        Raises:
+            FaultFailed: Fewer are held after `timeout_s`.
+        """
         deadline_s = time.monotonic() + timeout_s
         while len(found := self.held(**where)) < count:
             if time.monotonic() > deadline_s:
@@ -116,77 +150,149 @@ class Faults(Words[str | None]):
         return found
 
     def let_go(self, *calls: HeldCall) -> None:
-        """Delivers these held messages, though the link stays cut."""
+        """Delivers these held messages, though the link stays cut.
+
+        Args:
+            *calls: Messages that `held` returned.
+        """
         self._ask("end_held", calls, True)
 
     def lose(self, *calls: HeldCall) -> None:
-        """Drops these held messages."""
+        """Drops these held messages.
+
+        Args:
+            *calls: Messages that `held` returned.
+        """
         self._ask("end_held", calls, False)
 
     # -- processes, disks, nodes --------------------------------------------------------------------------------------
 
     def kill(self, *nodes: Node, only: Only | None = None, stay_down: bool = False) -> None:
-        """Sends SIGKILL to members (both processes, or `only` one) or servers ("s0"), all at once. Ray restarts them.
+        """Sends SIGKILL to processes, all at once. Ray restarts them.
 
-        stay_down: keeps the members down until `restart`; their new processes wait for the data directory.
+        Args:
+            *nodes: Members by number (both processes), or servers as in "s0".
+            only: "peer" or "server", to hit only that process of a member.
+            stay_down: Whether the members stay down until `restart`; their new processes wait for the data directory.
         """
         self._do_all("kill", nodes, only, stay_down)
 
     def remove_actor(self, node: Node, *, only: Only | None = None) -> None:
-        """Kills a member's actors without a restart, as when Ray gives up on them. The keeper recreates them."""
+        """Kills a member's actors without a restart, as when Ray gives up on them. The keeper recreates them.
+
+        Args:
+            node: A member's number, or its server as in "s0".
+            only: "peer" or "server", to hit only that process of a member.
+        """
         self._do("remove_actor", node, only)
 
     def restart(self, *nodes: Node) -> None:
-        """Let members that are kept down run again."""
+        """Let members that are kept down run again.
+
+        Args:
+            *nodes: The members, as they were named to `kill`.
+        """
         self._do_all("restart", nodes)
 
     def pause(self, node: Node, *, only: Only | None = None, for_s: float = FOR_S) -> None:
-        """Stops the node's processes with SIGSTOP, until `resume` or for `for_s` seconds."""
+        """Stops the node's processes with SIGSTOP, until `resume` or for `for_s` seconds.
+
+        Args:
+            node: A member's number, or its server as in "s0".
+            only: "peer" or "server", to hit only that process of a member.
+            for_s: Seconds after which the fault ends by itself.
+        """
         self._do("last", node, "pause", for_s, only)
 
     def resume(self, node: Node) -> bool:
-        """Ends `pause` with SIGCONT. Returns whether the node was still paused."""
+        """Ends `pause` with SIGCONT. Returns whether the node was still paused.
+
+        Args:
+            node: A member's number, or its server as in "s0".
+        """
         return bool(self._do("end_fault", node, "pause"))
 
     def slow(
         self, node: Node, *, stop_ms: int = 50, run_ms: int = 50, only: Only | None = None, for_s: float = FOR_S
     ) -> None:
-        """Imitates a busy machine: keeps stopping and resuming the processes, until `hasten` or for `for_s` seconds."""
+        """Imitates a busy machine: keeps stopping and resuming the processes, until `hasten` or for `for_s` seconds.
+
+        Args:
+            node: A member's number, or its server as in "s0".
+            stop_ms: Milliseconds of each stop.
+            run_ms: Milliseconds between two stops.
+            only: "peer" or "server", to hit only that process of a member.
+            for_s: Seconds after which the fault ends by itself.
+        """
         self._do("last", node, "slow", for_s, only, stop_ms, run_ms)
 
     def hasten(self, node: Node) -> bool:
-        """Ends `slow`. Returns whether the fault was still active."""
+        """Ends `slow`. Returns whether the fault was still active.
+
+        Args:
+            node: A member's number, or its server as in "s0".
+        """
         return bool(self._do("end_fault", node, "slow"))
 
     def fail_disk(self, node: Node, *, for_s: float = FOR_S) -> None:
-        """Makes the peer's file writes fail, until `mend_disk`, for `for_s` seconds, or until its process ends."""
+        """Makes the peer's file writes fail, until `mend_disk`, for `for_s` seconds, or until its process ends.
+
+        Args:
+            node: A member's number, or its server as in "s0".
+            for_s: Seconds after which the fault ends by itself.
+        """
         self._do("last", node, "fail_disk", for_s, None)
 
     def mend_disk(self, node: Node) -> bool:
-        """Ends `fail_disk`. Returns whether the fault was still active."""
+        """Ends `fail_disk`. Returns whether the fault was still active.
+
+        Args:
+            node: A member's number, or its server as in "s0".
+        """
         return bool(self._do("end_fault", node, "fail_disk"))
 
     def fill_object_store(self, node: Node, *, for_s: float = FOR_S) -> None:
         """Keeps the object store of the member's node full, until `free_object_store` or for `for_s` seconds.
 
         Puts by other processes wait and then spill to the file system: Ray refuses none.
+
+        Args:
+            node: A member's number, or its server as in "s0".
+            for_s: Seconds after which the fault ends by itself.
         """
         self._do("last", node, "fill_object_store", for_s, None)
 
     def free_object_store(self, node: Node) -> bool:
-        """Ends `fill_object_store`. Returns whether the fault was still active."""
+        """Ends `fill_object_store`. Returns whether the fault was still active.
+
+        Args:
+            node: A member's number, or its server as in "s0".
+        """
         return bool(self._do("end_fault", node, "fill_object_store"))
 
     def wipe(self, node: Node) -> None:
-        """Kills a member and empties its directory. The restarted peer counts in no quorum until it is replaced."""
+        """Kills a member and empties its directory. The restarted peer counts in no quorum until it is replaced.
+
+        Args:
+            node: A member's number, or its server as in "s0".
+        """
         self._do("wipe", node)
 
     def damage(self, node: Node, what: Literal["log", "snapshot"] = "log") -> str:
-        """Kills a member and flips a bit in the first half of one of its files. Returns the file's name and offset."""
+        """Kills a member and flips a bit in the first half of one of its files. Returns the file's name and offset.
+
+        Args:
+            node: A member's number, or its server as in "s0".
+            what: The kind of file: "log" or "snapshot".
+        """
         return str(self._do("damage", node, what))
 
     def kill_node(self, node: Node) -> None:
-        """Sends SIGKILL to the raylet on the member's node. The node's other Ray processes die a little later."""
+        """Sends SIGKILL to the raylet on the member's node. The node's other Ray processes die a little later.
+
+        Args:
+            node: A member's number, or its server as in "s0".
+        """
         self._do("kill_node", node)
 
     # -- the run ------------------------------------------------------------------------------------------------------
@@ -252,9 +358,20 @@ class Faults(Words[str | None]):
 def connect(name: str = "default", *, seed: int = 0, timeout_s: float = 10.0) -> Faults:
     """Returns the fault injector of a group that was started with `faults=True`. The first call creates it.
 
-    Waits until every running member follows it. seed: seeds its random generators, if this call creates it. timeout_s:
-    how long the members may take once the injector's process is up, which may itself take Ray seconds.
-    Raises `FaultsNotEnabled`, `UnknownGroup`, `RayNotInitialised`, `HeadUnreachable`, `FaultFailed`.
+    Waits until every running member follows it.
+
+    Args:
+        name: The group's name.
+        seed: Seeds the injector's random generators, if this call creates it.
+        timeout_s: Seconds that the members may take once the injector's process is up, which may itself take Ray
+            seconds.
+
+    Raises:
+        FaultsNotEnabled: The group was started without `faults=True`.
+        FaultFailed: The injector could not be created, or the keeper or a member did not respond in time.
+        UnknownGroup: Nothing of this name runs on the Ray cluster.
+        RayNotInitialised: `ray.init` has not been called.
+        HeadUnreachable: Ray's head does not answer in time.
     """
     with head_timeout(timeout_s):
         return _connect(check_group(name), seed, timeout_s)

@@ -165,7 +165,11 @@ class FaultInjector:
     # -- subscribers --------------------------------------------------------------------------------------------------
 
     async def subscribe(self, report: Report) -> Orders:
-        """Takes the report of a process and returns its orders: when there is news, else after `NEWS_S`."""
+        """Takes the report of a process and returns its orders: when there is news, else after `NEWS_S`.
+
+        Args:
+            report: The process's identity, counts and held messages.
+        """
         if not self._tasks:
             self._tasks = [asyncio.create_task(each) for each in (self._tick_for_ever(), self._write_for_ever())]
         self._totals.take(report)
@@ -188,7 +192,11 @@ class FaultInjector:
             self._subscribers.tick()
 
     async def leave(self, process: str) -> None:
-        """Unsubscribes the process and keeps its counts."""
+        """Unsubscribes the process and keeps its counts.
+
+        Args:
+            process: The process, as its reports name it.
+        """
         self._subscribers.forget(process)
 
     def _gone(self, node_id: str, pid: int) -> None:
@@ -209,11 +217,20 @@ class FaultInjector:
     # -- rules --------------------------------------------------------------------------------------------------------
 
     async def add(self, word: str, rules: tuple[Rule, ...]) -> str | None:
-        """Adds rules as `Plan.add` does. Returns the fault's id, or None if the call only removed rules."""
+        """Adds rules as `Plan.add` does. Returns the fault's id, or None if the call only removed rules.
+
+        Args:
+            word: The fault's name, such as "cut".
+            rules: The rules.
+        """
         return await self._change(word, rules, {"rules": [rule.row() for rule in rules]})
 
     async def obey(self, rules: tuple[Rule, ...]) -> str | None:
-        """Replaces all rules with these. Returns the fault's id, or None if `rules` is empty."""
+        """Replaces all rules with these. Returns the fault's id, or None if `rules` is empty.
+
+        Args:
+            rules: The rules.
+        """
         return await self._change("rules", rules, {"count": len(rules)}, instead=True)
 
     async def _change(
@@ -268,7 +285,14 @@ class FaultInjector:
         await self._settle()
 
     async def remove(self, fault_id: str) -> None:
-        """Removes this fault's rules, except those that a later, still active fault has added again."""
+        """Removes this fault's rules, except those that a later, still active fault has added again.
+
+        Args:
+            fault_id: The id that adding the fault returned.
+
+        Raises:
+            FaultFailed: There was no such fault.
+        """
         numbers = [number for number, fault in enumerate(self._fault_log.faults) if fault.fault_id == fault_id]
         if not numbers:
             raise FaultFailed(f"there was no fault {fault_id!r}: nothing was taken back")
@@ -293,7 +317,15 @@ class FaultInjector:
         return sorted(found, key=lambda each: (each.since_ms, each.number))
 
     async def end_held(self, calls: Sequence[HeldCall], arrive: bool) -> None:
-        """Delivers these held messages if `arrive`, otherwise drops them."""
+        """Delivers these held messages if `arrive`, otherwise drops them.
+
+        Args:
+            calls: Messages that `held` returned.
+            arrive: Whether the messages are delivered.
+
+        Raises:
+            FaultFailed: The process that held a message is gone.
+        """
         for call in calls:
             subscriber = self._subscribers.of(call.process)
             if subscriber is None:
@@ -309,7 +341,13 @@ class FaultInjector:
     # -- processes, disks, nodes --------------------------------------------------------------------------------------
 
     async def do(self, action: str, node: Node, *arguments: Any) -> Any:
-        """Runs an action on this node's processes, disk or machine; see `ProcessFaults.do`."""
+        """Runs an action on this node's processes, disk or machine; see `ProcessFaults.do`.
+
+        Args:
+            action: The action's name, such as "wipe".
+            node: A member's number, or its server as in "s0".
+            *arguments: The action's own arguments.
+        """
         if action == "last":
             await self._tell()  # messages from before a pause must not count for rules added during it
         done = await self._process_faults.do(action, node, *arguments)

@@ -87,14 +87,24 @@ class Words(Generic[Said]):
     __slots__ = ()
 
     def add(self, word: str, *rules: Rule) -> Said:
-        """Adds these rules, replacing rules of the same kind and scope and the rules of the profile named `word`."""
+        """Adds these rules, replacing rules of the same kind and scope and the rules of the profile named `word`.
+
+        Args:
+            word: The fault's name, such as "cut".
+            *rules: The rules.
+        """
         raise NotImplementedError
 
     def partition(self, *sides: Sequence[Node], held: bool = False, method: str | None = None) -> Said:
-        """Cuts all links between the sides, e.g. `partition([0, 1, "c1"], [2, "c2"])`. An unlisted node reaches all.
+        """Cuts all links between the sides, e.g. `partition([0, 1, "c1"], [2, "c2"])`.
 
-        held: messages wait for the heal, as Ray's calls do, rather than being lost. Raises `ValueError` for a node on
-        two sides.
+        Args:
+            *sides: The nodes of each side. An unlisted node reaches all.
+            held: Whether messages wait for the heal, as Ray's calls do, rather than being lost.
+            method: Only calls of this method.
+
+        Raises:
+            ValueError: A node is on two sides.
         """
         listed = tuple(tuple(side) for side in sides)
         named = [node for side in listed for node in side]
@@ -103,7 +113,13 @@ class Words(Generic[Said]):
         return self.add("partition", Partition(sides=listed, held=held, method=method))
 
     def isolate(self, node: Node, *, held: bool = False, method: str | None = None) -> Said:
-        """Nothing passes between this node and all others."""
+        """Nothing passes between this node and all others.
+
+        Args:
+            node: A member's number, its server as in "s0", or a client's label.
+            held: Whether messages wait for the heal, as Ray's calls do, rather than being lost.
+            method: Only calls of this method.
+        """
         return self.add("isolate", Isolate(node=node, held=held, method=method))
 
     def cut(
@@ -115,9 +131,16 @@ class Words(Generic[Said]):
         held: bool = False,
         method: str | None = None,
     ) -> Said:
-        """Cuts the link from `src` to `dst`; None means all nodes. `method` and `part` narrow the cut.
+        """Cuts a link in one direction.
 
         On Ray, `held` messages can be inspected, delivered and dropped one by one (`Faults.held`).
+
+        Args:
+            src: The sending node; None: all nodes.
+            dst: The receiving node; None: all nodes.
+            part: Only requests, or only replies; by default both.
+            held: Whether messages wait for the heal, as Ray's calls do, rather than being lost.
+            method: Only calls of this method.
         """
         return self.add("cut", Cut(src=src, dst=dst, part=part, held=held, method=method))
 
@@ -129,7 +152,14 @@ class Words(Generic[Said]):
         told_ms: Range | None = None,
         **where: Unpack[Where],
     ) -> Said:
-        """Drops the given fractions of requests and of replies. An omitted leg keeps its current rule."""
+        """Drops the given fractions of requests and of replies. An omitted leg keeps its current rule.
+
+        Args:
+            request: The fraction of requests to drop, 0 to 1.
+            reply: The fraction of replies to drop, 0 to 1.
+            told_ms: Least and most milliseconds until the caller learns of the loss; None: only by a timeout.
+            **where: `src`, `dst` and `method` select the messages; by default all.
+        """
         shares = ((Part.REQUEST, request), (Part.REPLY, reply))
         return self.add(
             "drop",
@@ -141,25 +171,49 @@ class Words(Generic[Said]):
         )
 
     def delay(self, ms: Range, *, part: Part | None = None, **where: Unpack[Where]) -> Said:
-        """Delays each message by a random number of milliseconds in the range `ms`, which may reorder messages."""
+        """Delays each message by a random number of milliseconds in the range `ms`, which may reorder messages.
+
+        Args:
+            ms: Least and most milliseconds of delay.
+            part: Only requests, or only replies; by default both.
+            **where: `src`, `dst` and `method` select the messages; by default all.
+        """
         return self.add("delay", Delay(part=part, ms=ms, **where))
 
     def reorder(
         self, probability: float, *, late_ms: Range = (1, 100), part: Part | None = None, **where: Unpack[Where]
     ) -> Said:
-        """Delays this fraction of the messages, so that later messages overtake them."""
+        """Delays this fraction of the messages, so that later messages overtake them.
+
+        Args:
+            probability: The fraction of the messages, 0 to 1.
+            late_ms: Least and most milliseconds of delay.
+            part: Only requests, or only replies; by default both.
+            **where: `src`, `dst` and `method` select the messages; by default all.
+        """
         return self.add("reorder", Reorder(part=part, probability=probability, late_ms=late_ms, **where))
 
     def duplicate(
         self, probability: float, *, late_ms: Range = (0, 0), part: Part | None = None, **where: Unpack[Where]
     ) -> Said:
-        """Delivers this fraction of the messages twice."""
+        """Delivers this fraction of the messages twice.
+
+        Args:
+            probability: The fraction of the messages, 0 to 1.
+            late_ms: Least and most milliseconds by which the second copy is late.
+            part: Only requests, or only replies; by default both.
+            **where: `src`, `dst` and `method` select the messages; by default all.
+        """
         return self.add("duplicate", Duplicate(part=part, probability=probability, late_ms=late_ms, **where))
 
     # -- the profiles of labrpc, the network of MIT's labs ------------------------------------------------------------
 
     def unreliable(self, on: bool = True) -> Said:
-        """Delays requests by up to 26 ms and drops one request and one reply in ten: 81 % of the calls succeed."""
+        """Delays requests by up to 26 ms and drops one request and one reply in ten: 81 % of the calls succeed.
+
+        Args:
+            on: False switches the profile off.
+        """
         rules = (
             Delay(part=Part.REQUEST, ms=(0, 26), profile="unreliable"),
             Drop(part=Part.REQUEST, probability=0.1, told_ms=(27, 27), profile="unreliable"),
@@ -168,13 +222,21 @@ class Words(Generic[Said]):
         return self.add("unreliable", *(rules if on else ()))
 
     def long_reordering(self, on: bool = True) -> Said:
-        """Delays two replies in three by 200 to 2,199 ms, 700 on average."""
+        """Delays two replies in three by 200 to 2,199 ms, 700 on average.
+
+        Args:
+            on: False switches the profile off.
+        """
         late = Reorder(part=Part.REPLY, probability=2 / 3, late_ms=(200, 2199), profile="long_reordering")
         return self.add("long_reordering", *((late,) if on else ()))
 
     def long_delays(self, on: bool = True) -> Said:
         """Makes calls over a cut link fail after up to 7 s, or with `on=False` after up to 0.1 s. By default, and after
-        a heal, their callers are not notified."""
+        a heal, their callers are not notified.
+
+        Args:
+            on: True: up to 7 s. False: up to 0.1 s.
+        """
         return self.add("long_delays", Unavailable(told_ms=(0, 6999) if on else (0, 99), profile="long_delays"))
 
 
@@ -190,7 +252,13 @@ class Plan(Words[tuple[Rule, ...]]):
 
     def fate(self, message: Message, rng: Random, size_bytes: int = 0) -> Fate:
         """Decides a message's fate, and counts the message and its size. The same rules, messages and random numbers
-        give the same fates."""
+        give the same fates.
+
+        Args:
+            message: One leg of a call.
+            rng: The source of random numbers.
+            size_bytes: The message's size, for `counts`.
+        """
         link = self._links.get(message)
         if link is None:
             link = self._new_link(message)
@@ -204,11 +272,22 @@ class Plan(Words[tuple[Rule, ...]]):
         return _draw(link, rng)
 
     def holds(self, message: Message) -> bool:
+        """Returns whether a cut with `held` keeps this message waiting.
+
+        Args:
+            message: One leg of a call.
+        """
         return any(isinstance(rule, Cut) and rule.held and rule.matches(message) for rule in self.rules)
 
     # -- rules in and out ---------------------------------------------------------------------------------------------
 
     def add(self, word: str, *rules: Rule) -> tuple[Rule, ...]:
+        """Adds rules as `Words.add` describes, and returns them.
+
+        Args:
+            word: The fault's name, such as "cut".
+            *rules: The rules.
+        """
         stay = (old for old in self.rules if old.profile != word and not any(new.same_scope(old) for new in rules))
         self.obey((*stay, *rules))
         return rules
@@ -218,11 +297,22 @@ class Plan(Words[tuple[Rule, ...]]):
         self.obey(())
 
     def remove(self, *rules: Rule) -> None:
-        """Removes these rules, ignoring any that are no longer in force."""
+        """Removes these rules, ignoring any that are no longer in force.
+
+        Args:
+            *rules: The rules.
+        """
         self.obey(rule for rule in self.rules if rule not in rules)
 
     def obey(self, rules: Iterable[Rule]) -> None:
-        """Replaces all rules with these, given oldest first."""
+        """Replaces all rules with these, given oldest first.
+
+        Args:
+            rules: The rules.
+
+        Raises:
+            ValueError: There are too many rules, or one is invalid.
+        """
         rules = tuple(rules)
         if len(rules) > RULES_MAX:
             raise ValueError(f"{len(rules)} rules; a plan has at most {RULES_MAX}: heal, or remove some")

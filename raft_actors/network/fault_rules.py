@@ -83,6 +83,11 @@ class Rule:
     """Name of the profile that the rule belongs to."""
 
     def matches(self, message: Message) -> bool:
+        """Returns whether the message is in this rule's scope.
+
+        Args:
+            message: One leg of a call.
+        """
         return (
             self.method in (None, message.method)
             and self.part in (None, message.part)
@@ -90,7 +95,11 @@ class Rule:
         )
 
     def same_scope(self, other: Rule) -> bool:
-        """Whether the other is of this kind and for the same messages, so that the newer one replaces it."""
+        """Whether the other is of this kind and for the same messages, so that the newer one replaces it.
+
+        Args:
+            other: The rule to compare with.
+        """
         return type(other) is type(self) and all(
             getattr(self, name) == getattr(other, name) for name in ("src", "dst", "method", "part", "profile")
         )
