@@ -20,7 +20,8 @@ from raft_actors.kv.protocol.encoded import Encoded, Field, is_encoded, pack_man
 from raft_actors.kv.protocol.results import OK, Contender, malformed, refusal_in
 
 CLAIM_VALUE_BYTES_MAX: Final = 4096
-"""A larger value does not come with its claim, and is read afterwards: sessions keep results (schedule 16)."""
+"""A larger value does not come with its claim, and is read afterwards: sessions keep results
+(hazards.md#session-window)."""
 ITEMS_MAX: Final = 2**31 - 1
 TRIES_MAX: Final = 255
 TIDIED_MAX: Final = 10_000

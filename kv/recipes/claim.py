@@ -126,7 +126,7 @@ class HeldClaim(HeldLease):
             try:
                 self._ack = self.leases.calls.submit(request, timeout_s)
                 await waiter.result(self._ack)
-            except Overloaded:  # other callers' load must not cause a second delivery (schedule 25)
+            except Overloaded:  # other callers' load must not cause a second delivery (hazards.md#starved-renewal)
                 request.is_urgent = True
                 self._ack = self.leases.calls.submit(request, timeout_s)
                 await waiter.result(self._ack)

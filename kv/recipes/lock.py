@@ -8,9 +8,9 @@ To acquire is to enter the queue with one command and, unless that already grant
 again after each notification. To release is to end the lease. `WaitQueue._contend` is the whole algorithm.
 
 Each acquisition has its own lease, so many threads and tasks may share one object. A contender that gives up is removed
-as soon as the store answers; one whose outcome stays unknown is not renewed, and expires (schedule 24). Data under a
-lock is safe only if writes carry the lock's fence: a stalled holder may keep writing after another process has acquired
-the lock (schedule 28).
+as soon as the store answers; one whose outcome stays unknown is not renewed, and expires (hazards.md#abandoned-waiter).
+Data under a lock is safe only if writes carry the lock's fence: a stalled holder may keep writing after another process
+has acquired the lock (hazards.md#duplicate-fence).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Queues that lose no item: each item stays until a consumer acknowledges it (schedule 33).
+"""Queues that lose no item: each item stays until a consumer acknowledges it (hazards.md#lost-item).
 
 See also: a claimed item (claim.py), the order of items and when one goes to another consumer (kv/server/queues.py).
 

@@ -4,7 +4,8 @@ See also: the life cycle of a lease (lease.py), and when it ends in the store (k
 
 A holder counts from before it sent the request that granted or renewed its lease, and the store counts longer
 (kv/server/leases.py), so the holder knows of an expiry before the store acts on it. Every check reads a clock that
-keeps running while the machine sleeps (schedule 21). No clock reveals that a virtual machine was frozen from outside.
+keeps running while the machine sleeps (hazards.md#stale-clock). No clock reveals that a virtual machine was frozen from
+outside.
 """
 
 from __future__ import annotations

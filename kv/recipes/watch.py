@@ -4,9 +4,9 @@ See also: waiting for news (subscription.py), asking servers (watch_hub.py), wha
 (kv/server/change_log.py).
 
 A watch starts with the state at one moment. It reads the state page by page, buffers concurrent changes, and applies
-them on top, up to a write number after the last page (schedule 30). Later changes follow. If the servers have dropped
-some of those, the watch reads the state again and reports the differences, deleted keys included, as ordinary changes
-(schedule 31). So a loop that ignores gaps is still correct.
+them on top, up to a write number after the last page (hazards.md#paged-initial-state). Later changes follow. If the
+servers have dropped some of those, the watch reads the state again and reports the differences, deleted keys included,
+as ordinary changes (hazards.md#missed-delete). So a loop that ignores gaps is still correct.
 """
 
 from __future__ import annotations

@@ -3,10 +3,10 @@
 Never:  how users see a change, and how a gap is handled (kv/recipes/watch.py); calls and answers as bytes
         (kv/protocol/watch.py).
 
-Only a server that has applied up to a watcher's position may judge that position (schedule 29). A lagging server first
-catches up to a read index. A position that is still above its counter comes from another life of the store, and one
-older than its history is gone: in both cases the watcher starts over. A server answers "no changes" only after a read
-index, every `HOLD_MS`, so that a partitioned server is not mistaken for an idle store.
+Only a server that has applied up to a watcher's position may judge that position (hazards.md#watch-position). A lagging
+server first catches up to a read index. A position that is still above its counter comes from another life of the
+store, and one older than its history is gone: in both cases the watcher starts over. A server answers "no changes" only
+after a read index, every `HOLD_MS`, so that a partitioned server is not mistaken for an idle store.
 """
 
 from __future__ import annotations

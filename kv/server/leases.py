@@ -1,4 +1,5 @@
-"""Leases in the state machine: keys that disappear with their owner (schedules 23 to 27).
+"""Leases in the state machine: keys that disappear with their owner (hazards.md#idle-log-time,
+hazards.md#abandoned-waiter, hazards.md#starved-renewal, hazards.md#stalled-group, hazards.md#old-lease).
 
 Never:  the keys themselves and the numbers of writes (machine.py), clocks: time is the stamp of the entry that is
         applied (raft_actors/core/log_time.py).

@@ -416,7 +416,7 @@ class KVMachine:
         return results.encode_number(self._finish(lease_commands.decode_for_lease(command)))
 
     def _finish(self, lease_id: int) -> int:
-        """Acknowledges the claim's item. Only the current claim can do so (schedule 33)."""
+        """Acknowledges the claim's item. Only the current claim can do so (hazards.md#lost-item)."""
         if self._leases.item(lease_id) is None or (ended := self._leases.end(lease_id)) is None:
             raise ClaimLost.of()
         return self._clear(ended, Kind.DELETED, is_done=True)

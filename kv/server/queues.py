@@ -1,4 +1,4 @@
-"""Queues in the state machine: which items wait, and what becomes of those that were claimed (schedule 33).
+"""Queues in the state machine: which items wait, and what becomes of those that were claimed (hazards.md#lost-item).
 
 Never:  claims, which are leases that hold the item's key (leases.py); values.
 

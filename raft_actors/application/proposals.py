@@ -54,7 +54,8 @@ class Proposal:
 
 
 class EndedAttempts:
-    """Attempts that were answered, so that a late copy of one is not proposed (schedules 2 and 14).
+    """Attempts that were answered, so that a late copy of one is not proposed (hazards.md#reopened-session,
+    hazards.md#resent-batch).
 
     All hosts of a process share one instance: the host may be created or replaced between two copies of a call.
     """

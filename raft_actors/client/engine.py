@@ -505,7 +505,8 @@ class ClientEngine:
             self._ended.append(EndedOperations(ended, report))
 
     def _give_up(self, batch: PendingBatch, now_ms: int) -> None:
-        """Stop retrying the batch. If it may still be applied, plan a fence against its late copies (schedule 15)."""
+        """Stop retrying the batch. If it may still be applied, plan a fence against its late copies
+        (hazards.md#late-write)."""
         if batch.session is self._session and batch.can_still_happen:
             if not self._session.owes_fence:
                 self._fence_from_ms = now_ms + self._limits.attempt_ms

@@ -12,7 +12,8 @@ application/sessions.py. The client's rules, and what goes wrong without each:
    window for ever; and passing it fences its late copies. The group hears of it by the next batch, or an empty one.
 3. An id of which the group says that it expired is never used again: what is unfinished may have been applied under it.
    One that was merely idle is kept, with its `acked_below`: in a new session nothing would fence what was given up.
-4. The window counts commands from `acked_below` on, answered or not, as `apply` counts them (schedule 16).
+4. The window counts commands from `acked_below` on, answered or not, as `apply` counts them
+   (hazards.md#session-window).
 """
 
 from __future__ import annotations
@@ -211,7 +212,7 @@ class Operation:
 class PendingBatch:
     """Operations that travel together until the last of them has its outcome.
 
-    A batch of commands keeps its bytes from the first attempt on (schedule 14).
+    A batch of commands keeps its bytes from the first attempt on (hazards.md#resent-batch).
     """
 
     number: int

@@ -18,7 +18,7 @@ from raft_actors.network.slots import Slots
 
 SPREAD_MS: Final = 1_000
 SPREAD_SHARE: Final = 10
-"""Deadlines in one batch differ by a second at most, or by a tenth of the shortest time-out (schedule 15)."""
+"""Deadlines in one batch differ by a second at most, or by a tenth of the shortest time-out (hazards.md#late-write)."""
 
 
 class PendingOperations:

@@ -4,7 +4,7 @@ Never:  decisions (engine.py), Ray (ray_servers.py), what a command means, users
 
 All clients of a process and group share one group client, and so one thread, one session and its batches. Sharing a
 session is safe, because it only tells commands apart: sequences are drawn in one place. The thread that calls encodes
-and queues; only the sender thread touches the engine (schedule 18).
+and queues; only the sender thread touches the engine (hazards.md#ctrl-c).
 """
 
 from __future__ import annotations
@@ -316,7 +316,7 @@ class GroupClient:
         if self.closed:
             return outcomes.closed(None)
         waiting_bytes = self._begun.size_bytes - self._over.size_bytes
-        # Urgent commands are small, and must not wait behind a backlog (schedule 25).
+        # Urgent commands are small, and must not wait behind a backlog (hazards.md#starved-renewal).
         if waiting_bytes + size_bytes > self._limits.waiting_bytes_max and pool != _URGENT:
             return outcomes.too_many(f"{waiting_bytes} bytes of operations")
         if self._begun.counts[pool] - self._over.counts[pool] >= self._counts_max[pool]:

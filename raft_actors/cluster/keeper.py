@@ -5,7 +5,7 @@ Never:  state of its own: the members' logs are the source of truth, so the keep
 
 Creating the named keeper is also the mutex for starting a group: Ray gives the name to one actor, whose arguments are
 the group's options, and every starter waits for that actor. So a starter that crashes leaves nothing permanently half
-done (schedule 6). The rules:
+done (hazards.md#bootstrap). The rules:
 
 - The newest configuration found defines the group's members; until a configuration is found, the options do.
 - If any live node holds an *initialised* directory of the group, a member is created only where its directory is. The
@@ -431,7 +431,8 @@ class Keeper:
     # -- bootstrap ----------------------------------------------------------------------------------------------------
 
     def _bootstrap(self, said: Descriptions) -> None:
-        """Hands out the genesis: a new record if all members are uninitialised, else the existing one (schedule 6)."""
+        """Hands out the genesis: a new record if all members are uninitialised, else the existing one
+        (hazards.md#bootstrap)."""
         record = plan.record_of(said)
         if record is None and self._configuration is None and plan.are_all_empty(said, self._options.members):
             record = self._new_record(said)

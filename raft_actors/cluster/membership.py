@@ -2,9 +2,10 @@
 
 Never:  which change is safe (core/membership.py), creating and ending actors (keeper.py).
 
-The caller asks the leader to change the configuration it has just read (schedule 12); the change is done once it is
-committed. A leader that does not answer may still have appended it, so the caller rereads the configuration and retries
-only if the change is missing. The keeper does the work on the nodes; these calls wait for it and report progress.
+The caller asks the leader to change the configuration it has just read (hazards.md#duplicate-change); the change is
+done once it is committed. A leader that does not answer may still have appended it, so the caller rereads the
+configuration and retries only if the change is missing. The keeper does the work on the nodes; these calls wait for it
+and report progress.
 """
 
 from __future__ import annotations

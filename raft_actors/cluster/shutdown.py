@@ -50,8 +50,9 @@ NOT_DELETED: Final = "no data was deleted: no running actor knows its data_dir; 
 
 @head_timeout()
 def stop_group(group: str, *, delete_data: bool, timeout_s: float = 30.0) -> None:
-    """Shuts every member down with `kill()`. The keeper is stopped first, or it would revive them (schedule 12). It is
-    killed last: while it holds the group's name, no start can succeed and adopt members that are shutting down.
+    """Shuts every member down with `kill()`. The keeper is stopped first, or it would revive them
+    (hazards.md#duplicate-change). It is killed last: while it holds the group's name, no start can succeed and adopt
+    members that are shutting down.
 
     A dead actor is not an error. Raises `UnknownGroup`, `HeadUnreachable`, and `PeerFailed` with the failures that
     members recorded.

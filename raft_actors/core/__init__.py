@@ -16,7 +16,7 @@ the dissertation    reads (§6.4), membership (§4), transfer (§3.10)
 our additions       incarnations (process restarts), log_time (time that the group agrees on)
 what must be true   invariants of a state and of a step; outbox: nothing leaves before its write is durable
 
-"Schedule 4", "bug B5" and "RF3" in comments are explained in docs/KNOWN-BUGS.md.
+"hazards.md#bootstrap", "bug B5" and "RF3" in comments are explained in docs/internals/hazards.md.
 
 This file imports nothing: a server needs only types and entries, and importing the rules would slow its start.
 """

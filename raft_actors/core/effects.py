@@ -253,7 +253,7 @@ class ChangeRefusal(Enum):
     TRANSFERRING = "transferring"
     """Leadership is about to move."""
     OTHER_CONFIGURATION = "other_configuration"
-    """The change was made for a configuration that is not in force (schedule 12)."""
+    """The change was made for a configuration that is not in force (hazards.md#duplicate-change)."""
     CHANGE_NOT_COMMITTED = "change_not_committed"
     """The previous change is not committed yet; only one may be pending (bug D4)."""
     TERM_NOT_COMMITTED = "term_not_committed"

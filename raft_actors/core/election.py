@@ -104,7 +104,7 @@ def _count_vote(state: State, directory_id: DirectoryId, now_ms: int, out: list[
     """Add a vote to the set; move on with a majority of the voters in force.
 
     Only voters count, by directory: a wiped disk at a voter's address has broken the promises that the old one made
-    (bug A3), and a non-voter made none (schedule 1).
+    (bug A3), and a non-voter made none (hazards.md#non-voters).
     """
     configuration = state.configurations.in_force
     if configuration.is_voter(directory_id):
@@ -166,7 +166,7 @@ def handle_pre_vote(state: State, request: PreVote, now_ms: int) -> PreVoteReply
 def _hears_leader(state: State, now_ms: int) -> bool:
     """Stickiness (dissertation §4.2.3): a leader of our own term was heard within the minimum election timeout.
 
-    A leader counts as hearing itself until check quorum makes it step down (schedule 13).
+    A leader counts as hearing itself until check quorum makes it step down (hazards.md#endless-elections).
     """
     if state.role is Role.LEADER:
         return True
@@ -180,8 +180,8 @@ def handle_request_vote(
 
     There is no stickiness here: a candidate has won its pre-vote, or its leader hands over to it (transfer.py).
     The vote goes to a directory, and the reply waits for it to be durable. Non-voters answer too: a candidate may know
-    of our promotion before we do (schedule 1). A repeated request gets the same vote again, but does not restart the
-    election timer: a candidate that does not hear our answers would keep us from campaigning.
+    of our promotion before we do (hazards.md#non-voters). A repeated request gets the same vote again, but does not
+    restart the election timer: a candidate that does not hear our answers would keep us from campaigning.
     """
     if request.term > state.current_term:
         adopt_term(state, request.term, out)

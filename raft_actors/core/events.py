@@ -76,7 +76,8 @@ class Proposed:
     proposal_id: int
     data: bytes
     is_urgent: bool = False
-    """Whether it may use the room reserved for commands that must not wait under load, like renewals (schedule 25)."""
+    """Whether it may use the room reserved for commands that must not wait under load, like renewals
+    (hazards.md#starved-renewal)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,7 +131,8 @@ class StepDownRequested:
 class SnapshotStored:
     """A snapshot is durable in a local file, either taken from our own application or fetched from a leader.
 
-    Storing may take long, so the core decides what the snapshot means only when this event arrives (schedule 5 a).
+    Storing may take long, so the core decides what the snapshot means only when this event arrives
+    (hazards.md#late-snapshot, case a).
     """
 
     now_ms: int
@@ -191,7 +193,7 @@ class ChangeRequested:
     now_ms: int
     question_id: int
     made_for: LogIndex
-    """Index of the configuration in force that the caller has seen (schedule 12)."""
+    """Index of the configuration in force that the caller has seen (hazards.md#duplicate-change)."""
     change: Change
 
 

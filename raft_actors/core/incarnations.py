@@ -15,9 +15,9 @@ from raft_actors.core.types import Incarnation, MemberId
 def note_incarnation(state: State, incarnation: Incarnation, out: list[Effect]) -> bool:
     """Record a listed directory's start counter. Returns False if a newer incarnation is already known.
 
-    A start counter not above the known value changes nothing (schedule 13). A higher counter means a new process. If
-    the process was our follower, we probe it again. If it was our leader, the group has no leader now, so the election
-    may begin without waiting for the timeout.
+    A start counter not above the known value changes nothing (hazards.md#endless-elections). A higher counter means a
+    new process. If the process was our follower, we probe it again. If it was our leader, the group has no leader now,
+    so the election may begin without waiting for the timeout.
     """
     directory_id, start_count = incarnation.directory_id, incarnation.start_count
     leader = state.leader

@@ -1,4 +1,5 @@
-"""Log time: milliseconds that pass for the whole group, whichever member leads it (schedules 11, 23 and 26).
+"""Log time: milliseconds that pass for the whole group, whichever member leads it (hazards.md#session-eviction,
+hazards.md#idle-log-time, hazards.md#stalled-group).
 
 Here:   how a leader counts it, what others keep of it, and the argument for both.
 Never:  which messages carry it (AppendEntries and InstallSnapshot), what is due at which time (the state machine).
@@ -23,12 +24,12 @@ could have renewed their leases.
 So each stall, of any member, costs lease holders at most `election_timeout_ms_min` of their remaining time. A lower cap
 would make log time lag when heartbeats are late only because the machine is busy.
 
-Between two entries, log time never advances more than real time (schedule 23). The invariant: a leader's log time
-exceeds its last entry's stamp by at most the real time since that entry was stamped. This holds at the election,
-because the leader continues from that stamp or from the report of another leader that kept the invariant; afterwards
-log time grows no faster than real time. So each stamp exceeds the previous stamp by at most the real time between the
-two, and these bounds add up along the log. A time not tied to an entry could come from a leader that lacks the
-receiver's last entry and runs ahead of the leader that stamped it.
+Between two entries, log time never advances more than real time (hazards.md#idle-log-time). The invariant: a leader's
+log time exceeds its last entry's stamp by at most the real time since that entry was stamped. This holds at the
+election, because the leader continues from that stamp or from the report of another leader that kept the invariant;
+afterwards log time grows no faster than real time. So each stamp exceeds the previous stamp by at most the real time
+between the two, and these bounds add up along the log. A time not tied to an entry could come from a leader that lacks
+the receiver's last entry and runs ahead of the leader that stamped it.
 """
 
 from __future__ import annotations

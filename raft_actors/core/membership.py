@@ -30,12 +30,12 @@ member. Three rules keep that from happening; each alone is not enough.
 
 By induction over the committed configurations, no schedule has two configurations that can win and do not share a
 voter between their majorities. That suffices, because a peer counts everything (votes, copies, rounds of a read, check
-quorum) among the voters of its own configuration in force, by directory (schedule 1).
+quorum) among the voters of its own configuration in force, by directory (hazards.md#non-voters).
 
 Stale changes. A change names the index of the configuration it was made for, and is refused under any other
-(schedule 12). Ray runs held calls after a partition heals, so a duplicate of "remove directory D, add D'" could
-otherwise undo later changes. The index also rejects a change made for a truncated configuration, unless the replacement
-has the same index. Then the directories decide, since a change names directories, never places alone.
+(hazards.md#duplicate-change). Ray runs held calls after a partition heals, so a duplicate of "remove directory D, add
+D'" could otherwise undo later changes. The index also rejects a change made for a truncated configuration, unless the
+replacement has the same index. Then the directories decide, since a change names directories, never places alone.
 
 A member that returns with another disk is another voter: the smaller group first removes the old directory, then adds
 the new directory. Both at once would change two voters. In between the place is vacant: a line without a directory,
@@ -56,9 +56,10 @@ it, and it cannot follow. So the leader promotes a member only if it confirmed t
 entries of the commit index, and answered within the shortest election timeout. A guess is no confirmation.
 
 The leader's own removal (§4.2.2, D6). The leader stays until the entry is committed, because the others may need it to
-replicate the entry. It does not count itself (schedule 1 b), as the new configuration excludes it. It then broadcasts
-the commit index and steps down. It will not campaign: it knows that its removal is committed (schedule 7). If it steps
-down before the entry is committed, it may campaign, since it may hold the only log that can win.
+replicate the entry. It does not count itself (hazards.md#non-voters, case b), as the new configuration excludes it. It
+then broadcasts the commit index and steps down. It will not campaign: it knows that its removal is committed
+(hazards.md#removed-member-must-lead). If it steps down before the entry is committed, it may campaign, since it may
+hold the only log that can win.
 
 A removed follower is not notified: the leader forgets it at the append. It keeps asking for pre-votes and gets none,
 because the others hear their leader or have newer logs (§4.2.3, D7).
@@ -153,7 +154,7 @@ def _judge(state: State, leading: Leading, request: ChangeRequested) -> Configur
     if leading.transfer is not None:
         return ChangeRefusal.TRANSFERRING
     in_force_index = state.configurations.in_force_index
-    if request.made_for != in_force_index:  # schedule 12
+    if request.made_for != in_force_index:  # hazards.md#duplicate-change
         return ChangeRefusal.OTHER_CONFIGURATION
     if in_force_index > state.commit_index:  # rule 2; bug D4
         return ChangeRefusal.CHANGE_NOT_COMMITTED

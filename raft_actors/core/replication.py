@@ -54,8 +54,8 @@ def _has_room(state: State, proposed: Proposed) -> bool:
 
 def append_when_due(state: State, leading: Leading, entry_due_ms: int | None, now_ms: int, out: list[Effect]) -> None:
     """Append an empty entry when log time reaches `entry_due_ms`: the state machine learns the time only from stamps,
-    and clients may write nothing (schedule 23). Until then, append an empty entry every `KEPT_MS`: the next leader may
-    know the time only from the log (log_time.py)."""
+    and clients may write nothing (hazards.md#idle-log-time). Until then, append an empty entry every `KEPT_MS`: the
+    next leader may know the time only from the log (log_time.py)."""
     count_log_time(state, leading, now_ms)
     if entry_due_ms is None or leading.transfer is not None:
         return
@@ -75,7 +75,8 @@ def unsettled_bytes(state: State) -> int:
 
 
 def append_as_leader(state: State, leading: Leading, payload: Payload, now_ms: int, out: list[Effect]) -> EntryId:
-    """Append one entry of our term, stamped with log time: never wall time, never falling (schedule 11)."""
+    """Append one entry of our term, stamped with log time: never wall time, never falling
+    (hazards.md#session-eviction)."""
     count_log_time(state, leading, now_ms)
     entry_id = EntryId(state.current_term, LogIndex(state.log.last.index + 1))
     entry = Entry(id=entry_id, payload=payload, stamp_ms=state.log_time_ms)
@@ -89,7 +90,7 @@ def advance_commit_index(state: State, leading: Leading, out: list[Effect]) -> N
 
     "Only log entries from the leader's current term are committed by counting replicas" (Raft §5.4.2, Fig. 8). The
     leader's own copy is one of the replicas only as far as it is durable, and only if the leader is a voter in force
-    (dissertation §4.2.2, §10.2.1; schedule 1).
+    (dissertation §4.2.2, §10.2.1; hazards.md#non-voters).
     """
     copies = per_voter(state, leading, state.durable_index, lambda progress: progress.match_index)
     reached = LogIndex(majority_reached(copies))

@@ -77,7 +77,7 @@ def become_follower(state: State, out: list[Effect], *, why: str) -> None:
     led = state.leading
     state.leading = None
     state.leader = None
-    state.last_heard_ms = None  # only messages of the present term count as hearing a leader (schedule 13)
+    state.last_heard_ms = None  # only messages of this term count as hearing a leader (hazards.md#endless-elections)
     state.votes.clear()
     change_role(state, Role.FOLLOWER, out, why=why)
     if led is not None:
@@ -109,7 +109,7 @@ def follow(state: State, envelope: Envelope, now_ms: int, out: list[Effect]) -> 
 
 
 def step_down(state: State, request: StepDownRequested, out: list[Effect]) -> None:
-    """Stop leading within the term; for `hold_off_ms` do not campaign (schedule 13)."""
+    """Stop leading within the term; for `hold_off_ms` do not campaign (hazards.md#endless-elections)."""
     if state.role is Role.LEADER:
         state.campaign_not_before_ms = request.now_ms + request.hold_off_ms
         become_follower(state, out, why=request.why)

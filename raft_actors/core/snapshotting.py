@@ -7,7 +7,7 @@ Never:  the leader's offer (replication.py); a snapshot's data, when it is taken
 The argument. A snapshot holds committed entries only. So a peer that holds the snapshot's last entry, or knows that it
 is committed, has everything in the snapshot (Log Matching, Raft §5.3), and says so without fetching. Any other peer
 fetches the snapshot, which may take long. The log may change meanwhile, so the peer decides again once the snapshot is
-durable (schedule 5 a):
+durable (hazards.md#late-snapshot, case a):
 
 - If the peer holds or has committed the snapshot's last entry, the snapshot becomes its newest, and no acknowledged
   entry is touched. The commit index rises to that entry if it was lower.

@@ -301,7 +301,7 @@ class PeerEngine:
 
     def _pump_application(self) -> None:
         if self.feed.epoch is not None and self.feed.next_index <= self.state.log.base.index:
-            self.application_gone()  # the entries it needs are compacted (schedule 10 b)
+            self.application_gone()  # the entries it needs are compacted (hazards.md#message-never-sent, case b)
             self._ports.cut_application()
         while (call := self.feed.next_call(self.state.log, self.state.commit_index, self._clock.now_ms())) is not None:
             self._ports.apply(call)

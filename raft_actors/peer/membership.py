@@ -46,7 +46,7 @@ class Membership:
     leader: MemberId
     term: Term
     index: LogIndex
-    """Index of the configuration in force: a change names it (schedule 12)."""
+    """Index of the configuration in force: a change names it (hazards.md#duplicate-change)."""
     committed: bool
     """Whether that configuration is committed; until then the leader accepts no other change."""
     commit_index: LogIndex

@@ -202,7 +202,8 @@ class Peer:
     def bootstrap(self, data: bytes) -> str | None:
         """Adopt the genesis record. Returns None if it is adopted or already was, else why not (nothing changed).
 
-        The record is adopted only if this directory is empty and the record names it for this member (schedule 6).
+        The record is adopted only if this directory is empty and the record names it for this member
+        (hazards.md#bootstrap).
         """
         try:
             genesis = decode_genesis(data)
@@ -211,10 +212,11 @@ class Peer:
         return self._found(genesis, lambda: self._status.why_not_founded(genesis))
 
     def join(self, data: bytes) -> None:
-        """Accept a leader's invitation if this directory is empty; otherwise ignore it (schedule 10 a).
+        """Accept a leader's invitation if this directory is empty; otherwise ignore it (hazards.md#message-never-sent,
+        case a).
 
         The genesis record's line for this place is irrelevant: a directory added later does not appear in it, and
-        counts towards no majority until the log says so (schedule 7).
+        counts towards no majority until the log says so (hazards.md#removed-member-must-lead).
         """
         try:
             join = decode_join(data)

@@ -1,4 +1,5 @@
-"""Members compare what they computed (schedule 8): the state chain, a hash over all entries and their results.
+"""Members compare what they computed (hazards.md#copied-state): the state chain, a hash over all entries and their
+results.
 
 Never:  how a chain is computed (raft_actors/application/host.py).
 
@@ -6,9 +7,10 @@ Every application hashes each entry *and its results* into a chain. Members repo
 multiple of 1,024. A value is *agreed* when a majority of the voters reports it at one index. Only members that differ
 from an agreed value fail: an early minority may be right. A state restored from a snapshot is attributed to the
 directory that computed it until the next agreed point, and each directory counts once. Otherwise one wrong member and
-those that restored its snapshot could outvote the correct members (schedule 8 a). A value that all voters report is
-agreed too, regardless of its origin, since no voter is outvoted. While reports differ and none is agreed, the leader
-refuses proposals and reads but keeps replicating, so that a lagging member can catch up and break the tie.
+those that restored its snapshot could outvote the correct members (hazards.md#copied-state, case a). A value that all
+voters report is agreed too, regardless of its origin, since no voter is outvoted. While reports differ and none is
+agreed, the leader refuses proposals and reads but keeps replicating, so that a lagging member can catch up and break
+the tie.
 """
 
 from __future__ import annotations

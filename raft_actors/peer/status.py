@@ -238,7 +238,8 @@ class PeerStatus:
         return encode_header(SnapshotHeader(identity=identity, genesis=self.genesis, meta=meta))[0]
 
     def why_not_founded(self, genesis: Genesis) -> str | None:
-        """Returns why this directory cannot be bootstrapped with `genesis`, or None if it can (schedule 6)."""
+        """Returns why this directory cannot be bootstrapped with `genesis`, or None if it can
+        (hazards.md#bootstrap)."""
         member = f"member {self.options.member_id}"
         if self.genesis is not None:
             return f"{member} belongs to another cluster already"

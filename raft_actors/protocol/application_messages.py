@@ -48,7 +48,7 @@ class Checkpoint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Provenance:
-    """Origin of a state (schedule 8): a copy of a state is no evidence that it was computed correctly."""
+    """Origin of a state (hazards.md#copied-state): a copy of a state is no evidence that it was computed correctly."""
 
     computed_by: DirectoryId
     """The member whose application computed the state, up to the snapshot that it was restored from."""

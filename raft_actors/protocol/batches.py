@@ -3,8 +3,9 @@
 Never:  deciding the outcome (application/sessions.py), waiting callers (application/proposals.py), retries (the
         client's business).
 
-A client cuts a batch once. After the first copy is sent, its bytes and its sequence stay together for ever (schedule
-14): a retry is the same bytes. So server, log and disk pass it on unchanged, and `apply` decodes it once.
+A client cuts a batch once. After the first copy is sent, its bytes and its sequence stay together for ever
+(hazards.md#resent-batch): a retry is the same bytes. So server, log and disk pass it on unchanged, and `apply` decodes
+it once.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ def _read_numbers(data: bytes) -> tuple[ClientId, int, int, int]:
 
 def join_batches(batches: Iterable[bytes]) -> bytes:
     """Returns the payload of one log entry (core's `Command.data`). Each batch is framed here, so that no batch can
-    dictate where the next begins (schedule 17)."""
+    dictate where the next begins (hazards.md#malformed-batch)."""
     parts: list[bytes] = []
     for batch in batches:
         parts += (_FRAME.pack(len(batch), crc32(batch)), batch)

@@ -44,12 +44,13 @@ class Attempt:
 
     key: AttemptKey
     """The attempt number rises with every retry, and travels outside the batch, whose bytes never change. A second copy
-    with the same number is a network duplicate, which a server does not propose (schedules 2 and 14)."""
+    with the same number is a network duplicate, which a server does not propose (hazards.md#reopened-session,
+    hazards.md#resent-batch)."""
     batch: bytes
     """The commands, encoded by `batches.encode_batch`."""
     command_count: int
     is_urgent: bool = False
-    """Whether the attempt goes ahead of others and may use reserved capacity (schedule 25)."""
+    """Whether the attempt goes ahead of others and may use reserved capacity (hazards.md#starved-renewal)."""
 
     @property
     def size_bytes(self) -> int:

@@ -116,7 +116,8 @@ def decode_entry(data: bytes) -> Entry:
 def read_entry(data: bytes, at: int, end: int) -> tuple[Entry, int]:
     """Returns the entry at offset `at`, and the offset after it. Reads nothing from `end` on.
 
-    The entry owns its bytes: it keeps nothing of `data`, which may be a message of many megabytes (schedule 19).
+    The entry owns its bytes: it keeps nothing of `data`, which may be a message of many megabytes
+    (hazards.md#pinned-buffer).
     Raises `CodecError`.
     """
     body = at + _ENTRY.size

@@ -81,7 +81,7 @@ class PeerEnded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Join:
-    """A leader sends it to a member that has no log yet (schedule 10 a); it needs no answer."""
+    """A leader sends it to a member that has no log yet (hazards.md#message-never-sent, case a); it needs no answer."""
 
     directory_id: DirectoryId
     """The addressee. Any other directory in that member's place ignores the join."""

@@ -69,7 +69,7 @@ class DataDirectory:
     naming: threading.Lock = field(default_factory=threading.Lock, compare=False)
     """Held from a change of names that must be durable until the directory is synced, so that the log thread and the
     snapshot thread never sync each other's names. Otherwise one sync could fail and the other's report success,
-    although its name is not durable (schedule 4)."""
+    although its name is not durable (hazards.md#readable-not-durable)."""
 
     def open(self, name: str, flags: int) -> int:
         """Opens a regular file owned by our user. If its mode was widened meanwhile, restricts the whole directory."""
@@ -269,7 +269,8 @@ def read_identity(files: Files, directory: int, path: str, group: str, member_id
 
 
 def _draw_identity(files: Files, directory: int, path: str, group: str, member_id: MemberId) -> Identity:
-    """Writes a new IDENTITY, at each start until a log exists: a readable IDENTITY may not be durable (schedule 4)."""
+    """Writes a new IDENTITY, at each start until a log exists: a readable IDENTITY may not be durable
+    (hazards.md#readable-not-durable)."""
     drawn = DirectoryId(files.random_bytes(DIRECTORY_ID_BYTES))
     identity = Identity(directory_id=drawn, group=group, member_id=member_id)
     sync_ancestors(files, path)

@@ -217,7 +217,8 @@ def _in_force(log: RecoveredLog) -> Configuration | None:
 
 
 def delete_directory(path: str, *, group: str, member_id: MemberId) -> bool:
-    """Deletes a member's directory under its lock (schedule 12). Returns False if the member has none at `path`.
+    """Deletes a member's directory under its lock (hazards.md#duplicate-change). Returns False if the member has none
+    at `path`.
 
     Raises what opening it raises: `DirectoryLocked` while a process of the member still lives.
     """

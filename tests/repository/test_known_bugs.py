@@ -1,4 +1,4 @@
-"""docs/KNOWN-BUGS.md and the mutants name the same bugs.
+"""docs/internals/hazards.md and the mutants name the same bugs.
 
 Here:   every number that a mutant has is explained there, and what has no mutant says there what stands for one.
 Never:  whether a mutant is caught (`make mutants`).
@@ -13,7 +13,7 @@ import pytest
 
 from tests.campaigns.mutants.mutant import PATCHES, read_mutant
 
-DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "KNOWN-BUGS.md").read_text()
+DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "internals" / "hazards.md").read_text()
 BUGS = dict(re.findall(r"^\| ([A-G]\d+) \| (.*) \| .* \|$", DOCUMENT, re.MULTILINE))
 SCHEDULES = re.findall(r"^### (\d+)\. ", DOCUMENT, re.MULTILINE)
 BROKEN = {read_mutant(patch).bug for patch in PATCHES.glob("*.patch")}

@@ -5,7 +5,7 @@ Never:  applying them (scratch.py), who finds them (catchers.py).
 
 A patch is a unified diff below a head of lines `Word: text`:
 
-    Class:    what kind of bug: A1 .. G13 or `schedule N` of docs/KNOWN-BUGS.md, or `own`, one that is ours alone; the
+    Class:    the kind: A1 .. G13 or `schedule N` of docs/internals/hazards.md, or `own`, one that is ours alone; the
               file's name begins with it, as in `b05-...`, `schedule05-...`, `own-...`
     Broken:   one sentence: what the code does now
     In:       the functions that it changes, so that a patch whose context moved does not break another one unseen

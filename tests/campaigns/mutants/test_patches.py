@@ -15,7 +15,7 @@ from tests.campaigns.mutants.places import changed_places
 from tests.campaigns.mutants.scratch import ROOT, PatchRefused, apply, copy_files
 
 MUTANTS = all_mutants()
-KNOWN_BUGS = (ROOT / "docs/KNOWN-BUGS.md").read_text()
+KNOWN_BUGS = (ROOT / "docs/internals/hazards.md").read_text()
 SCHEDULES = {int(number) for number in re.findall(r"^### (\d+)\. ", KNOWN_BUGS, re.MULTILINE)}
 
 needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="patches are applied by git, and there is none")

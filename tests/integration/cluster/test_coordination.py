@@ -1,6 +1,6 @@
 """Locks, elections, queues and their like on real processes: what happens to others if one dies or stands still.
 
-The accidents of users that these tests play are in docs/KNOWN-BUGS.md (schedules 24 to 33).
+The accidents of users that these tests play are in docs/internals/hazards.md (schedules 24 to 33).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The schedules of docs/KNOWN-BUGS.md that concern a whole group, each played to the end.
+"""The schedules of docs/internals/hazards.md that concern a whole group, each played to the end.
 
 Filed by their numbers; what must be true after every event is checked by the group (tests/simulation/sim/checks).
 """
