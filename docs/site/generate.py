@@ -67,7 +67,7 @@ def outcome_of(error: type) -> str:
     if hasattr(error, "default_outcome"):
         return f' (`"{error.default_outcome}"`)'
     if issubclass(error, raft_actors.MembershipError):
-        return ' (`"not_done"`, or `"unknown"` if it may still take effect)'
+        return ' (`"not_done"` or `"unknown"`)'
     return " (nothing changed)" if issubclass(error, raft_actors.RefusedError) else " (no outcome)"
 
 

@@ -17,6 +17,8 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 GENERATED = ROOT / "build" / "generated"
 LINK = re.compile(r"(?<=\]\()(?![a-z]+:|#)([^)#\s]+)(?=[^)\s]*\))")
+CODE = re.compile(r"`[^`\n]*`")
+"""Code in a table: the usual hosts need its bars escaped, and MkDocs would show the backslash."""
 SERVED = {".md", ".png", ".csv", ".json", ".ipynb"}
 """Files of these kinds in docs/ are linked as they are."""
 
@@ -74,6 +76,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     if uri in sources:
         page.meta["search"] = {"exclude": True}
     if has_links(source):
+        markdown = CODE.sub(lambda code: code[0].replace("\\|", "|"), markdown)
         markdown = LINK.sub(
             lambda link: os.path.relpath(uri_of(target_of(link[0], source)), Path(uri).parent), markdown
         )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import textwrap
 from typing import Any
 
 import griffe
@@ -10,9 +12,23 @@ TWINS = {
     "awaited": "The same as [`{}`][{}], for a coroutine.",
     "submitted": "Starts [`{}`][{}] and returns its future.",
 }
+EXAMPLE = re.compile(r"^(Examples?:\n)((?:(?:    .*)?(?:\n|$))+)", re.MULTILINE)
+
+
+def fenced(example: re.Match[str]) -> str:
+    if "```" in example[2] or ">>>" in example[2]:
+        return example[0]
+    return "Example:\n" + textwrap.indent(f"```python\n{textwrap.dedent(example[2]).strip()}\n```\n\n", "    ")
 
 
 class Signatures(griffe.Extension):
+    def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
+        """An example is code. What `__init__` assigns to an attribute is no concern of its reader."""
+        if obj.docstring:
+            obj.docstring.value = EXAMPLE.sub(fenced, obj.docstring.value)
+        if isinstance(obj, griffe.Attribute) and obj.labels == {"instance-attribute"}:
+            obj.value = None
+
     def on_function_instance(self, *, func: griffe.Function, **_: Any) -> None:
         """A `blocking` method is no coroutine, and returns the `T` of `Asked[T]`."""
         if any(str(decorator.value) == "blocking" for decorator in func.decorators):

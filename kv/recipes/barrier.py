@@ -53,15 +53,28 @@ def _leave(lease: HeldLease, position: WaitPosition) -> BarrierResult:
 
 
 class Barrier(_Barrier):
-    """`rank, group = store.barrier("trainers", parties=4).wait()`: returns once all parties have arrived.
+    """Holds its parties until all of them have arrived.
 
     When the last party arrives, all confirm their presence. So a process that gives up, crashes or freezes while
     waiting does not count, and a restarted process counts once. The barrier can be reused at once.
+
+    Example:
+        rank, number = store.barrier("trainers", parties=4).wait(timeout_s=600)
     """
 
     @blocking
     async def wait(self, *, timeout_s: float | None = None) -> BarrierResult:
-        """Waits for the others. Raises `Timeout` if they do not come within `timeout_s` seconds."""
+        """Waits for the other parties.
+
+        Args:
+            timeout_s: Seconds to wait; by default the barrier's.
+
+        Returns:
+            This party's `rank`, from 0 in order of arrival, and the `number` of the round.
+
+        Raises:
+            Timeout: The others did not come in time.
+        """
         return await self._acquire(timeout_s, _leave)
 
 

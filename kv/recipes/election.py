@@ -53,11 +53,27 @@ class _Election(Generic[L]):
 
 
 class Election(_Election[Lock]):
-    """`store.election("scheduler")`: elects one leader at a time. Thread-safe."""
+    """`store.election("scheduler")`: elects one leader at a time. Thread-safe.
+
+    Example:
+        def schedule(term):
+            store.put("plan", "v1", fence=term)  # refused once another process leads
+
+        store.election("scheduler").run(schedule)
+    """
 
     def run(self, function: Callable[[Permit], T]) -> T | None:
-        """Waits until this process leads, calls `function(term)`, then steps down. Returns the function's result, or
-        None if `cancel` came first. Raises `LeaseEnded` if leadership was lost meanwhile: check `term.alive`."""
+        """Waits until this process leads, calls `function(term)`, then steps down.
+
+        Args:
+            function: The leader's work. It receives a `Permit`, to check `term.alive` and to fence its writes.
+
+        Returns:
+            The function's result, or None if `cancel` came first.
+
+        Raises:
+            LeaseEnded: Leadership was lost meanwhile.
+        """
         try:
             term = self._lock.acquire()
         except Cancelled:

@@ -15,7 +15,7 @@ from raft_actors import analysis
 from raft_actors.recording.schema import FRAMES, Column, FrameSchema
 from raft_actors.recording.writer import RunFacts, RunWriter
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "docs/reference/runs.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "reference" / "runs.md"
 GUIDE = DOCUMENT.parents[1] / "guide" / "analysing-a-run.md"
 MS = 1_000_000
 
