@@ -1,6 +1,6 @@
 """Loads a run's directory into five validated frames.
 
-Never:  what the numbers say (analysis/stats/summary.py); how a run is written (raft_actors/recording).
+See also: what the numbers say (analysis/stats/summary.py); how a run is written (raft_actors/recording).
 
 Reads whatever is there: parquet where a frame was converted, JSON lines otherwise. A run that was cut off loads as far
 as it goes and says so in its `meta`.

@@ -1,6 +1,6 @@
 """A loaded run: five frames, and what is known of it.
 
-Never:  files (load.py), what the numbers say (analysis/stats/summary.py).
+See also: files (load.py), what the numbers say (analysis/stats/summary.py).
 """
 
 from __future__ import annotations

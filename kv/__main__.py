@@ -1,7 +1,7 @@
 """`python -m raft_actors.kv`, the same as `raft-kv`.
 
 Here:   nothing but the call.
-Never:  commands (kv/cli/main.py).
+See also: commands (kv/cli/main.py).
 """
 
 from __future__ import annotations

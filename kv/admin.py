@@ -1,6 +1,6 @@
 """Starting, finding, inspecting and stopping a store: `kv.start`, `connect`, `status`, `membership`, `shutdown`.
 
-Never:  what keeps a group alive (raft_actors/cluster), single operations (kv/client.py).
+See also: what keeps a group alive (raft_actors/cluster), single operations (kv/client.py).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Saving a store to a file, starting a new store from a file, and recovering from a permanent loss of quorum:
 `save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`.
 
-Never:  a file's form and checksums (raft_actors/storage/backups.py), how a state gets into a file and out of it
-        (raft_actors/cluster/backup.py), how a new cluster is founded (raft_actors/cluster/recovery.py).
+See also: a file's form and checksums (raft_actors/storage/backups.py), how a state gets into a file and out of it
+          (raft_actors/cluster/backup.py), how a new cluster is founded (raft_actors/cluster/recovery.py).
 """
 
 from __future__ import annotations

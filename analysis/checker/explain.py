@@ -1,6 +1,6 @@
 """Describes a call in a few words, and explains a linearizability violation where the reason is simple.
 
-Never:  pictures (analysis/plots/violation.py), verdicts (search.py).
+See also: pictures (analysis/plots/violation.py), verdicts (search.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What clients asked for and what they were told: the calls of a history, one key each.
 
-Never:  whether a history makes sense (search.py), what an operation does (model.py).
+See also: whether a history makes sense (search.py), what an operation does (model.py).
 """
 
 from __future__ import annotations

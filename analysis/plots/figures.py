@@ -1,7 +1,7 @@
 """Pictures of a run: operations, members and faults over time, on axes that are given or new.
 
-Never:  numbers (analysis/stats/summary.py, analysis/stats/series.py, analysis/stats/outages.py); the order of single
-        calls (violation.py).
+See also: numbers (analysis/stats/summary.py, analysis/stats/series.py, analysis/stats/outages.py); the order of single
+          calls (violation.py).
 
 Each `plot_` function takes a run, else it raises TypeError; it draws one picture and returns its axes. Those over time
 shade and name the faults and mark each change of leader (time_axis.py). A value that holds for a window is drawn across

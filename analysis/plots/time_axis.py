@@ -1,6 +1,6 @@
 """The time axis of a picture: each fault shaded and named, and a line for each new leader.
 
-Never:  what is drawn over that axis (figures.py), what a fault cost (analysis/stats/outages.py).
+See also: what is drawn over that axis (figures.py), what a fault cost (analysis/stats/outages.py).
 """
 
 from __future__ import annotations

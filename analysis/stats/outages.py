@@ -1,6 +1,6 @@
 """Outages: how long nothing was acknowledged after each fault, and around each change of leader.
 
-Never:  pictures (analysis/plots/figures.py), latencies and rates (summary.py).
+See also: pictures (analysis/plots/figures.py), latencies and rates (summary.py).
 
 A *gap* is the time between two successive acknowledgements, counted from when a client first waited: idle time is no
 outage. The last gap ends with the run. An operation is *acknowledged* when the store has committed and computed it;

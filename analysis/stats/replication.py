@@ -1,6 +1,6 @@
 """How members work together: elections, how far they are behind, and the calls between them.
 
-Never:  pictures (analysis/plots/figures.py), the operations of clients (summary.py, series.py).
+See also: pictures (analysis/plots/figures.py), the operations of clients (summary.py, series.py).
 
 Each function takes a run or the frame that it names. It raises TypeError for neither, ValueError for another frame.
 """

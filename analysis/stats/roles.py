@@ -1,6 +1,6 @@
 """What each member was over time: its roles, and when it was down or paused.
 
-Never:  pictures (analysis/plots/figures.py).
+See also: pictures (analysis/plots/figures.py).
 
 A member that is killed or paused records no event. These states come from the faults, and for a death that was not
 injected from the end of the member's samples.

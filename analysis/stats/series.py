@@ -1,6 +1,6 @@
 """A run over time, and the distribution of its latencies: a run or its frame in, frames out.
 
-Never:  pictures (analysis/plots/figures.py), numbers of a whole run (summary.py).
+See also: pictures (analysis/plots/figures.py), numbers of a whole run (summary.py).
 
 An operation counts in the window in which it ended, and a window is labelled with its end: no effect stands before its
 cause. A quantile needs enough operations: p99 a hundred, p99.9 a thousand; with fewer it is NaN. Do not average the

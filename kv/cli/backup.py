@@ -1,6 +1,6 @@
 """`raft-kv snapshot save`, `snapshot restore`, `dump`, `recover`: the commands for backup and disaster recovery.
 
-Never:  what they do (kv/backup.py), what a dump looks like (input_files.py).
+See also: what they do (kv/backup.py), what a dump looks like (input_files.py).
 """
 
 from __future__ import annotations

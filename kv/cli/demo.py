@@ -1,6 +1,6 @@
 """`raft-kv demo`: loads real data, kills the leader, restarts everything, and checks that nothing was lost.
 
-Never:  what clients do and what a fault is (demo_setup.py), how the run's numbers are made (analysis).
+See also: what clients do and what a fault is (demo_setup.py), how the run's numbers are made (analysis).
 
 Progress goes to stderr, measurements and findings to stdout. The exit code is 0 only if every acknowledged write was
 found exactly once, and every job was done.

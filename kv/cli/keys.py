@@ -1,6 +1,6 @@
 """The `raft-kv` commands for a store's contents: keys and values, locks and queues, and their holders.
 
-Never:  the life of a store (main.py), how a value is written (render.py), files (load.py).
+See also: the life of a store (main.py), how a value is written (render.py), files (load.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Shared parts of `raft-kv` commands: four options valid before or after the command, start options, stderr messages.
 
-Never:  how a Ray is reached (ray_connection.py), what a command does (main.py).
+See also: how a Ray is reached (ray_connection.py), what a command does (main.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`raft-kv top`: a store at work, as `htop` shows a machine.
 
-Never:  asking members (cluster/lifecycle.py), metrics for Prometheus (cluster/metrics.py).
+See also: asking members (cluster/lifecycle.py), metrics for Prometheus (cluster/metrics.py).
 """
 
 from __future__ import annotations

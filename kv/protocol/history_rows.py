@@ -2,7 +2,7 @@
 
 Columns are computed lazily, by functions: every call makes a request, but few calls are recorded.
 
-Never:  what is asked (requests.py), when a record is made (raft_actors/client), what is judged from it (analysis).
+See also: what is asked (requests.py), when a record is made (raft_actors/client), what is judged from it (analysis).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Commands and queries of leases and their lines, and of writes with a fence, as bytes.
 
-Never:  what they do (kv/server/machine.py, kv/server/leases.py), renewing a lease (kv/recipes/renewal.py).
+See also: what they do (kv/server/machine.py, kv/server/leases.py), renewing a lease (kv/recipes/renewal.py).
 
 Encoders refuse early what the store would refuse; decoders trust nothing, as those of commands.py and results.py.
 """

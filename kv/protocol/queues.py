@@ -1,6 +1,6 @@
 """Commands and queries of queues, and their results, as bytes.
 
-Never:  what they do (kv/server/machine.py, kv/server/queues.py), waiting for an item (kv/recipes/queue.py).
+See also: what they do (kv/server/machine.py, kv/server/queues.py), waiting for an item (kv/recipes/queue.py).
 
 A claim is a lease: requests that name only a claim are in leases.py. Encoders refuse early what the store would
 refuse; decoders trust nothing.

@@ -1,6 +1,6 @@
 """What each call of a client asks of the store, and how its answer is read. Keys and numbers may be NumPy's.
 
-Never:  sending and waiting (raft_actors/client), the bytes themselves (commands.py, results.py, values.py).
+See also: sending and waiting (raft_actors/client), the bytes themselves (commands.py, results.py, values.py).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The call with which a process asks a server for changes, and its answer, as bytes.
 
-Never:  what a server keeps, and when it answers (kv/server/change_log.py); when a process asks
-        (kv/recipes/watch_hub.py).
+See also: what a server keeps, and when it answers (kv/server/change_log.py); when a process asks
+          (kv/recipes/watch_hub.py).
 """
 
 from __future__ import annotations

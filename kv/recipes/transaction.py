@@ -1,6 +1,6 @@
 """Transactions: reads and writes of several keys that happen together or not at all.
 
-Never:  when a commit holds (kv/server/machine.py), sending (raft_actors/client).
+See also: when a commit holds (kv/server/machine.py), sending (raft_actors/client).
 
 A transaction takes no lock. It reads as it goes, buffers its writes, and commits with one command: the writes apply if
 nothing that it read has changed. The store checks keys by their versions, and scans by their ranges

@@ -1,6 +1,6 @@
 """Fetches a store's changes for all watches of a process, one call at a time, and delivers them to each watch.
 
-Never:  what a watch reports (watch.py), what servers keep, and when they answer (kv/server/change_log.py).
+See also: what a watch reports (watch.py), what servers keep, and when they answer (kv/server/change_log.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The KV server: the co-located application actor, with the store's own methods for one attempt at one server.
 
-Never:  retries and leader search (kv/client.py), batching and waiting (raft_actors/application/actor.py).
+See also: retries and leader search (kv/client.py), batching and waiting (raft_actors/application/actor.py).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A store's recent changes, which each server keeps for watchers, outside the replicated state.
 
-Never:  how users see a change, and how a gap is handled (kv/recipes/watch.py); calls and answers as bytes
-        (kv/protocol/watch.py).
+See also: how users see a change, and how a gap is handled (kv/recipes/watch.py); calls and answers as bytes
+          (kv/protocol/watch.py).
 
 Only a server that has applied up to a watcher's position may judge that position (hazards.md#watch-position). A lagging
 server first catches up to a read index. A position that is still above its counter comes from another life of the

@@ -1,6 +1,6 @@
 """The keys of the store with their values, and the one counter that numbers its writes.
 
-Never:  commands and limits (machine.py), when a lease ends (leases.py).
+See also: commands and limits (machine.py), when a lease ends (leases.py).
 """
 
 from __future__ import annotations

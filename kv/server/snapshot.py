@@ -1,6 +1,6 @@
 """The state of the store in a snapshot: its fields, and how they are read again.
 
-Never:  when a snapshot is made, and what becomes of one (machine.py); files (raft_actors/storage).
+See also: when a snapshot is made, and what becomes of one (machine.py); files (raft_actors/storage).
 """
 
 from __future__ import annotations

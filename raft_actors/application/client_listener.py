@@ -1,6 +1,6 @@
 """The server's side of the socket between it and the clients on its own node (docs/adr/0022).
 
-Never:  what a call does (actor.py), the client's side (raft_actors/client/server_link.py).
+See also: what a call does (actor.py), the client's side (raft_actors/client/server_link.py).
 
 A Ray call costs ten times the CPU time of a frame. The socket's name is random and available only through Ray, so a
 client that knows it has asked the very process that listens, not a process that Ray has replaced.

@@ -1,6 +1,6 @@
 """Sorted keys, and a point-in-time view of them and their values (docs/adr/0011).
 
-Never:  what they mean (sessions.py, kv/server/keyspace.py).
+See also: what they mean (sessions.py, kv/server/keyspace.py).
 """
 
 from __future__ import annotations

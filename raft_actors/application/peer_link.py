@@ -1,6 +1,6 @@
 """The application's link to its co-located peer: the socket, and the end of the peer's process (docs/adr/0008, 0020).
 
-Never:  what is said (protocol/application_messages.py), what follows from it (actor.py).
+See also: what is said (protocol/application_messages.py), what follows from it (actor.py).
 
 Ray reports an actor's death after 1.3 to 1.9 s; the kernel reports it at once. A closed socket proves nothing, because
 a live peer disconnects a lagging application. But a process that ends always closes its socket, so from then on we poll

@@ -1,6 +1,6 @@
 """Snapshots on the application's event loop: sends the state to the peer in slices, and restores it from the peer.
 
-Never:  what a slice is (protocol/slices.py), what a state holds (host.py).
+See also: what a slice is (protocol/slices.py), what a state holds (host.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Operations of one kind that are to be sent, and the calls in flight that carry others of that kind.
 
-Never:  which server the batches go to, what an answer means (engine.py).
+See also: which server the batches go to, what an answer means (engine.py).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A client's socket to a server on its own node (docs/adr/0022).
 
-Never:  which server (ray_servers.py), what is said (protocol/client_messages.py), the server's side
-        (application/client_listener.py).
+See also: which server (ray_servers.py), what is said (protocol/client_messages.py), the server's side
+          (application/client_listener.py).
 """
 
 from __future__ import annotations

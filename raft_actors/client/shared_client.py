@@ -1,6 +1,6 @@
 """One `GroupClient` (the caller) per process and group, shared by all clients that call that group under one name.
 
-Never:  retries, sessions (engine.py), threads and batches (sender.py).
+See also: retries, sessions (engine.py), threads and batches (sender.py).
 
 Two processes must never share a session: they would use the same sequences for different commands. So a forked child
 starts without callers, and a `SharedClient` creates a new caller there if Ray is usable (network/actors.py). A pickled

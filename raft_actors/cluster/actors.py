@@ -1,6 +1,6 @@
 """Finds, creates and kills a group's named actors.
 
-Never:  where a member runs (placement.py), when it is created (keeper.py, plan.py).
+See also: where a member runs (placement.py), when it is created (keeper.py, plan.py).
 
 Ray puts an argument above 100 kB into its object store, where it dies with the process that passed it; the actor then
 cannot restart. A state machine's class can be that large if a script defines it beside a word table. So all arguments

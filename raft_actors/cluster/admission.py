@@ -1,6 +1,6 @@
 """Judges a start before its first member exists, so that a refusal starts nothing. Pure.
 
-Never:  inspecting nodes (nodes.py), creating members (keeper.py), failures of members that exist (plan.py).
+See also: inspecting nodes (nodes.py), creating members (keeper.py), failures of members that exist (plan.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Saves a group's state to a file, and restores a file into a new group.
 
-Never:  the file's form (raft_actors/storage/backups.py), the new group's directory (seeder.py).
+See also: the file's form (raft_actors/storage/backups.py), the new group's directory (seeder.py).
 
 A backup holds every write acknowledged before it was requested. The leader confirms its leadership with a round of
 heartbeats (dissertation §6.4), which yields an index; any member's snapshot that covers this index will do. A follower

@@ -1,6 +1,6 @@
 """Starting and finding a group, from any driver, task or actor.
 
-Never:  what keeps the group alive meanwhile (keeper.py), its end (shutdown.py).
+See also: what keeps the group alive meanwhile (keeper.py), its end (shutdown.py).
 """
 
 from __future__ import annotations

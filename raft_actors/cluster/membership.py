@@ -1,6 +1,6 @@
 """Changes a group's members from any driver, task or actor: `Group.membership`, `kv.membership`.
 
-Never:  which change is safe (core/membership.py), creating and ending actors (keeper.py).
+See also: which change is safe (core/membership.py), creating and ending actors (keeper.py).
 
 The caller asks the leader to change the configuration it has just read (hazards.md#duplicate-change); the change is
 done once it is committed. A leader that does not answer may still have appended it, so the caller rereads the

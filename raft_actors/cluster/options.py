@@ -1,6 +1,6 @@
 """A group's options, and the keeper's reports on those options and on the group's start.
 
-Never:  where members run now (placement.py).
+See also: where members run now (placement.py).
 
 The keeper's answers are plain dicts while they travel: a starter of another version has to read `version` before it can
 refuse, and a pickled class of another version may not load at all.

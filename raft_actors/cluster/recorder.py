@@ -1,6 +1,6 @@
 """Records a group: one actor writes the run, and a `RemoteRecorder` in each client process sends it rows.
 
-Never:  what a row means (raft_actors/recording/schema.py), files (recording/recorder.py).
+See also: what a row means (raft_actors/recording/schema.py), files (recording/recorder.py).
 """
 
 from __future__ import annotations

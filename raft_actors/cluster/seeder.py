@@ -1,6 +1,6 @@
 """Seeds a group's first directory on its node, while no other process can start that group.
 
-Never:  what a seeded directory is (raft_actors/storage/seeding.py), when seeding is allowed (recovery.py, backup.py).
+See also: what a seeded directory is (raft_actors/storage/seeding.py), when seeding is allowed (recovery.py, backup.py).
 
 The keeper's name is the mutex for starting a group (keeper.py), and the seeder holds it: a concurrent starter sees a
 keeper that has not finished starting, and waits. The seeder dies with its driver, which releases the mutex; the next

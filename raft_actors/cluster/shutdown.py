@@ -1,6 +1,6 @@
 """Ending a group, from any driver, task or actor, whatever state it is in.
 
-Never:  starting and finding groups (lifecycle.py), how one peer ends (peer/peer.py).
+See also: starting and finding groups (lifecycle.py), how one peer ends (peer/peer.py).
 """
 
 from __future__ import annotations

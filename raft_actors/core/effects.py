@@ -1,7 +1,7 @@
 """Everything a peer can ask of the world, and the promise about their order.
 
 Here:   one frozen class per effect, and their union `Effect`; the records of `Persist`; reasons for a drop.
-Never:  how they are performed (raft_actors/peer/effect_runner.py).
+See also: how they are performed (raft_actors/peer/effect_runner.py).
 
 The ordering promise. Effects begin in list order. `Persist` is asynchronous: the disk works on writes in the order of
 their `seq` and reports `Durable(seq)`. An effect with a field `after` must not leave before write `after` is durable;

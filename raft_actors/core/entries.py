@@ -1,7 +1,7 @@
 """What a log holds: entries and their payloads, the genesis before the first of them, and what a snapshot stands for.
 
 Here:   `Entry`, the three payloads, the configuration as data, `Genesis`, `SnapshotMeta`.
-Never:  which configuration is in force (configuration.py), bytes on a disk (raft_actors/protocol/entries.py).
+See also: which configuration is in force (configuration.py), bytes on a disk (raft_actors/protocol/entries.py).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The follower's side of replication: accept, reject with a hint, learn what is committed (Raft §5.3).
 
 Here:   the receiver rules of AppendEntries (Raft Fig. 2).
-Never:  what a leader does with the answer (replication.py).
+See also: what a leader does with the answer (replication.py).
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 Here:   Raft Fig. 2 (RequestVote, AppendEntries) and Fig. 13 (InstallSnapshot), dissertation §9.6 (PreVote) and §3.10
         (TimeoutNow), and the envelope around them.
-Never:  what to do with them (election.py, replication.py, transfer.py), their bytes
-        (raft_actors/protocol/peer_messages.py).
+See also: what to do with them (election.py, replication.py, transfer.py), their bytes
+          (raft_actors/protocol/peer_messages.py).
 
 "Servers retry RPCs if they do not receive a response in a timely manner" (Raft §5.1). A failed request is retried with
 the next heartbeat, if the sender still needs it. A call in flight is not retried: Ray may hold it and run it later, and

@@ -1,7 +1,7 @@
 """The leader's side of replication: what to send to whom, what an answer means, what is committed (Raft §5.3, §5.4.2).
 
 Here:   proposals, AppendEntries, heartbeats, back-up by conflict hint, the commit rule; offers of a snapshot.
-Never:  the follower's side (following.py), who became leader and why (election.py), reads (reads.py).
+See also: the follower's side (following.py), who became leader and why (election.py), reads (reads.py).
 
 Pacing. The leader probes a member until a guess is confirmed (one append in flight), then pipelines (a few in flight,
 `next_index` running ahead). After a lost append it probes from the known match with the next heartbeat, so an

@@ -1,7 +1,7 @@
 """Terms and roles: the legal role changes, and the ways back to follower (Raft §5.1, Fig. 4).
 
 Here:   role changes against their table, the election timer, higher terms, following a leader, stepping down.
-Never:  how an election is won (election.py).
+See also: how an election is won (election.py).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Snapshots: offers, installation, and log compaction (Raft §7, Fig. 13; dissertation §5).
 
 Here:   the receiver rules of InstallSnapshot; what a snapshot that became durable means.
-Never:  the leader's offer (replication.py); a snapshot's data, when it is taken, how it is fetched and written
-        (raft_actors/peer/snapshots.py).
+See also: the leader's offer (replication.py); a snapshot's data, when it is taken, how it is fetched and written
+          (raft_actors/peer/snapshots.py).
 
 The argument. A snapshot holds committed entries only. So a peer that holds the snapshot's last entry, or knows that it
 is committed, has everything in the snapshot (Log Matching, Raft §5.3), and says so without fetching. Any other peer

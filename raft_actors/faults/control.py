@@ -1,6 +1,6 @@
 """Injects faults from any driver: `raft_actors.faults.connect(name)`.
 
-Never:  how faults are carried out (injector.py, node_agent.py).
+See also: how faults are carried out (injector.py, node_agent.py).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A group's fault injector: an actor that holds the plan and distributes it to all processes.
 
-Never:  what a rule does (network/fault_rules.py, network/fault_plan.py), how calls travel (network/faulty_wire.py),
-        what is done to processes (process_faults.py).
+See also: what a rule does (network/fault_rules.py, network/fault_plan.py), how calls travel (network/faulty_wire.py),
+          what is done to processes (process_faults.py).
 
 A rule change returns once all awake processes have applied it, so later messages meet the new rules. A process is awake
 while it keeps polling for orders; otherwise it is dead or paused. A restarted process gets its orders before it sends

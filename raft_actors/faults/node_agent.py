@@ -1,6 +1,6 @@
 """An actor that injects process, disk and memory faults on its own machine. The faults are real, not simulated.
 
-Never:  choosing the target and the time (process_faults.py).
+See also: choosing the target and the time (process_faults.py).
 
 The agent kills only Ray workers and the raylet that started it, each by pid and only after checking what the process
 is. A lasting fault is undone when it expires or on `let_go`. A pause or a disk failure expires on time even if the

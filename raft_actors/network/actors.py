@@ -1,7 +1,7 @@
 """This process's connection to Ray: its state, actor lookup by name, calls with timeouts, and the wire.
 
-Never:  the called actor and the purpose (peer/transport.py, client/ray_servers.py), faults (network/faulty_wire.py),
-        how a wait for Ray's head is bounded (head.py).
+See also: the called actor and the purpose (peer/transport.py, client/ray_servers.py), faults (network/faulty_wire.py),
+          how a wait for Ray's head is bounded (head.py).
 
 `Wire` is the seam where a group started with `faults=True` drops, delays and holds calls. All other groups use
 `DIRECT`, which cannot inject faults.

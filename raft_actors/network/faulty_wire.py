@@ -1,6 +1,6 @@
 """The wire of a group that was started with `faults=True`, and the injector that it follows.
 
-Never:  which faults there are (fault_rules.py, fault_plan.py).
+See also: which faults there are (fault_rules.py, fault_plan.py).
 
 These calls keep the guarantees of Ray's calls, so a fault produces only schedules that Ray could produce too. A call
 ends at most once for its caller. A lost answer does not tell whether the call ran. A call to a dead process fails, cut

@@ -2,5 +2,5 @@
 
 Here:   one peer. Thread-free, clock-free classes that decide (engine, leadership, window, feed, membership), daemons
         that drive them (runtime), and the interface to Ray (transport, actor).
-Never:  rules of Raft (core), bytes on a disk (storage), starting and supervising peers (cluster).
+See also: rules of Raft (core), bytes on a disk (storage), starting and supervising peers (cluster).
 """

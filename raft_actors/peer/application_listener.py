@@ -1,6 +1,6 @@
 """The peer's side of the socket to its co-located application (docs/adr/0008).
 
-Never:  the messages (raft_actors/protocol/application_messages.py), their handling (peer.py, runtime.py).
+See also: the messages (raft_actors/protocol/application_messages.py), their handling (peer.py, runtime.py).
 
 One thread writes at a time. Once the peer runs, that is the apply command daemon, or the owner in its place (turn.py).
 Before that it is the reader thread, the only thread that knows the connection yet. So frames never interleave, and no

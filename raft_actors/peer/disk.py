@@ -1,6 +1,6 @@
 """How the log's writes and the files of snapshots get to the disk.
 
-Never:  what is written when (engine.py), how (raft_actors/storage), when a peer ends (peer.py).
+See also: what is written when (engine.py), how (raft_actors/storage), when a peer ends (peer.py).
 
 A thread that answers another peer must wait for the disk anyway. If no other thread is writing, it takes the disk's
 turn and does the write, saving two thread hand-offs per AppendEntries (ADR 9). This is as safe as a single thread:

@@ -1,6 +1,6 @@
 """Turns each effect that leaves the engine into a job for the daemon that performs it.
 
-Never:  the daemons (runtime.py), decisions (engine.py).
+See also: the daemons (runtime.py), decisions (engine.py).
 """
 
 from __future__ import annotations

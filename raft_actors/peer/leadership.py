@@ -1,6 +1,6 @@
 """The election timer, and the health check that makes an unfit leader step down.
 
-Never:  handling timeouts and silent voters (core/election.py), acting on bad health (engine.py).
+See also: handling timeouts and silent voters (core/election.py), acting on bad health (engine.py).
 
 The core ignores outdated timer generations, so a timer that fires while its restart is pending does no harm (Ruaft
 calls this its most difficult part).

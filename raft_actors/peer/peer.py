@@ -1,6 +1,6 @@
 """A peer's lifecycle: bring-up, states, bootstrap, failure, kill. A plain class; actor.py exposes it to Ray.
 
-Never:  Raft (core), threads of a running peer (runtime.py), what a peer says of itself (status.py).
+See also: Raft (core), threads of a running peer (runtime.py), what a peer says of itself (status.py).
 
     starting -> uninitialised -> running   ("recovering" while its own log does not list its directory)
         any  -> failed     broken invariant, damage, a dead daemon: says why, answers questions, runs again only when

@@ -1,7 +1,7 @@
 """Snapshot files of one peer: written by its snapshot daemon, read by peers that lag and by its own application.
 
-Never:  when a snapshot is taken, offered or given up (snapshots.py, core), what is in a file (raft_actors/storage),
-        where the bytes go (actor.py).
+See also: when a snapshot is taken, offered or given up (snapshots.py, core), what is in a file (raft_actors/storage),
+          where the bytes go (actor.py).
 
 The file is authoritative. The object store holds only a copy of one slice, which may be lost at any time. The reader
 then requests that slice again, so its latest slice is kept here. A process thus holds one slice per reader, never the

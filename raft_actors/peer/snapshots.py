@@ -1,7 +1,7 @@
 """Decides when a snapshot is taken, fetched or abandoned, one at a time (Ruaft's snapshot daemon).
 
-Never:  what a durable snapshot means (core/snapshotting.py), the file (snapshot_files.py), moving the bytes
-        (effect_runner.py).
+See also: what a durable snapshot means (core/snapshotting.py), the file (snapshot_files.py), moving the bytes
+          (effect_runner.py).
 
 Every member takes a snapshot of its own application when its log has grown enough, and fetches a snapshot when a leader
 offers it (Raft §7). Both cases proceed alike: request the slices in order, write each, give the complete file its name,

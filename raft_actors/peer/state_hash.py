@@ -1,7 +1,7 @@
 """Members compare what they computed (hazards.md#copied-state): the state chain, a hash over all entries and their
 results.
 
-Never:  how a chain is computed (raft_actors/application/host.py).
+See also: how a chain is computed (raft_actors/application/host.py).
 
 Every application hashes each entry *and its results* into a chain. Members report the chain to the leader at every
 multiple of 1,024. A value is *agreed* when a majority of the voters reports it at one index. Only members that differ

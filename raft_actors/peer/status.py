@@ -1,6 +1,6 @@
 """What a peer reports about itself: its lifecycle state and the cause, its identity, its progress, and its events.
 
-Never:  when a state is entered or left (peer.py), collecting the events (cluster/recorder.py).
+See also: when a state is entered or left (peer.py), collecting the events (cluster/recorder.py).
 
 Logging: INFO is quiet (roles, states, configuration, errors), DEBUG traces messages and writes. Every line carries
 group, member and term.

@@ -1,7 +1,7 @@
 """The open calls of a peer: which slots they take, which are overdue, and to which process they went.
 
-Never:  how many may be open (network/slots.py), what is sent and when it is tried again (core), the calls
-        (transport.py).
+See also: how many may be open (network/slots.py), what is sent and when it is tried again (core), the calls
+          (transport.py).
 """
 
 from __future__ import annotations

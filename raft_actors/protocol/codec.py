@@ -1,7 +1,8 @@
 """Encoding and decoding, with a check of every field. Never pickle.
 
-Never:  which messages exist (application_messages.py, client_messages.py), what a state's fields mean
-        (application/sessions.py, application/host.py, kv/server/machine.py), files and checksums (raft_actors/storage).
+See also: which messages exist (application_messages.py, client_messages.py), what a state's fields mean
+          (application/sessions.py, application/host.py, kv/server/machine.py), files and checksums
+          (raft_actors/storage).
 
 A field's annotation says how it travels and what is accepted: `int` from 0 to 2**63 - 1, `bytes`, `str`, `bool`,
 a `NewType` of bytes (16 bytes: an id that was drawn), an `Enum` of ints, `X | None`, `tuple[X, ...]`, a dataclass (its

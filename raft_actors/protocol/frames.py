@@ -1,6 +1,6 @@
 """Frames on the Unix sockets of one node: between a peer and its application, and between clients and a server.
 
-Never:  what their payloads mean (application_messages.py, client_messages.py).
+See also: what their payloads mean (application_messages.py, client_messages.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Calls between processes, as rows of a run's `rpcs`.
 
-Never:  making calls (peer/transport.py, client/ray_servers.py).
+See also: making calls (peer/transport.py, client/ray_servers.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Opens a data directory: its lock, its identity, and the file that says why its member stopped.
 
-Never:  whether data is safe there (protection.py), the log (recovery.py, wal.py).
+See also: whether data is safe there (protection.py), the log (recovery.py, wal.py).
 
 Checks that need no write come first (the location, symbolic links, the owner, the file system, an IDENTITY of another
 member or version). Then the lock is acquired, widened permissions are restricted again, and IDENTITY is reread or

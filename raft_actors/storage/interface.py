@@ -1,6 +1,6 @@
 """The promises of a disk to its peer, in prose and as a protocol.
 
-Never:  how the promises are kept (wal.py), who leads and why (core).
+See also: how the promises are kept (wal.py), who leads and why (core).
 
 The promises (tests/unit/storage/contract.py holds every implementation to them):
 

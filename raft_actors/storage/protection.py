@@ -1,6 +1,6 @@
 """Whether data is safe in a directory: its file system, its place, its owner, its modes.
 
-Never:  lock and identity (directory.py).
+See also: lock and identity (directory.py).
 
 A symbolic link or another owner is always refused. Another user's directory on the path, and file systems that lose or
 share data, are refused unless `allow_unsafe_data_dir` is set.

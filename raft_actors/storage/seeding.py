@@ -1,6 +1,6 @@
 """Seeds a data directory from an old cluster's state, for the first member of a new cluster (ADR 14).
 
-Never:  where the state comes from, when seeding is allowed (raft_actors/cluster).
+See also: where the state comes from, when seeding is allowed (raft_actors/cluster).
 
     <place>.founding    genesis; the snapshot, if there is one; a reset to it and the entries behind it; the new
                         cluster's first command (ADR 16); term, no vote
