@@ -28,10 +28,10 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination demo test test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries verify fix bench bench-full quick-bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts clean
+.PHONY: help bench-coordination demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries verify fix bench bench-full quick-bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts clean
 
 help: ## say what there is
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
 
 $(STAMP): pyproject.toml $(CONSTRAINTS)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
@@ -46,26 +46,46 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 	@echo "$$(cd $(VENV)/checkout && pwd)" > "$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')/raft_actors.pth"
 	@touch $@
 
+##@ use
+
 demo: $(STAMP) ## the main job: load data, kill the leader, restart everything, lose nothing
 	$(BIN)/raft-kv demo
 
-test: $(STAMP) ## all tests, those on a real Ray cluster too
+gallery: $(STAMP) ## the README's pictures anew, of a store that is hurt four times; a minute
+	$(BIN)/python docs/images/gallery.py
+
+clean: ## what was built and cached; the virtual environment too
+	test ! -e $(VENV)/pyvenv.cfg || rm -rf $(VENV)
+	rm -rf build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage
+	find raft_actors kv analysis tests docs -name __pycache__ -type d -prune -exec rm -rf {} +
+
+##@ test
+
+test: $(STAMP) ## the quick tests: every public call, on a real Ray cluster too
+	$(MAKE) --no-print-directory --jobs=2 WHICH=quick test-without-ray test-on-ray
+
+test-rest: $(STAMP) ## all that make test leaves out
+	$(MAKE) --no-print-directory --jobs=3 WHICH='not quick' test-without-ray test-on-ray test-worlds
+
+test-all: $(STAMP) ## both
 	$(MAKE) --no-print-directory --jobs=3 test-without-ray test-on-ray test-worlds
 
-# The parts of `make test`. Each waits now and then, those on Ray much of the time, so they run side by side. Worlds have a
-# time of their own: they take what the others leave of all cores, and give way to everybody.
+# Their parts. Each waits now and then, those on Ray much of the time, so they run side by side. Worlds have a time of
+# their own: they take what the others leave of all cores, and give way to everybody.
+WHICH := quick or not quick
+
 test-without-ray: $(STAMP)
-	$(BIN)/python -m pytest -m 'not cluster' --ignore=tests/integration/cluster --ignore=tests/simulation/sim
+	$(BIN)/python -m pytest -m 'not cluster and ($(WHICH))' --ignore=tests/integration/cluster --ignore=tests/simulation/sim
 
 test-worlds: $(STAMP)
 	nice -n 19 $(BIN)/python -m tests.simulation.sim run --first 101 --seeds 120 --workers 2 --anew --no-record
 	nice -n 19 $(BIN)/python -m pytest -n 2 --dist worksteal -o timeout=1800 -m 'not catalogue' tests/simulation/sim
 
 test-on-ray: $(STAMP)
-	$(BIN)/python -m pytest -m 'cluster and not catalogue' --durations=30 tests/integration/cluster tests/repository
+	$(BIN)/python -m pytest -m 'cluster and not catalogue and ($(WHICH))' --durations=10 tests/integration/cluster tests/repository
 
 test-floor: build/floor.txt ## all tests, with the oldest Ray that pyproject.toml permits
-	$(MAKE) test VENV=build/floor CONSTRAINTS=$<
+	$(MAKE) test-all VENV=build/floor CONSTRAINTS=$<
 
 build/floor.txt: pyproject.toml constraints.txt
 	mkdir -p build
@@ -80,39 +100,25 @@ build/libraries/.extras: pyproject.toml constraints.txt tests/integration/librar
 		--constraint tests/integration/libraries/constraints.txt 'ray[data,default,serve,train,tune]' ipykernel nbclient
 	touch $@
 
-verify: $(STAMP) ## lint, format, types, and all tests that need no Ray; writes nothing
+lint: $(STAMP) ## lint, format and types; writes nothing
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
+
+verify: lint ## that, and the tests that need no Ray and are not long
 	$(BIN)/python -m pytest -q -n 2 -m 'not cluster and not long' --ignore=tests/integration/cluster
 
 fix: $(STAMP) ## what verify complains about and a tool can mend
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
 
-bench: $(STAMP) ## TURNS=5: beside etcd, redis, PySyncObj and a plain Ray actor, in turns; about 10 minutes
-	$(BIN)/python -m tests.benchmarks rivals --rounds $(TURNS)
+test-platforms: $(STAMP) ## ONLY=conda-3.14-zip: a first day on several Pythons, from zip, wheel and sdist, not as root
+	$(BIN)/python -m tests.integration.platforms $(ONLY)
 
-bench-full: $(STAMP) ## TURNS=5: the same with more callers, reads beside writes, larger values; goes on where it was
-	$(BIN)/python -m tests.benchmarks rivals --full --rounds $(TURNS)
+dist-check: $(STAMP) ## of those, the zip, the wheel and the sdist: each runs a store beside a user's kv.py
+	$(BIN)/python -m tests.integration.platforms conda-3.14-zip conda-3.13-wheel conda-3.11-sdist
 
-quick-bench: $(STAMP) ## puts against one plain Ray actor, in turns
-	$(BIN)/python -m tests.benchmarks quick
-
-bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5: puts of another commit and of the present files, in turns
-	$(BIN)/python -m tests.benchmarks against $(BASE) --turns $(TURNS)
-
-bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what they are compared with
-	$(BIN)/python -m tests.benchmarks coordination
-
-gallery: $(STAMP) ## the README's pictures anew, of a store that is hurt four times; a minute
-	$(BIN)/python docs/images/gallery.py
-
-failover: $(STAMP) ## KILLS=10: from the leader's SIGKILL to the next acknowledged put
-	$(BIN)/python -m tests.benchmarks failover --kills $(KILLS)
-
-idle: $(STAMP) ## CPU time of a store that nobody uses, beside six empty Ray actors
-	$(BIN)/python -m tests.benchmarks idle
+##@ campaigns
 
 soak: $(STAMP) ## LOAD=full|idle MINUTES=5: no new leader and no growth while nothing fails
 	$(BIN)/python -m tests.benchmarks soak --load $(LOAD) --minutes $(MINUTES)
@@ -120,9 +126,6 @@ soak: $(STAMP) ## LOAD=full|idle MINUTES=5: no new leader and no growth while no
 sim: $(STAMP) ## SEEDS=200000 or MINUTES=30, FIRST=1, EVENTS=400: worlds from seeds; goes on where it was interrupted
 	$(BIN)/python -m tests.simulation.sim run --workers $$(nproc) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(EVENTS),--events $(EVENTS)) \
 		$(if $(FIRST),--first $(FIRST)) $(if $(filter-out file default,$(origin MINUTES)),--minutes $(MINUTES))
-
-sim-speed: $(STAMP) ## events per second and core with all checks on, and where the time goes
-	$(BIN)/python -m tests.simulation.sim speed --rounds 3
 
 catalogue: $(STAMP) ## REPEAT=1 ROWS=all|real-time: the rows of Ruaft's and of MIT's suites, on many worlds and on real actors
 	$(BIN)/python -m pytest -n 2 --dist worksteal -o timeout=1800 -m catalogue tests/simulation/sim
@@ -160,22 +163,37 @@ storage-campaign: $(STAMP) ## CRASHES=100 DAMAGE=211 IO_ERRORS=40 FUZZ=500: cras
 power-cuts: $(STAMP) ## CUTS=2000: real power cuts of ext4 on a loop device, as root; says why where it cannot
 	$(BIN)/python -m tests.campaigns.power_cuts --cuts $(CUTS) --workers $(WORKERS)
 
+replace: $(STAMP) ## a member killed with its disk removed, on three nodes, replaced unasked under load
+	$(BIN)/python -m tests.benchmarks replace
+
+##@ benchmarks
+
+bench: $(STAMP) ## TURNS=5: beside etcd, redis, PySyncObj and a plain Ray actor, in turns; about 10 minutes
+	$(BIN)/python -m tests.benchmarks rivals --rounds $(TURNS)
+
+bench-full: $(STAMP) ## TURNS=5: the same with more callers, reads beside writes, larger values; goes on where it was
+	$(BIN)/python -m tests.benchmarks rivals --full --rounds $(TURNS)
+
+quick-bench: $(STAMP) ## puts against one plain Ray actor, in turns
+	$(BIN)/python -m tests.benchmarks quick
+
+bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5: puts of another commit and of the present files, in turns
+	$(BIN)/python -m tests.benchmarks against $(BASE) --turns $(TURNS)
+
+bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what they are compared with
+	$(BIN)/python -m tests.benchmarks coordination
+
+failover: $(STAMP) ## KILLS=10: from the leader's SIGKILL to the next acknowledged put
+	$(BIN)/python -m tests.benchmarks failover --kills $(KILLS)
+
+idle: $(STAMP) ## CPU time of a store that nobody uses, beside six empty Ray actors
+	$(BIN)/python -m tests.benchmarks idle
+
+sim-speed: $(STAMP) ## events per second and core with all checks on, and where the time goes
+	$(BIN)/python -m tests.simulation.sim speed --rounds 3
+
 snapshot-pause: $(STAMP) ## KEYS=1000000,4000000: stalls and gaps while every member takes a snapshot
 	$(BIN)/python -m tests.benchmarks snapshot-pause --keys $(KEYS)
 
 snapshot-bench: $(STAMP) ## GIB=1: a state sent from node to node beside the service, against a plain actor; a restart
 	$(BIN)/python -m tests.benchmarks snapshot-bench --gib $(GIB)
-
-replace: $(STAMP) ## a member killed with its disk removed, on three nodes, replaced unasked under load
-	$(BIN)/python -m tests.benchmarks replace
-
-test-platforms: $(STAMP) ## ONLY=conda-3.14-zip: a first day on several Pythons, from zip, wheel and sdist, not as root
-	$(BIN)/python -m tests.integration.platforms $(ONLY)
-
-dist-check: $(STAMP) ## of those, the zip, the wheel and the sdist: each runs a store beside a user's kv.py
-	$(BIN)/python -m tests.integration.platforms conda-3.14-zip conda-3.13-wheel conda-3.11-sdist
-
-clean: ## what was built and cached; the virtual environment too
-	test ! -e $(VENV)/pyvenv.cfg || rm -rf $(VENV)
-	rm -rf build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage
-	find raft_actors kv analysis tests docs -name __pycache__ -type d -prune -exec rm -rf {} +

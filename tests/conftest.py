@@ -6,12 +6,26 @@ import gc
 import os
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
 settings.register_profile("repeatable", deadline=None, derandomize=True)  # a red run must be red again, on any machine
 settings.load_profile("repeatable")
+
+
+QUICK = ("unit", "repository", "simulation/rig", "simulation/scenarios", "integration/cluster")
+"""The folders of `make test`."""
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """One marker divides all tests between `make test` and `make test-rest`, so none is left out or runs twice."""
+    folders = tuple(f"{Path(__file__).parent / folder}/" for folder in QUICK)
+    for item in items:
+        if str(item.path).startswith(folders) and not item.get_closest_marker("long"):
+            item.add_marker("quick")
 
 
 def pytest_collection_finish() -> None:

@@ -28,7 +28,7 @@ LOGS: Final = Path("build/bench")
 
 
 def run_suite(commit: str, say: Callable[[str], object]) -> list[dict[str, Any]]:
-    """Install this commit and run its parts side by side, as `make test` does. Returns one row for each part.
+    """Install this commit and run its parts side by side, as `make test-all` does. Returns one row for each part.
 
     Raises `ClickException` for an unknown commit, or without the right to create a control group.
     """

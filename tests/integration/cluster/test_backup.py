@@ -41,7 +41,7 @@ from raft_actors.storage.seeding import SeedTarget, SeedWriter
 from raft_actors.storage.wal import FileStorage
 from tests.support.cluster.world import FAST, Load, actors_of, all_running, eventually, nothing_left_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 NAME = "saved"
 CONFIG = kv.Config(raft=FAST)

@@ -11,7 +11,7 @@ from tests.campaigns.catalogue.all_rows import ALL_ROWS
 from tests.campaigns.catalogue.ray_lab import RayLabs
 from tests.campaigns.catalogue.row import Row
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 def kind(row: Row) -> tuple[bool, int, int, bool]:

@@ -20,7 +20,7 @@ import ray
 from raft_actors import kv
 from tests.support.cluster.world import FAST, all_running, eventually, kill_process, nothing_left_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 NAME = "coordination"
 TTL_S = 5.0

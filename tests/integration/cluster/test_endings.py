@@ -22,7 +22,7 @@ from raft_actors.network.fault_rules import Part
 from raft_actors.network.names import NAMESPACE, peer_name
 from tests.support.cluster.world import Load, actors_of, eventually, killed_in_time, others_of_three
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 CYCLES = 20
 DEADLINE_S = 30.0

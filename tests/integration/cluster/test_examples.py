@@ -18,7 +18,7 @@ import ray
 from tests.integration.libraries.guests import SERVE_CAP
 from tests.support.cluster.world import REPOSITORY
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 EXAMPLES = sorted(set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP})
 """But the one that tests/integration/libraries runs."""

@@ -22,7 +22,7 @@ from raft_actors.storage.wal import FileStorage
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import FAST, Tally, actors_of, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 CONFIG = kv.Config(raft=FAST)
 NEVER_S = 600.0

@@ -26,7 +26,7 @@ from tests.support.cluster.world import (
     run_script,
 )
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 CONFIG = kv.Config(raft=FAST)
 

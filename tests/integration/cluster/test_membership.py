@@ -32,7 +32,7 @@ from tests.support.cluster.world import (
     nothing_left_of,
 )
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 CONFIG = kv.Config(raft=FAST)
 

@@ -25,7 +25,7 @@ from raft_actors.recording.recorder import RecorderSilent
 from tests.campaigns.outcome import ROOT
 from tests.support.cluster.world import FAST, Tally, actors_of, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 def recorded(directory: Path) -> list[Path]:

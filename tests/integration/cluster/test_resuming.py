@@ -19,7 +19,7 @@ from raft_actors.errors import NothingToResume, StartFailed
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import FAST, actors_of, all_running, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 CONFIG = kv.Config(raft=FAST)
 TOO_LONG_S = 60.0

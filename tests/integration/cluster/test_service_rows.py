@@ -19,7 +19,7 @@ from tests.campaigns.catalogue.service_rows import SERVICE_ROWS
 from tests.integration.cluster.judging import judged
 from tests.support.cluster.world import Load, eventually, leader_of, row_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 PATIENT_S = 20.0
 DELAYED_S = 7.0

@@ -17,7 +17,7 @@ from raft_actors.errors import OptionsDiffer, PeerFailed, UnknownGroup
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from tests.support.cluster.world import FAST, actors_of, eventually, keeper_of, kill_process
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 CONFIG = kv.Config(raft=FAST)
 

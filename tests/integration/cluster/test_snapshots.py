@@ -30,7 +30,7 @@ from tests.support.cluster.world import (
     row_of,
 )
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 NAME = "snapshots"
 SMALL = replace(FAST, snapshot_log_bytes=400_000, snapshot_slice_bytes_max=256 * 1024)

@@ -42,7 +42,7 @@ from tests.support.cluster.world import (
 )
 from tests.support.storage.logs import append, command, vote
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 CONFIG = kv.Config(raft=FAST)
 

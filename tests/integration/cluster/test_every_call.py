@@ -1,0 +1,212 @@
+"""Each public call of the store works on a real Ray, blocking and awaited. A new call fails here until it is added.
+
+Never:  what a call does at its edges (tests/unit/kv, and the other files here).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Iterator
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+import raft_actors
+from raft_actors import kv
+from tests.support.cluster.world import FAST, PATIENCE_S, nothing_left_of
+
+pytestmark = pytest.mark.cluster
+
+CONFIG = kv.Config(raft=FAST)
+CLASSES = [
+    "Client",
+    "Transaction",
+    "Lease",
+    "Lock",
+    "Semaphore",
+    "Permit",
+    "Barrier",
+    "Election",
+    "Queue",
+    "Claim",
+    "Counter",
+    "RateLimiter",
+    "Watch",
+]
+
+
+def calls_of(owner: Any) -> set[str]:
+    return {f"{owner.__name__}.{name}" for name, _ in inspect.getmembers(owner, inspect.isfunction) if name[0] != "_"}
+
+
+class Noted:
+    """Stands for a blocking object or its twin on `aio`: each call is awaited, and its name is noted."""
+
+    def __init__(self, real: Any, called: set[str]) -> None:
+        self.real = real
+        self._called = called
+
+    def __getattr__(self, name: str) -> Any:
+        async def call(*arguments: Any, **options: Any) -> Any:
+            self._called.add(f"{getattr(self.real, '__name__', type(self.real).__name__)}.{name}")
+            result = getattr(self.real, name)(*arguments, **options)
+            if inspect.isawaitable(result):
+                result = await result
+            elif isinstance(result, Future):
+                result = result.result()
+            is_ours = type(result).__name__.removeprefix("Async") in (*CLASSES, "Members")
+            return Noted(result, self._called) if is_ours else result
+
+        return call
+
+
+def run_blocking(coroutine: Any) -> None:
+    with pytest.raises(StopIteration):  # blocking calls never suspend it
+        coroutine.send(None)
+
+
+async def first(items: Any) -> Any:
+    return await anext(items) if hasattr(items, "__anext__") else next(items)
+
+
+async def keys(store: Noted) -> None:
+    version = await store.put("k/a", "1")
+    assert await store.append("k/a", "2") > version
+    assert await store.get("k/a") == (await store.get_versioned("k/a")).value == "12"
+    assert (await store.put_many({"k/b": 1, "k/c": 2})).keys() == {"k/b", "k/c"}
+    assert await store.get_many(["k/b", "k/c"]) == await store.scan("k/", start_after="k/a") == {"k/b": 1, "k/c": 2}
+    assert await first(await store.scan_iter("k/")) == ("k/a", "12")
+    assert (await store.commit(compare=[kv.version_of("k/d") == 0, kv.value_of("k/b") == 1], then={"k/d": 3})).held
+    assert await store.delete("k/c")
+    assert await store.wait_for("k/d") == 3
+    watch = await store.watch("k/d")
+    assert (await first(watch.real)).value == 3
+    await watch.close()
+
+
+async def transactions(store: Noted) -> None:
+    async def body(t: Noted) -> None:
+        assert (await t.get("k/b"), await t.get_many(["k/d"]), await t.scan("k/d")) == (1, {"k/d": 3}, {"k/d": 3})
+        await t.put("k/e", 4)
+        await t.delete("k/d")
+
+    t = await store.transaction()
+    if hasattr(t.real, "__aenter__"):
+        async with t.real:
+            await body(t)
+    else:
+        with t.real:
+            await body(t)
+    assert await store.transact(lambda t: t.get_many(["k/d", "k/e"])) == {"k/e": 4}
+
+
+async def leases(store: Noted) -> None:
+    for ends_itself in (True, False):
+        lease = await store.lease()
+        await store.put("leased", 1, lease=lease.real)
+        await (lease.end() if ends_itself else store.end_lease(lease.real.id))
+        assert await store.get("leased") is None
+    for lock in (await store.lock("lock"), await store.semaphore("semaphore", permits=2)):
+        for end in ("release", "end", None):
+            permit = await lock.acquire()
+            assert len(await store.contenders()) == 1
+            await (getattr(permit, end)() if end else lock.release())
+            assert await store.contenders() == []
+        await lock.cancel()
+    barrier = await store.barrier("barrier", parties=1)
+    assert (await barrier.wait()).rank == 0
+    await barrier.cancel()
+    election = await store.election("election")
+    assert await first(await election.observe()) is None
+    assert await election.run(lambda term: store.real.put("led", 1, fence=term)) > 0
+    term = await (await election.lead()).acquire()
+    await term.release()
+    await election.cancel()
+
+
+async def queues(store: Noted) -> None:
+    jobs = await store.queue("jobs", 5, tries=1)
+    await jobs.put(0)
+    await jobs.put_nowait(1)
+    await jobs.put_nowait_batch([2, 3, 4])
+    assert (await jobs.qsize(), await jobs.size(), await jobs.full(), await jobs.empty()) == (5, 5, True, False)
+    assert (await jobs.get(), await jobs.get_nowait(), await jobs.get_nowait_batch(1)) == (0, 1, [2])
+    await (await jobs.claim()).ack()
+    await (await jobs.claim()).release()
+    assert await jobs.retry_dead() == 1
+    await (await jobs.claim()).end()
+    assert (await jobs.state()).dead == await jobs.drop_dead() == 1
+    await jobs.put(5)
+    assert await jobs.clear() == 1
+    await jobs.shutdown()
+    counter = await store.counter("count")
+    assert await counter.add(2) == await counter.get() == 2
+    await (await store.rate_limiter("limit", per_s=100)).take()
+
+
+async def futures(store: Noted) -> None:
+    assert await store.submit_put("f/a", "1") < await store.submit_append("f/a", "2")
+    assert await store.submit_get("f/a") == (await store.submit_get_versioned("f/a")).value == "12"
+    assert await store.submit_put_many({"f/b": 1})
+    assert await store.submit_delete("f/a")
+    assert (await store.submit_commit(then={"f/c": 2})).held
+    assert await store.submit_get_many(["f/b", "f/c"]) == await store.submit_scan("f/") == {"f/b": 1, "f/c": 2}
+
+
+@pytest.fixture(scope="module")
+def running(ray_cluster: None, module_data_dir: str) -> Iterator[str]:
+    with nothing_left_of("every") as name:
+        kv.start(name, data_dir=module_data_dir, config=CONFIG).close()
+        yield name
+
+
+@pytest.mark.parametrize("prefix", ["", "Async"], ids=["blocking", "aio"])
+def test_each_call_of_a_client(running: str, prefix: str) -> None:
+    called: set[str] = set()
+    client = kv.connect(running, timeout_s=PATIENCE_S)
+    client.commit(then=dict.fromkeys(client.scan(), kv.MISSING))
+
+    async def tour() -> None:
+        store = Noted(client.aio if prefix else client, called)
+        for part in (keys, transactions, leases, queues, *(() if prefix else (futures,))):
+            await part(store)
+
+    (asyncio.run if prefix else run_blocking)(tour())
+    run_blocking(Noted(client, called).close())
+    assert set().union(*(calls_of(getattr(kv, prefix + name)) for name in CLASSES)) - called == set()
+
+
+def test_each_call_of_an_operator(group_name: str, data_dir: str, tmp_path: Path) -> None:
+    called = {f"{kv.__name__}.{name}" for name in ("value_of", "version_of")}  # no Ray has a part in these
+    admin, backup = Noted(kv, called), str(tmp_path / "backup")
+
+    async def tour() -> None:
+        store = await admin.start(group_name, members=2, data_dir=data_dir, config=CONFIG)
+        await store.put("k", {1, 2})
+        assert await admin.decode(ray.get(store.real.servers[kv.status(group_name).leader].get.remote("k"))) == {1, 2}
+        members = await admin.membership(group_name)
+        assert await members.add() == 2
+        with pytest.raises(raft_actors.AlreadyVoter):
+            await members.promote(2)
+        assert await members.move_leader(2) == 2
+        await members.replace(0)
+        await members.wait_for_all()
+        await members.remove(1)
+        assert [line.id for line in await members.list()] == [0, 2]
+        assert (await admin.status(group_name)).has_quorum
+        await admin.save_snapshot(group_name, backup)
+        await admin.shutdown(group_name)
+        plan = await admin.plan_recovery(group_name, 2, data_dir=data_dir)
+        await admin.recover(plan, force_new_cluster=True, data_dir=data_dir, config=CONFIG)
+        assert await (await admin.connect(group_name)).get("k", timeout_s=PATIENCE_S) == {1, 2}
+        await admin.shutdown(group_name, delete_data=True)
+        restored = await admin.restore_snapshot(backup, group_name, members=1, data_dir=data_dir, config=CONFIG)
+        assert await restored.get("k", timeout_s=PATIENCE_S) == {1, 2}
+
+    run_blocking(tour())
+    functions = {f"{kv.__name__}.{name}" for name in kv.__all__ if inspect.isfunction(getattr(kv, name))}
+    assert (functions | calls_of(raft_actors.Members)) - called == set()
