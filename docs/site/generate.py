@@ -59,6 +59,8 @@ def entries() -> dict[str, str]:
     for path, value in sorted(public_names().items(), key=order):
         if not inspect.ismodule(value):
             options = "    options: {inherited_members: false}\n" if is_error(value) else ""
+            if any(value is each for each in SETTINGS):
+                options = "    options: {members: false}\n"  # their docstrings list every setting
             pages[page_of(path, value)] += f"::: {path}\n{options}\n"
     return pages
 
