@@ -18,7 +18,7 @@ from raft_actors import analysis
 from raft_actors._version import __version__
 from raft_actors.analysis import wording
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB
-from raft_actors.exit_codes import NO, Question, Questions, telling
+from raft_actors.exit_codes import NO, Question, Questions, preserve_exit_code
 from raft_actors.recording.recorder import RunError
 
 if TYPE_CHECKING:  # pandas is an extra: without it the command still says what is missing
@@ -97,7 +97,7 @@ def check_command(
     """
     loaded, verdict = _judged(run, time_budget, memory_budget)
     code = EXIT_CODES[verdict.judgement.value]
-    with telling(code):
+    with preserve_exit_code(code):
         click.echo(_render_verdict(output, verdict))
         if export is not None:
             click.echo(f"{analysis.write_porcupine(analysis.run_calls(loaded), export)} operations exported", err=True)
@@ -196,8 +196,10 @@ def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
     rows = verdict.failing_rows()
     if output == "table":
         counts = f"{document['calls']} calls on {document['keys']} keys"
-        said = {"ok": "have an order", "illegal": "have no order", "unknown": "are not decided"}[document["judgement"]]
-        lines = [f"{document['judgement'].upper()}: {counts} {said}", *document["reasons"]]
+        phrase = {"ok": "have an order", "illegal": "have no order", "unknown": "are not decided"}[
+            document["judgement"]
+        ]
+        lines = [f"{document['judgement'].upper()}: {counts} {phrase}", *document["reasons"]]
         if count := document["keys_judged_alone"]:
             lines.append(f"{count} keys were not judged across keys")
         is_shown = document["judgement"] == "illegal"

@@ -103,9 +103,9 @@ def gaps_of(run: Run, names: Iterable[str]) -> Iterator[str]:
         written, here = run.meta.get("rows", {}).get(name, 0), len(getattr(run, name))
         if run.meta["closed"] and written != here:
             yield f"{written} rows of {name} were written, {here} are here"
-        for kind, said in GAPS.items():
+        for kind, template in GAPS.items():
             if count := run.meta.get(kind, {}).get(name):
-                yield f"{count} {said.format(name)}"
+                yield f"{count} {template.format(name)}"
 
 
 def void(run: Run) -> Iterator[str]:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raft_actors.application import settings as application_settings
 from raft_actors.cluster.group import MemberStatus, group_status, recorder_of, start_and_write
-from raft_actors.cluster.lifecycle import Progress, group_options, may_have_faults, tell_nobody
+from raft_actors.cluster.lifecycle import Progress, group_options, ignore_progress, may_have_faults
 from raft_actors.cluster.membership import Members
 from raft_actors.cluster.options import MEMBERS_DEFAULT, GroupOptions, data_root, run_root
 from raft_actors.cluster.shutdown import stop_group
@@ -75,7 +75,7 @@ def start(
     must_exist: bool = False,
     runtime_env: dict[str, Any] | None = None,
     start_timeout_s: float = 60.0,
-    on_progress: Progress = tell_nobody,
+    on_progress: Progress = ignore_progress,
 ) -> Client:
     """Start the store `name` on the connected Ray cluster, or attach to it; returns after one committed write.
 
@@ -109,7 +109,7 @@ def start(
         must_exist=must_exist,
         runtime_env=runtime_env,
     )
-    said = {
+    passed = {
         "members": members,
         "data_dir": data_dir,
         "placement": placement,
@@ -122,7 +122,7 @@ def start(
         "allow_unsafe_data_dir": config,
     }
     with head_timeout(start_timeout_s):
-        began = start_and_write(options, said, start_timeout_s, on_progress)
+        began = start_and_write(options, passed, start_timeout_s, on_progress)
         client = connect(name, allow_pickle=allow_pickle, connect_timeout_s=start_timeout_s)
     client.began = began
     return client

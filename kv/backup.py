@@ -15,7 +15,7 @@ from typing import Any, Final
 from raft_actors.application import settings as application_settings
 from raft_actors.application.host import STATE_FORMAT, ApplicationHost
 from raft_actors.application.settings import SessionLimits
-from raft_actors.cluster.backup import Backup, Told, restore_group, save_group
+from raft_actors.cluster.backup import Backup, OnCount, restore_group, save_group
 from raft_actors.cluster.group import start_and_write
 from raft_actors.cluster.lifecycle import group_options
 from raft_actors.cluster.options import GroupOptions, RunningOptions, data_root
@@ -51,8 +51,8 @@ def save_snapshot(
     *,
     force: bool = False,
     timeout_s: float = SAVE_TIMEOUT_S,
-    begun: Told = lambda _: None,
-    progress: Told = lambda _: None,
+    begun: OnCount = lambda _: None,
+    progress: OnCount = lambda _: None,
 ) -> Backup:
     """Write the running store `name` to the file `path`: every write acknowledged before this call is in it.
 
@@ -61,7 +61,7 @@ def save_snapshot(
     `UnknownGroup`, `NoQuorum`, `BackupFailed`, `RayNotInitialised`, `HeadUnreachable`.
     """
     with head_timeout(timeout_s):
-        return save_group(name, path, replace=force, timeout_s=timeout_s, begun=begun, told_bytes=progress)
+        return save_group(name, path, replace=force, timeout_s=timeout_s, begun=begun, on_bytes=progress)
 
 
 def restore_snapshot(
@@ -76,8 +76,8 @@ def restore_snapshot(
     runtime_env: dict[str, Any] | None = None,
     allow_pickle: bool = True,
     start_timeout_s: float = START_TIMEOUT_S,
-    verified: Told = lambda _: None,
-    progress: Told = lambda _: None,
+    verified: OnCount = lambda _: None,
+    progress: OnCount = lambda _: None,
 ) -> Client:
     """Start a new store `name` with the keys, values, versions and sessions of a file that `save_snapshot` wrote.
 
@@ -98,13 +98,13 @@ def restore_snapshot(
         options = store_options(
             name,
             wanted,
-            members=len(reader.said.meta.configuration.members) if members is None else members,
+            members=len(reader.snapshot_header.meta.configuration.members) if members is None else members,
             data_dir=data_dir,
             placement=placement,
             record_dir=record_dir,
             runtime_env=runtime_env,
         )
-        restore_group(reader, options, told_bytes=progress)
+        restore_group(reader, options, on_bytes=progress)
     return _started(options, allow_pickle, start_timeout_s, "restored")
 
 
@@ -227,7 +227,7 @@ def _options_of_running(name: str, running: RunningOptions) -> GroupOptions:
 def settings_of(reader: BackupReader) -> tuple[Limits, SessionLimits]:
     """Limits that the store in the file was created with. Raises `BackupForeign`, `BackupNewer` for other files."""
     try:
-        settings = application_settings.decode_settings(reader.said.genesis.settings)
+        settings = application_settings.decode_settings(reader.snapshot_header.genesis.settings)
         limits = decode_settings(settings.machine)
         state_format = FieldReader(map(memoryview, reader.chunks())).read(str)
     except VersionDiffers as newer:
@@ -264,8 +264,8 @@ class SavedStore:
     def __init__(self, reader: BackupReader) -> None:
         """Reads the backup's settings and header. Raises `BackupRefused`."""
         self.limits, sessions = settings_of(reader)
-        self.name: Final = reader.said.genesis.group
-        self.index: Final = reader.said.meta.last.index
+        self.name: Final = reader.snapshot_header.genesis.group
+        self.index: Final = reader.snapshot_header.meta.last.index
         """Index of the last log entry that the backup includes."""
         self._reader = reader
         machine = _Unread(self.limits)

@@ -77,7 +77,7 @@ class VersionMismatch(StoreRefusal):
     expected: int
 
     @property
-    def told(self) -> dict[str, int]:
+    def columns(self) -> dict[str, int]:
         return {"version": self.current}
 
 

@@ -97,7 +97,7 @@ class StartFailed(StartTimeout):
 
 
 class NothingToResume(RefusedError, FileNotFoundError):
-    """A group that must exist has no data on any live node; `looked_in` names the places. Nothing was left there."""
+    """A group that must exist has no data on any live node; `searched` names the places. Nothing was left there."""
 
 
 class FaultsNotEnabled(RefusedError):
@@ -295,7 +295,7 @@ class OperationError(RaftActorsError):
         self.outcome: Outcome = outcome or self.default_outcome
 
     @property
-    def told(self) -> dict[str, int]:
+    def columns(self) -> dict[str, int]:
         """Facts about the store's state that this error carries, as columns of a run's `ops`."""
         return {}
 

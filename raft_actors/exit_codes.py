@@ -37,7 +37,7 @@ class Unanswered(click.ClickException):
 
 
 @contextlib.contextmanager
-def telling(code: int) -> Iterator[None]:
+def preserve_exit_code(code: int) -> Iterator[None]:
     """Wraps all output once the answer is known, so that a no stays a no even if writing fails."""
     try:
         yield

@@ -226,7 +226,7 @@ class StallGauge:
         self.ms_max = 0.0
         self._since_s = time.monotonic()
 
-    def look(self, due_s: float) -> None:
+    def check(self, due_s: float) -> None:
         """Record an iteration of the loop that was due by `due_s` (monotonic seconds)."""
         now_s = time.monotonic()
         if now_s - self._since_s > KEPT_S:

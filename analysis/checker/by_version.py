@@ -138,7 +138,7 @@ class _Order:
         """Replays the key's writes, and compares each value with the value that reads returned."""
         value: Hashable = _MISSING
         for number in key.numbers:
-            writer, read = self._index.writers.get(number), key.value_told(number)
+            writer, read = self._index.writers.get(number), key.observed_value(number)
             if writer is not None and number in key.removed_at:
                 self._check_removal(key, number, writer, is_there=value is not _MISSING)
                 value = _MISSING
@@ -151,7 +151,7 @@ class _Order:
             if not fits(own, read):
                 fault = f"{key.name}: version {number} was {own!r:.80} and was read as {read!r:.80}"
                 self._unless_hidden(
-                    is_append, key, fault, self._index.call_of(key.previous[number]), writer, key.told[number]
+                    is_append, key, fault, self._index.call_of(key.previous[number]), writer, key.observers[number]
                 )
             elif is_append and own is UNSEEN and read is not UNSEEN:
                 self._index.undecided.add(key.name)

@@ -43,17 +43,17 @@ def asked(call: Call, *, with_key: bool = False) -> str:
     return " ".join(words)
 
 
-def told(call: Call) -> str:
+def answered(call: Call) -> str:
     match call.outcome, call.result:
         case Outcome.UNKNOWN, _:
             return "→ ?"
         case Outcome.NOT_DONE, _:
             return "→ not done"
         case _, result:
-            return f"→ {_told(result)}"
+            return f"→ {_result_text(result)}"
 
 
-def _told(result: Result | None) -> str:
+def _result_text(result: Result | None) -> str:
     match result:
         case Found(version=0):
             return "missing"
@@ -131,13 +131,13 @@ def why(calls: Sequence[Call], *, is_smallest: bool = True) -> Reason:
 
 def _contradiction(last: Call, other: Call, calls: Sequence[Call]) -> str | None:
     """Versions of a key rise, a version has one value, and what was written stays until it is deleted."""
-    this, that = f"{_name(last)} {_heard(last)}", f"{_name(other)} {_heard(other)}"
+    this, that = f"{_name(last)} {_observation(last)}", f"{_name(other)} {_observation(other)}"
     version, other_version = _version(last.result), _version(other.result)
     if version and version == other_version and isinstance(last.result, Found):
         value, other_value = last.result.value, _value(other)
         if not fits(value, other_value):
-            look_same = short_value(value) == short_value(other_value)
-            hint = " The two differ where they are cut short here." if look_same else ""
+            print_alike = short_value(value) == short_value(other_value)
+            hint = " The two differ where they are cut short here." if print_alike else ""
             return f"{this}, but {that}. A version has one value.{hint}"
     if other.returned is None or other.returned >= last.invoked or not other_version:
         return None
@@ -156,7 +156,7 @@ def _name(call: Call) -> str:
     return f"{call.op.value} of {shortened(plain(call.client), NAME_SHOWN)}"
 
 
-def _heard(call: Call) -> str:
+def _observation(call: Call) -> str:
     version = _version(call.result)
     value = "" if _value(call) is UNSEEN else f" {short_value(_value(call))}"
     match call.result:
@@ -165,7 +165,7 @@ def _heard(call: Call) -> str:
         case Written():
             return f"made v{version}{value}"
         case _:
-            return f"was {_told(call.result)}"
+            return f"was {_result_text(call.result)}"
 
 
 def _version(result: Result | None) -> int | None:

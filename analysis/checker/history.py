@@ -360,11 +360,11 @@ def _left_out(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, in
     begin = bisect_left(keys, prefix)
     if start_after is not None:
         begin = max(begin, bisect_right(keys, start_after))
-    looked = takewhile(lambda key: key.startswith(prefix), (keys[place] for place in range(begin, len(keys))))
+    covered_keys = takewhile(lambda key: key.startswith(prefix), (keys[place] for place in range(begin, len(keys))))
     if scanned["more"]:
         last = max(found)  # ascending in UTF-8 is ascending as text
-        looked = takewhile(lambda key: key <= last, looked)
-    return {key: [0, None] for key in looked if gone.get(key, inf) >= row["t_invoke"]}
+        covered_keys = takewhile(lambda key: key <= last, covered_keys)
+    return {key: [0, None] for key in covered_keys if gone.get(key, inf) >= row["t_invoke"]}
 
 
 def _result(op: Op, outcome: Outcome, row: Mapping[str, Any]) -> Result | None:

@@ -78,7 +78,7 @@ class KeyAnswers:
         """Maps each version to the position by which the next write or a removal had certainly ended it."""
         self.previous: dict[int, int] = {}
         """Maps each write number to the key's previous version; 0 if there was none."""
-        self.told: dict[int, Call] = {}
+        self.observers: dict[int, Call] = {}
         """Maps each version to a get that returned its value."""
         self.missing: Call | None = None
         """A call that found the key missing."""
@@ -106,8 +106,8 @@ class KeyAnswers:
             number: 0 if before in self.removed_at else before for before, number in pairwise([0, *self.numbers])
         }
 
-    def value_told(self, number: int) -> Hashable:
-        call = self.told.get(number)
+    def observed_value(self, number: int) -> Hashable:
+        call = self.observers.get(number)
         return call.result.value if call is not None and isinstance(call.result, Found) else UNSEEN
 
     def value_put(self, operation: OperationAnswers) -> Hashable:
@@ -172,8 +172,8 @@ class AnswersIndex:
             case Op.GET, Found(version=number, value=value):
                 self._see(key, number, call)
                 if number and value is not UNSEEN:
-                    other = key.told.setdefault(number, call)
-                    if not fits(value, key.value_told(number)):
+                    other = key.observers.setdefault(number, call)
+                    if not fits(value, key.observed_value(number)):
                         raise NoOrder(f"{key.name}: version {number} had two values", other, call)
             case Op.DELETE, Deleted(found=False):
                 self._see(key, 0, call)
@@ -319,7 +319,7 @@ def place_groups(index: AnswersIndex) -> None:
             view = views.get(call.key) or views.setdefault(call.key, _UnacknowledgedView(key))
             unacknowledged.append(numbers := view.numbers(call.value))
             is_sure &= len(numbers) < 2 and all(not key.open_appends and view.puts(number) == 1 for number in numbers)
-            is_sure &= bool(numbers) or not (key.before and fits(call.value, key.value_told(key.before)))
+            is_sure &= bool(numbers) or not (key.before and fits(call.value, key.observed_value(key.before)))
         if not any(unacknowledged):
             continue
         for call, numbers in zip(operation.calls, unacknowledged, strict=True):
@@ -366,13 +366,13 @@ def _number_unseen_parts(index: AnswersIndex, happened: list[OperationAnswers]) 
 def match_puts(index: AnswersIndex, key: KeyAnswers) -> None:
     """Matches each unacknowledged number to a distinct put; else raises `NoOrder` or marks the key undecided."""
     puts = [operation for operation in key.open_puts if len(operation.calls) == 1]
-    values = [key.value_told(number) for number in key.unacknowledged]
-    any_told = any(value is not UNSEEN for value in values)
-    all_told = all(value is not UNSEEN for value in values)
+    values = [key.observed_value(number) for number in key.unacknowledged]
+    any_observed = any(value is not UNSEEN for value in values)
+    all_observed = all(value is not UNSEEN for value in values)
     any_put = any(put.calls[0].value is not UNSEEN for put in puts)
     all_put = all(put.calls[0].value is not UNSEEN for put in puts)
-    by_value = any_told and any_put
-    is_exact = (all_told and all_put) or not by_value
+    by_value = any_observed and any_put
+    is_exact = (all_observed and all_put) or not by_value
     free: dict[object, list[OperationAnswers]] = defaultdict(list)
     conditional: dict[int, list[OperationAnswers]] = defaultdict(list)
     for put in sorted(puts, key=lambda put: put.floor, reverse=True):
@@ -410,7 +410,7 @@ class _UnacknowledgedView:
         self._key = key
         self._numbers: dict[object, list[int]] = defaultdict(list)
         for number in key.unacknowledged:
-            self._numbers[class_of(key.value_told(number))].append(number)
+            self._numbers[class_of(key.observed_value(number))].append(number)
         self._puts = Counter(class_of(key.value_put(operation)) for operation in key.open_puts)
 
     def numbers(self, value: Hashable) -> list[int]:
@@ -421,5 +421,5 @@ class _UnacknowledgedView:
 
     def puts(self, number: int) -> int:
         """Returns how many puts may have written this number."""
-        value = self._key.value_told(number)
+        value = self._key.observed_value(number)
         return len(self._key.open_puts) if value is UNSEEN else self._puts[class_of(value)] + self._puts[_UNSEEN_CLASS]

@@ -86,14 +86,14 @@ class KeyModel:
     def _get(self, state: State, found: Found) -> State | None:
         number = state[0]
         if number == MISSING or found.version == 0:
-            return self._told(state, 0) if found.version == 0 else None
+            return self._at_version(state, 0) if found.version == 0 else None
         if found.value is not UNSEEN:
             stored, seen = self._values[number], self._number_of(found.value)
             may_be = may_end_in(found.value, stored.end) if isinstance(stored, Ending) else stored is UNSEEN
             if seen != number and not may_be:
                 return None
             state = (seen, *state[1:])  # an unknown value is known from now on
-        return self._told(state, found.version)
+        return self._at_version(state, found.version)
 
     def _write(self, state: State, call: Call) -> State | None:
         result = call.result
@@ -104,10 +104,10 @@ class KeyModel:
         if call.op is Op.APPEND:
             number = self._append(state[0], call)
         else:
-            told = self._condition(state, call.if_version)
-            if told is None:
+            narrowed = self._condition(state, call.if_version)
+            if narrowed is None:
                 return None
-            state = told
+            state = narrowed
             number = self._number_of(call.value)
         lowest = state[2]
         if number is None:
@@ -134,15 +134,15 @@ class KeyModel:
         result = call.result
         if isinstance(result, Mismatch):
             return self._mismatch(state, call, result)
-        told = self._condition(state, call.if_version)
-        if told is None:
+        narrowed = self._condition(state, call.if_version)
+        if narrowed is None:
             return None
         found, version = (result.found, result.version) if isinstance(result, Deleted) else (None, None)
-        number, _, lowest = told
+        number, _, lowest = narrowed
         if number == MISSING:
-            return told if call.outcome is Outcome.OK and not found else None
+            return narrowed if call.outcome is Outcome.OK and not found else None
         if number == ANYTHING and not found:  # the key was missing, or the result is unknown
-            return (MISSING, 0, lowest) if found is None else self._told(told, 0)
+            return (MISSING, 0, lowest) if found is None else self._at_version(narrowed, 0)
         if found is False:
             return None
         if number == ANYTHING:  # it was there, so it was written
@@ -153,7 +153,7 @@ class KeyModel:
 
     # -- versions and types -------------------------------------------------------------------------------------------
 
-    def _told(self, state: State, version: int) -> State | None:
+    def _at_version(self, state: State, version: int) -> State | None:
         """The state, if its version can be this one."""
         number, known, lowest = state
         if known == version:
@@ -163,13 +163,13 @@ class KeyModel:
         return (number, version, version) if known == UNHEARD and version >= lowest else None
 
     def _condition(self, state: State, if_version: int | None) -> State | None:
-        return state if if_version is None else self._told(state, if_version)
+        return state if if_version is None else self._at_version(state, if_version)
 
     def _mismatch(self, state: State, call: Call, result: Mismatch) -> State | None:
         """Applies a refusal. If it names no version (the store's refusals do), later reads are not held against it."""
         if result.current is not None:
             refuses = call.if_version not in (None, result.current)
-            return self._told(state, result.current) if refuses else None
+            return self._at_version(state, result.current) if refuses else None
         differs = state[1] == UNHEARD or state[1] != call.if_version
         return state if differs else None
 

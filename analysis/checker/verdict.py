@@ -137,8 +137,8 @@ def _judged(run: Run, *, time_budget_s: float, states_max: int, progress: Progre
     begins_empty = run.meta.get("began") == "created" or any(call.result == Written(version=1) for call in calls)
     order = judge_by_version(calls, begins_empty=begins_empty)
     # The numbers alone have shown an order of all keys but those that they leave undecided.
-    sought = None if order.judgement is Judgement.ILLEGAL else frozenset(order.undecided_keys)
-    verdicts = _search(calls, sought, begins_empty, time_budget_s, states_max, progress)
+    only_keys = None if order.judgement is Judgement.ILLEGAL else frozenset(order.undecided_keys)
+    verdicts = _search(calls, only_keys, begins_empty, time_budget_s, states_max, progress)
     if blind_writes:
         gaps.append(f"{blind_writes} batches of writes name no keys: what they wrote is not known")
     undecided = [
@@ -158,7 +158,7 @@ def _judged(run: Run, *, time_budget_s: float, states_max: int, progress: Progre
     if blind_reads:
         doubts.append(f"{blind_reads} reads name no keys: what they saw is not judged")
     if not any(call.outcome is Outcome.OK for call in calls):
-        doubts.append(_NOTHING_TOLD)
+        doubts.append(_NO_RESULTS)
     if gaps:
         judgement = Judgement.UNKNOWN
     elif faults:
@@ -177,7 +177,7 @@ def _judged(run: Run, *, time_budget_s: float, states_max: int, progress: Progre
 
 def _in_order(run: Run, counts: pd.Series[int], gaps: list[str]) -> RunVerdict:
     """The verdict where the numbers alone have shown that there is an order."""
-    reasons = gaps if (run.ops["status"] == "ok").any() else [*gaps, _NOTHING_TOLD]
+    reasons = gaps if (run.ops["status"] == "ok").any() else [*gaps, _NO_RESULTS]
     keys = [
         Verdict(key=str(key), judgement=Judgement.OK, call_count=count, steps=0)
         for key, count in counts[counts > 0].sort_index().items()
@@ -194,7 +194,7 @@ def _in_order(run: Run, counts: pd.Series[int], gaps: list[str]) -> RunVerdict:
     )
 
 
-_NOTHING_TOLD: Final = "no operation has a result that can be checked: record a run in which operations are answered"
+_NO_RESULTS: Final = "no operation has a result that can be checked: record a run in which operations are answered"
 
 
 def run_calls(run: Run | pd.DataFrame) -> list[Call]:
@@ -214,20 +214,20 @@ def _advice(undecided: Verdict, states_max: int) -> str:
 
 def _search(
     calls: list[Call],
-    sought: frozenset[str] | None,
+    only_keys: frozenset[str] | None,
     begins_empty: bool,
     time_budget_s: float,
     states_max: int,
     progress: Progress | None,
 ) -> list[Verdict]:
-    """Searches for an order of each key in `sought` (None: all). Small histories go first, so that a large one cannot
-    use up their time. Once the budget is spent, the remaining keys are undecided."""
+    """Searches for an order of each key in `only_keys` (None: all). Small histories go first, so that a large one
+    cannot use up their time. Once the budget is spent, the remaining keys are undecided."""
     histories = sorted(by_key(calls).values(), key=lambda history: (len(history), history[0].key))
     end_s = time.monotonic() + time_budget_s
     verdicts = []
     for done, history in enumerate(histories, start=1):
         key, left_s = history[0].key, end_s - time.monotonic()
-        if sought is not None and key not in sought:
+        if only_keys is not None and key not in only_keys:
             verdict = Verdict(key=key, judgement=Judgement.OK, call_count=len(history), steps=0)
         elif left_s <= 0:
             spent = Spent.TIME
@@ -263,9 +263,9 @@ def _gaps(run: Run) -> Iterator[str]:
 
 def _rows(ops: pd.DataFrame) -> Iterator[dict[str, Any]]:
     """Rows of a frame as they were recorded: None for what is missing, a dict for details."""
-    told = ops[list(_COLUMNS)].astype(object)
-    told = told.where(told.notna(), None)
-    for row in told.itertuples(index=False, name=None):
+    cells = ops[list(_COLUMNS)].astype(object)
+    cells = cells.where(cells.notna(), None)
+    for row in cells.itertuples(index=False, name=None):
         named = dict(zip(_COLUMNS, row, strict=True))
         yield named | {name: json.loads(named[name]) for name in _JSON_COLUMNS if named[name]}
 

@@ -282,8 +282,8 @@ def _table(title: str, frame: pd.DataFrame, note: str = "") -> str:
     )
     left_out = f"<p>The first {ROWS_MAX} of {len(frame):,} rows.</p>" if len(frame) > ROWS_MAX else ""
     body = f'<div class="wide"><table><thead><tr>{heads}</tr></thead><tbody>\n{rows}</tbody></table></div>{left_out}'
-    said = f'<p class="note">{html.escape(note)}</p>\n' if note else ""
-    return f"<h2>{html.escape(title)}</h2>\n{said}{body}"
+    note_html = f'<p class="note">{html.escape(note)}</p>\n' if note else ""
+    return f"<h2>{html.escape(title)}</h2>\n{note_html}{body}"
 
 
 def _head(name: str, is_number: bool) -> str:

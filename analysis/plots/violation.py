@@ -21,7 +21,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch, Polygon, Rectangle
 
 from raft_actors.analysis.checker.by_version import OrderVerdict
-from raft_actors.analysis.checker.explain import NAME_SHOWN, asked, last_returned, plain, shortened, told, why
+from raft_actors.analysis.checker.explain import NAME_SHOWN, answered, asked, last_returned, plain, shortened, why
 from raft_actors.analysis.checker.history import Call, Op, lanes, occupied_until
 from raft_actors.analysis.checker.search import Judgement, Verdict
 
@@ -62,7 +62,7 @@ class Bar:
     end: int | None
     """None: it reaches to the right edge."""
     asked: str
-    told: str
+    answered: str
     is_last: bool
     """Whether this call returned last, and so is the call that fits no order."""
     contradicts: bool
@@ -71,7 +71,7 @@ class Bar:
     @property
     def width(self) -> float:
         tip = TIP if self.end is None else 0.0
-        return max(len(self.asked), len(self.told)) * CHARACTER + PADDING + tip
+        return max(len(self.asked), len(self.answered)) * CHARACTER + PADDING + tip
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,7 +120,7 @@ def layout(calls: Sequence[Call], *, calls_max: int = 30, is_smallest: bool = Tr
             begin=call.invoked,
             end=occupied_until(call),
             asked=asked(call, with_key=with_key),
-            told=told(call),
+            answered=answered(call),
             is_last=any(call is one for one in last),
             contradicts=any(call is one for one in reason.calls[1:]),
         )
@@ -277,7 +277,7 @@ def _draw_bar(axes: Axes, bar: Bar, made: Layout, width: float) -> None:
     axes.text(
         left + PADDING / 2,
         middle,
-        f"{bar.asked}\n{bar.told}",
+        f"{bar.asked}\n{bar.answered}",
         family="monospace",
         fontsize=FONT_SIZE,
         va="center",

@@ -122,7 +122,7 @@ def _in_a_line(row: Mapping[str, Any]) -> str:
 
 # -- the job ----------------------------------------------------------------------------------------------------------
 
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 FAULTS_SHOWN: Final = 20
 NEW_LEADER_S: Final = 30.0
 ASK_S: Final = 10.0
@@ -216,7 +216,7 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
         def go_on(until_s: float, done: Callable[[kv.Status], bool] = lambda _: False) -> None:
             while time.monotonic() < until_s and not done(watch.latest):
                 view.show(watch.latest)
-                _raise_failure(at_work, LOOK_S)
+                _raise_failure(at_work, POLL_S)
 
         try:
             began_s = time.monotonic()

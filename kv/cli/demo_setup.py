@@ -124,7 +124,7 @@ def _words_of(root: Path, path: str) -> list[tuple[str, int]]:
 
 # -- members from outside ---------------------------------------------------------------------------------------------
 
-LOOK_INTERVAL_S: Final = 0.2
+POLL_S: Final = 0.2
 
 
 class NotInTime(RaftActorsError, TimeoutError):
@@ -172,7 +172,7 @@ class StatusPoller:
             return self.latest
 
     def _run(self) -> None:
-        while not self._stop.wait(LOOK_INTERVAL_S):
+        while not self._stop.wait(POLL_S):
             try:
                 latest = kv.status(self._name)
             except Exception as failure:  # raised by `latest`
@@ -225,7 +225,7 @@ LOAD_BATCH: Final = 1000
 READ_BATCH: Final = 2000
 """Keys in one call; 2,000 paths and counts are some 100 KB."""
 
-PATIENCE_S: Final = 30.0
+CALL_TIMEOUT_S: Final = 30.0
 """Timeout for loading and reading back: long, so that a busy machine causes no unknown outcomes."""
 
 REFUSED_PAUSE_S: Final = 0.05
@@ -235,7 +235,7 @@ def load(store: kv.Client, words: Mapping[str, int]) -> Iterator[int]:
     """Puts all words, and yields the size of each acknowledged batch. Raises `KVError`."""
     remaining = iter(words.items())
     while batch := dict(islice(remaining, LOAD_BATCH)):
-        store.put_many(batch, timeout_s=PATIENCE_S)
+        store.put_many(batch, timeout_s=CALL_TIMEOUT_S)
         yield len(batch)
 
 
@@ -310,7 +310,7 @@ def faults_of(store: kv.Client, words: Mapping[str, int], clients: Sequence[Demo
     """Read everything, and name each key whose writes are not there exactly once. Raises `KVError`."""
     keys = list(words)
     for first in range(0, len(keys), READ_BATCH):
-        found = store.get_many(keys[first : first + READ_BATCH], timeout_s=PATIENCE_S)
+        found = store.get_many(keys[first : first + READ_BATCH], timeout_s=CALL_TIMEOUT_S)
         for key in keys[first : first + READ_BATCH]:
             if found.get(key) != words[key]:
                 yield f"{key}: loaded with {words[key]}, found {found.get(key, 'nothing')}"
@@ -322,7 +322,7 @@ def faults_of(store: kv.Client, words: Mapping[str, int], clients: Sequence[Demo
             yield f"{call.key}: loaded with {words[call.key]}, read as {call.result.value}"
     for key in sorted({call.key for call in calls}):
         now_ns = time.monotonic_ns()
-        there = seen(store.get_versioned(key, timeout_s=PATIENCE_S))
+        there = seen(store.get_versioned(key, timeout_s=CALL_TIMEOUT_S))
         at = {"invoked": now_ns, "returned": now_ns}
         calls.append(Call(op_id=key, client="last", op=Op.GET, key=key, outcome=Outcome.OK, result=there, **at))
     for verdict in judge(calls):

@@ -40,7 +40,7 @@ FSYNC_BYTES: Final = 150
 """About the size of a small put's log record."""
 CALL_COUNT: Final = 5
 CALL_TIMEOUT_S: Final = 3.0
-LOOK_TIMEOUT_S: Final = 20.0
+INSPECT_TIMEOUT_S: Final = 20.0
 OPTIONS_TIMEOUT_S: Final = 5.0
 
 
@@ -115,13 +115,13 @@ def _examine_group(found: Findings) -> None:
 
 
 def _examine_nodes(found: Findings, reports: Sequence[NodeReport]) -> None:
-    task = TASK(look_here)
+    task = TASK(inspect_node)
     refs = {
         report.node.node_id: run_on(report.node, task, found.data_dir)
         for report in reports
         if report.trouble is None  # else our code may not even load there
     }
-    wait_for_all(list(refs.values()), LOOK_TIMEOUT_S)
+    wait_for_all(list(refs.values()), INSPECT_TIMEOUT_S)
     for report in reports:
         row: dict[str, Any] = {"node": report.node.address, "node_id": report.node.node_id}
         trouble = report.trouble
@@ -142,7 +142,7 @@ def node_troubles(node: RayNode, row: dict[str, Any], trouble: str | None) -> li
     return [f"node {node.address}: {sentence}" for sentence in troubles]
 
 
-def look_here(data_dir: str | None) -> dict[str, Any]:
+def inspect_node(data_dir: str | None) -> dict[str, Any]:
     """Runs on a node. Returns its versions and the fsync latency at its data root."""
     row: dict[str, Any] = {"python": platform.python_version(), "raft_actors": __version__}
     row.update({name: importlib.metadata.version(name) for name in LIBRARIES})

@@ -233,17 +233,17 @@ def _read_csv(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
         _require_sure(first, delimiter)
     assert delimiter is not None
     records = _records(lines, delimiter, layout.blanks)
-    said = f"CSV, separated by {_shown(delimiter)}"
+    description = f"CSV, separated by {_shown(delimiter)}"
     if names is None:
-        return f"{said}; the first line is data", _csv_pairs(lines, records, None, (0, 1), layout.blanks)
+        return f"{description}; the first line is data", _csv_pairs(lines, records, None, (0, 1), layout.blanks)
     key, value = layout.columns or COLUMNS
     if others := [name for name in names if name not in (key, value)]:
-        said += f", without the column{'s' if len(others) > 1 else ''} {', '.join(map(repr, others))}"
+        description += f", without the column{'s' if len(others) > 1 else ''} {', '.join(map(repr, others))}"
     header = next(records)
     if len(header) != len(names):  # `_fields` skips blanks before a quote, and the reader of the records does not
         raise ValueError("a quoted name has a blank before it: pass --blanks strip")
     pairs = _csv_pairs(lines, records, header, (names.index(key), names.index(value)), layout.blanks)
-    return f"{said}; the first line names the columns", pairs
+    return f"{description}; the first line names the columns", pairs
 
 
 class _Field(NamedTuple):

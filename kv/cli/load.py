@@ -56,7 +56,7 @@ class _Pipeline:
     def __init__(self, store: Client, timeout_s: float | None, written: Callable[[int], None]) -> None:
         self._store = store
         self._timeout_s = timeout_s
-        self._tell_written = written
+        self._on_written = written
         self._batch: dict[str, InputItem] = {}
         self._batch_bytes = 0
         self._open: deque[tuple[dict[str, InputItem], Future[dict[str, int]]]] = deque()
@@ -155,7 +155,7 @@ class _Pipeline:
 
     def _written(self, items: Sequence[InputItem]) -> None:
         self.counts["written"] += len(items)
-        self._tell_written(sum(item.size_bytes for item in items))
+        self._on_written(sum(item.size_bytes for item in items))
 
     def _failed(self, items: Sequence[InputItem], failure: KVError) -> None:
         self.counts["unknown" if failure.outcome == "unknown" else "not_written"] += len(items)

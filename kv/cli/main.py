@@ -25,7 +25,7 @@ from raft_actors.cluster.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError, UnknownGroup
-from raft_actors.exit_codes import NO, No, Question, Questions, telling
+from raft_actors.exit_codes import NO, No, Question, Questions, preserve_exit_code
 from raft_actors.kv.cli import keys
 from raft_actors.kv.cli.backup import dump, recover, snapshot
 from raft_actors.kv.cli.bench import bench
@@ -51,7 +51,7 @@ from raft_actors.network.head import note_change
 from raft_actors.network.names import peer_name
 
 RESTART_TIMEOUT_S: Final = 30.0
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 
 STATUS_COLUMNS: Final = (
     *("id", "node", "state", "role", "term", "leader"),
@@ -162,7 +162,7 @@ def status(common: Common) -> None:
     """The members, as they say themselves. Exit code 1 without a quorum, 2 if that cannot be told."""
     with common.connected():
         found = kv.status(common.name)
-    with telling(0 if found.has_quorum else NO):
+    with preserve_exit_code(0 if found.has_quorum else NO):
         common.show(found.rows(), STATUS_COLUMNS)
         if found.keeper_failure:
             say(found.keeper_failure)
@@ -207,7 +207,7 @@ def _restarted(common: Common, before: MemberStatus) -> MemberStatus:
         settled = after.pid not in (None, before.pid) and after.state != "starting"
         if settled or time.monotonic() > deadline_s:
             return after
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 def _member(name: str, member_id: int) -> MemberStatus:
@@ -338,7 +338,7 @@ def doctor(common: Common) -> None:
     told."""
     with common.connected():
         found = examine(common.name)
-    with telling(NO if found.troubles else 0):
+    with preserve_exit_code(NO if found.troubles else 0):
         click.echo(_findings_text(found, common.format))
         for trouble in found.troubles:
             say(f"TROUBLE {trouble}")
@@ -352,8 +352,8 @@ def doctor(common: Common) -> None:
 def _findings_text(found: Findings, output: str) -> str:
     sections = {title: getattr(found, title) for title in DOCTOR_COLUMNS}
     if output != "table":
-        said = {"troubles": found.troubles, "risks": found.risks}
-        return document_text({"name": found.group, "runs": found.runs, **sections, **said}, output)
+        findings = {"troubles": found.troubles, "risks": found.risks}
+        return document_text({"name": found.group, "runs": found.runs, **sections, **findings}, output)
     return "\n\n".join(
         f"{title}\n{rows_text(sections[title], output, columns)}"
         for title, columns in DOCTOR_COLUMNS.items()

@@ -60,23 +60,23 @@ def connect_to_ray(address: str, timeout_s: float | None = None) -> None:
     probe_s = PROBE_S if timeout_s is None else max(timeout_s, SILENCE_S_MIN)
     from_environment = os.environ.get("RAY_ADDRESS", "") if address == "auto" else ""
     named = from_environment or address
-    said = f"{named!r}" + (" ($RAY_ADDRESS)" if from_environment else "")
+    label = f"{named!r}" + (" ($RAY_ADDRESS)" if from_environment else "")
     if named == "local" or "://" in named:
         raise NoRay(
-            f"{said} names no running cluster: give --address HOST:PORT, as `ray start --head` printed it (Ray Client, "
-            "ray://, cannot reach a store)"
+            f"{label} names no running cluster: give --address HOST:PORT, as `ray start --head` printed it (Ray "
+            "Client, ray://, cannot reach a store)"
         )
     found = named
     if named == "auto":
         found = _on_this_machine(probe_s)
-        said = f"{found!r} (on this machine)"
-    _greet(found, said, probe_s)
-    _ask(found, said, probe_s, ray_sends=named == "auto")
+        label = f"{found!r} (on this machine)"
+    _greet(found, label, probe_s)
+    _ask(found, label, probe_s, ray_sends=named == "auto")
     logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)  # else it tells how to do without a token
     try:
         ray.init(address=named, namespace=NAMESPACE, log_to_driver=False, logging_level=logging.WARNING)
     except (OSError, RuntimeError, ValueError, RayError) as failure:
-        raise NoRay(f"the Ray at {said} does not take this process: {_cause(failure)}") from failure
+        raise NoRay(f"the Ray at {label} does not take this process: {_cause(failure)}") from failure
 
 
 def disconnect_from_ray() -> None:
@@ -146,7 +146,7 @@ def _on_this_machine(probe_s: float) -> str:
     return found
 
 
-def _greet(address: str, said: str, probe_s: float) -> None:
+def _greet(address: str, label: str, probe_s: float) -> None:
     """Raises `NoRay` unless the address speaks gRPC, with the same TLS setting as this process."""
     tls = os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
     try:
@@ -154,17 +154,17 @@ def _greet(address: str, said: str, probe_s: float) -> None:
             plain = _greets_plainly(connection)
     except TimeoutError as failure:
         raise NoRay(
-            f"Ray's head at {said} has not answered for {probe_s:g} s: check that address, the head node and the "
+            f"Ray's head at {label} has not answered for {probe_s:g} s: check that address, the head node and the "
             "network to it"
         ) from failure
     except (OSError, ValueError) as failure:
-        instead = ", or `unset RAY_ADDRESS`" if "$RAY_ADDRESS" in said else ""
-        raise NoRay(f"no Ray head answers at {said} ({_cause(failure)}): {START_ONE}{instead}") from failure
+        instead = ", or `unset RAY_ADDRESS`" if "$RAY_ADDRESS" in label else ""
+        raise NoRay(f"no Ray head answers at {label} ({_cause(failure)}): {START_ONE}{instead}") from failure
     if plain and tls:
-        raise NoRay(f"the Ray at {said} does not use TLS, but this process does: `unset RAY_USE_TLS`")
+        raise NoRay(f"the Ray at {label} does not use TLS, but this process does: `unset RAY_USE_TLS`")
     if not plain and not tls:
         raise NoRay(
-            f"what listens at {said} does not speak Ray's protocol: give the address that `ray start --head` printed, "
+            f"what listens at {label} does not speak Ray's protocol: give the address that `ray start --head` printed, "
             "and set RAY_USE_TLS=1 and its certificates if the cluster uses TLS"
         )
 
@@ -182,7 +182,7 @@ def _greets_plainly(connection: socket.socket) -> bool:
     return len(frame) == FRAME_HEADER_BYTES and frame[3] == SETTINGS
 
 
-def _ask(address: str, said: str, probe_s: float, *, ray_sends: bool) -> None:
+def _ask(address: str, label: str, probe_s: float, *, ray_sends: bool) -> None:
     """Raises `NoRay` unless the head at `address` accepts this process with its current token, or lack of one.
 
     ray_sends: `ray.init` will send a token that it finds, without being told to.
@@ -209,14 +209,15 @@ def _ask(address: str, said: str, probe_s: float, *, ray_sends: bool) -> None:
             what = "wants a token: copy ~/.ray/auth_token from its head, and `export RAY_AUTH_MODE=token`"
         else:
             what = f"wants a token: if you trust it with the one in {source}, `export RAY_AUTH_MODE=token`"
-        raise NoRay(f"the Ray at {said} {what}") from refusal
+        raise NoRay(f"the Ray at {label} {what}") from refusal
     except RayError as failure:
         raise NoRay(
-            f"what listens at {said} is not the head of a Ray cluster: give the address that `ray start --head` printed"
+            f"what listens at {label} is not the head of a Ray cluster: give the address that `ray start --head` "
+            "printed"
         ) from failure
     if not any(_is_here(node.node_manager_address) for node in nodes):
         click.echo(
-            f"no node of the Ray at {said} is seen on this machine, and a command needs one: `ray start "
+            f"no node of the Ray at {label} is seen on this machine, and a command needs one: `ray start "
             f"--address={address}` starts one. Ray keeps looking for a minute",
             err=True,
         )

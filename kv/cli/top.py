@@ -42,7 +42,7 @@ HEAD_EVERY: Final = 20
 """Lines between two header lines, if stdout is not a terminal."""
 
 
-class Look(NamedTuple):
+class Sample(NamedTuple):
     """What all members said at one moment."""
 
     at_s: float
@@ -61,7 +61,7 @@ def with_absent_voters(rows: Sequence[MemberAnswers]) -> list[MemberAnswers]:
     return [present.get(member_id) or MemberAnswers(member_id=member_id, peer=None, server=None) for member_id in ids]
 
 
-def headline(before: Look, now: Look) -> dict[str, Any]:
+def headline(before: Sample, now: Sample) -> dict[str, Any]:
     """Returns the state of the whole store, and its rates and latencies between the two polls."""
     running = [row.peer for row in now.rows if row.peer is not None and row.peer["state"] == "running"]
     leaders = [peer for peer in running if peer.get("role") == "leader"]
@@ -83,7 +83,7 @@ def headline(before: Look, now: Look) -> dict[str, Any]:
     return shown
 
 
-def members(before: Look, now: Look) -> list[dict[str, Any]]:
+def members(before: Sample, now: Sample) -> list[dict[str, Any]]:
     """A row for each member. `behind`: committed entries that it has not applied."""
     earlier = {row.member_id: row.peer for row in before.rows}
     newest = max((row.peer.get("commit_index", 0) for row in now.rows if row.peer is not None), default=0)
@@ -108,7 +108,7 @@ def _member(row: MemberAnswers, before: Mapping[str, Any] | None, seconds: float
     return shown
 
 
-def _done(before: Look, now: Look, kind: str) -> tuple[list[int], int]:
+def _done(before: Sample, now: Sample, kind: str) -> tuple[list[int], int]:
     """Returns the requests per bucket (`BOUNDS_S`) and the operations that all members answered between two polls."""
     earlier = {row.member_id: row.server for row in before.rows}
     counts, operations = [0] * (len(BOUNDS_S) + 1), 0
@@ -125,13 +125,13 @@ def _done(before: Look, now: Look, kind: str) -> tuple[list[int], int]:
 def quantile(counts: Sequence[int], share: float) -> float | None:
     """Returns the latency quantile `share` in seconds, interpolated linearly within its bucket as Prometheus does.
     Returns None if there were no requests."""
-    sought = share * sum(counts)
-    if not sought:
+    rank = share * sum(counts)
+    if not rank:
         return None
     below = 0
     for lower, upper, count in zip((0.0, *BOUNDS_S), (*BOUNDS_S, BOUNDS_S[-1]), counts, strict=True):
-        if count and below + count >= sought:
-            return lower + (upper - lower) * (sought - below) / count
+        if count and below + count >= rank:
+            return lower + (upper - lower) * (rank - below) / count
         below += count
     return BOUNDS_S[-1]
 
@@ -150,11 +150,11 @@ def top(common: Common, interval: float, count: int | None) -> None:
     stdout = sys.stdout  # saved, because `connected` redirects stdout to keep Ray's output off it
     live = live_screen(stdout) if common.format == "table" else None
     with common.connected(), suppress(KeyboardInterrupt):
-        before = Look.at(common.name)
+        before = Sample.at(common.name)
         with live or nullcontext():
             for number in itertools.count() if count is None else range(count):
                 time.sleep(interval)
-                now = Look.at(common.name)
+                now = Sample.at(common.name)
                 head, rows = headline(before, now), members(before, now)
                 if live is not None:
                     live.update(_screen(common.name, head, rows), refresh=True)

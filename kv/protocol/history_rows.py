@@ -32,7 +32,7 @@ def written(key: str, value: Encoded, if_version: int | None, lease_id: int) -> 
     return {"key": key, "if_version": if_version, **_recorded(value), **_leased(bool(lease_id))}
 
 
-def sought(key: str, consistency: Consistency) -> Row:
+def read(key: str, consistency: Consistency) -> Row:
     """Columns of a get."""
     return {"key": key, "consistency": consistency}
 
@@ -42,27 +42,27 @@ def removed(key: str, if_version: int | None) -> Row:
     return {"key": key, "if_version": if_version}
 
 
-def version_told(result: bytes) -> Row:
+def version_columns(result: bytes) -> Row:
     return {"version": results.decode_version(result)}
 
 
-def place_told(result: bytes) -> Row:
+def position_columns(result: bytes) -> Row:
     return {"version": results.decode_standing(result).lease_id}
 
 
-def removal_told(result: bytes) -> Row:
+def removal_columns(result: bytes) -> Row:
     """Columns of the result of a delete, or of the end of a lease."""
     version = results.decode_number(result)
     return {"found": True, "version": version} if version else {"found": False}
 
 
-def sum_told(result: bytes) -> Row:
+def sum_columns(result: bytes) -> Row:
     """Columns of an add, which a checker treats as a put of the sum, conditional on the key's previous version."""
     added = results.decode_added(result)
     return {"version": added.version, "if_version": added.before, **_recorded(Encoded(int_value(added.value)))}
 
 
-def value_told(result: bytes) -> Row:
+def value_columns(result: bytes) -> Row:
     found = results.decode_found(result)
     return {"found": False} if found is None else {"found": True, "version": found.version, **_recorded(found.value)}
 
@@ -70,11 +70,11 @@ def value_told(result: bytes) -> Row:
 # -- several keys -----------------------------------------------------------------------------------------------------
 
 
-def found_told(decode: Callable[[bytes], Mapping[str, Versioned[Encoded] | None]], result: bytes) -> Row:
+def found_columns(decode: Callable[[bytes], Mapping[str, Versioned[Encoded] | None]], result: bytes) -> Row:
     return {"parts": _parts(decode(result))}
 
 
-def page_told(prefix: str, start_after: str | None, result: bytes) -> Row:
+def page_columns(prefix: str, start_after: str | None, result: bytes) -> Row:
     """Columns of a scan's result. They include the scanned range, which shows that other keys in it were missing."""
     page = results.decode_page(result)
     scanned = {"prefix": prefix, "start_after": start_after, "more": page.more}
@@ -104,7 +104,7 @@ class BatchRecord:
         size = sum(value.size_bytes for value in self.values.values())
         return {"value_size": size, "parts": self._parts({}), **_leased(self.has_lease)}
 
-    def told(self, result: bytes) -> Row:
+    def answered(self, result: bytes) -> Row:
         return {"parts": self._parts(self.decode(result))}
 
     def _parts(self, versions: Mapping[str, int]) -> Row | None:
@@ -127,7 +127,7 @@ class CommitRecord:
         parts = None if self.otherwise else self._parts(self.then, {})
         return {"conditions": self._conditions(), "parts": parts, **_leased(self.has_lease)}
 
-    def told(self, result: bytes) -> Row:
+    def answered(self, result: bytes) -> Row:
         """Columns of the result. Omits the required versions if a condition failed: they prove nothing then."""
         committed = self.decode(result)
         changes = self.then if committed.held else self.otherwise

@@ -144,7 +144,7 @@ class Requests:
     ) -> StoreRequest[T]:
         key = plain(key)
         data = commands.encode_get(key, limits=self.limits)
-        return StoreRequest("get", data, decode, consistency, rows.sought, (key, consistency), rows.value_told)
+        return StoreRequest("get", data, decode, consistency, rows.read, (key, consistency), rows.value_columns)
 
     def put(self, key: str, value: Any, if_version: int | None, lease: LeaseToken | None = None) -> StoreRequest[int]:
         key, encoded = plain(key), self.encode(value)
@@ -153,20 +153,20 @@ class Requests:
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_put(key, encoded, if_version=if_version, lease_id=lease_id, limits=self.limits)
         known = key, encoded, if_version, lease_id
-        return StoreRequest("put", data, results.decode_version, None, rows.written, known, rows.version_told)
+        return StoreRequest("put", data, results.decode_version, None, rows.written, known, rows.version_columns)
 
     def append(self, key: str, value: Any, lease: LeaseToken | None = None) -> StoreRequest[int]:
         key, encoded = plain(key), self.encode(value)
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_append(key, encoded, lease_id=lease_id, limits=self.limits)
         known = key, encoded, None, lease_id
-        return StoreRequest("append", data, results.decode_version, None, rows.written, known, rows.version_told)
+        return StoreRequest("append", data, results.decode_version, None, rows.written, known, rows.version_columns)
 
     def delete(self, key: str, if_version: int | None) -> StoreRequest[bool]:
         key, if_version = plain(key), plain(if_version)
         data = commands.encode_delete(key, if_version=if_version, limits=self.limits)
         known = key, if_version
-        return StoreRequest("delete", data, results.decode_removed, None, rows.removed, known, rows.removal_told)
+        return StoreRequest("delete", data, results.decode_removed, None, rows.removed, known, rows.removal_columns)
 
     def put_many(self, values: Mapping[str, Any], lease: LeaseToken | None = None) -> StoreRequest[dict[str, int]]:
         encoded = {plain(key): self.encode(value) for key, value in _items(values)}
@@ -174,7 +174,7 @@ class Requests:
         data = commands.encode_put_many(encoded, lease_id=lease_id, limits=self.limits)
         decode = partial(results.decode_versions, keys=tuple(encoded))
         record = rows.BatchRecord(encoded, bool(lease_id), decode)
-        return StoreRequest("put_many", data, decode, row=record.asked, measure=record.told)
+        return StoreRequest("put_many", data, decode, row=record.asked, measure=record.answered)
 
     def commit(
         self,
@@ -206,8 +206,8 @@ class Requests:
         decode = partial(results.decode_committed, then=tuple(then), otherwise=tuple(otherwise))
         record = rows.CommitRecord({**found, **versions}, then, otherwise, bool(leases), decode)
         if then or otherwise:
-            return StoreRequest("commit", data, decode, row=record.asked, measure=record.told)
-        return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.told)
+            return StoreRequest("commit", data, decode, row=record.asked, measure=record.answered)
+        return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.answered)
 
     def count(self, key: str) -> StoreRequest[int]:
         """A counter's value. Raises `NotANumber`."""
@@ -224,7 +224,7 @@ class Requests:
     def add(self, key: str, amount: int) -> StoreRequest[int]:
         key, amount = plain(key), plain(amount)
         data = commands.encode_add(key, amount, limits=self.limits)
-        return StoreRequest("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_told)
+        return StoreRequest("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_columns)
 
     def take(self, name: str, count: int, per_s: float, burst: int | None, wait_s: float) -> StoreRequest[int]:
         """Request for tokens; its result is the wait in milliseconds. `burst` defaults to one second's worth."""
@@ -239,7 +239,7 @@ class Requests:
 
     def grant(self, ttl_s: float, holder: bytes) -> StoreRequest[int]:
         data = lease_commands.encode_grant(self.ttl_ms(ttl_s), holder, limits=self.limits)
-        return StoreRequest("grant_lease", data, results.decode_version, is_urgent=True, measure=rows.version_told)
+        return StoreRequest("grant_lease", data, results.decode_version, is_urgent=True, measure=rows.version_columns)
 
     def ttl_ms(self, ttl_s: float) -> int:
         """Converts a lease's TTL to milliseconds. Raises `ArgumentInvalid`."""
@@ -260,7 +260,7 @@ class Requests:
     ) -> StoreRequest[WaitPosition]:
         how: dict[str, Any] = {"resize": resize, "is_barrier": is_barrier, "limits": self.limits}
         data = lease_commands.encode_enter(plain(line), self.ttl_ms(ttl_s), plain(permits), holder, **how)
-        return StoreRequest("enter", data, results.decode_standing, is_urgent=True, measure=rows.place_told)
+        return StoreRequest("enter", data, results.decode_standing, is_urgent=True, measure=rows.position_columns)
 
     def position(self, lease_id: int) -> StoreRequest[WaitPosition]:
         query = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
@@ -296,7 +296,7 @@ class Requests:
     def end_lease(self, lease_id: int) -> StoreRequest[bool]:
         """Request to end a lease. Its result says whether the lease was still active."""
         data = lease_commands.encode_for_lease(Opcode.END_LEASE, LeaseToken(self.group, plain(lease_id)).id)
-        return StoreRequest("end_lease", data, results.decode_removed, is_urgent=True, measure=rows.removal_told)
+        return StoreRequest("end_lease", data, results.decode_removed, is_urgent=True, measure=rows.removal_columns)
 
     def enqueue(self, queue: str, values: Iterable[Any], count_max: int) -> StoreRequest[int]:
         """Request to append all values, or none if the queue would exceed `count_max` items; 0: no bound."""
@@ -351,8 +351,10 @@ class Requests:
         def decode(result: bytes) -> dict[str, Versioned[Encoded] | None]:
             return dict(zip(keys, results.decode_found_many(result, keys), strict=True))
 
-        data, told = commands.encode_get_many(keys, limits=self.limits), partial(rows.found_told, decode)
-        return StoreRequest("get_many", data, decode, consistency, partial(dict, consistency=consistency), measure=told)
+        data, measure = commands.encode_get_many(keys, limits=self.limits), partial(rows.found_columns, decode)
+        return StoreRequest(
+            "get_many", data, decode, consistency, partial(dict, consistency=consistency), measure=measure
+        )
 
     def get_many(self, keys: Iterable[str], consistency: Consistency) -> StoreRequest[dict[str, Any]]:
         read = self.get_encoded(each_once(keys), _checked(consistency))
@@ -364,9 +366,9 @@ class Requests:
         """One page of a scan as it came, its values not decoded."""
         prefix, start_after, consistency = plain(prefix), plain(start_after), _checked(consistency)
         data = commands.encode_scan(prefix, start_after=start_after, limit=plain(limit), limits=self.limits)
-        told = partial(rows.page_told, prefix, start_after)
+        measure = partial(rows.page_columns, prefix, start_after)
         return StoreRequest(
-            "scan", data, results.decode_page, consistency, partial(dict, consistency=consistency), measure=told
+            "scan", data, results.decode_page, consistency, partial(dict, consistency=consistency), measure=measure
         )
 
     def scan(

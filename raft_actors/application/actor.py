@@ -75,8 +75,8 @@ RESTORE_RETRY_S: Final = (0.1, 4.0)
 EXPIRE_S: Final = 0.05
 """How late the deadline of a caller may be noticed."""
 IDLE_S: Final = 0.5
-"""Seconds between two periodic checks (`_look`) while no caller waits."""
-FREED_LOOK_S: Final = 1.0
+"""Seconds between two periodic checks (`_check`) while no caller waits."""
+FREED_POLL_S: Final = 1.0
 """Seconds between two checks of how much memory was freed."""
 LEADER_TRIMS_AFTER_S: Final = 10.0
 """The leader returns freed memory this much later than its followers, so that they do not all stall at once."""
@@ -153,11 +153,11 @@ class ApplicationActor:
         self._failures = Failures(f"group={group} member={member_id}")
         self._malformed_count = 0
         self._running = False
-        self._look_timer: asyncio.TimerHandle | None = None
-        self._spoilt = False
+        self._check_timer: asyncio.TimerHandle | None = None
+        self._apply_failed = False
         """Whether applying failed, leaving the state unknown. The peer runs again only after the machine is fixed; this
         process then exits, and its successor starts without state and with the new code."""
-        self._is_disowned = False
+        self._peer_has_failed = False
         """Whether the peer has failed. This state may be the cause, and receives no more entries."""
         self._snapshots = SnapshotTransfer(group, member_id)
         self._restore_wait_s = RESTORE_RETRY_S[0]
@@ -198,7 +198,7 @@ class ApplicationActor:
         if not self._running:
             self._running = True
             asyncio.get_running_loop().set_exception_handler(self._callback_failed)
-            self._look_in(IDLE_S)
+            self._schedule_check(IDLE_S)
             self._spawn(self._keep_running(self._clients.listen_for_ever))
             self._spawn(self._keep_running(self._give_memory_back_for_ever))
             self._spawn(self._snapshots.meet_peer())
@@ -258,7 +258,7 @@ class ApplicationActor:
                     continue
             else:
                 self._error = answer.why
-                self._is_disowned = self._is_disowned or answer.has_failed
+                self._peer_has_failed = self._peer_has_failed or answer.has_failed
             await asyncio.sleep(wait_s)
             wait_s = min(wait_s * 2, ATTACH_RETRY_S[1])
         link.close()
@@ -283,7 +283,7 @@ class ApplicationActor:
             return False
         self._restore_wait_s = RESTORE_RETRY_S[0]
         self._failures.clear(RESTORING)
-        self._host, self._cluster_id, self._error, self._is_disowned = host, restore.cluster_id, None, False
+        self._host, self._cluster_id, self._error, self._peer_has_failed = host, restore.cluster_id, None, False
         LOG.info("group=%s member=%s resumes from index %s", self._group, self._member_id, restore.index)
         return True
 
@@ -292,21 +292,21 @@ class ApplicationActor:
         machine = create_machine(self._machine, decoded.machine)
         return ApplicationHost(machine, decoded.sessions, self._host_limits, self._ended)
 
-    def _look_in(self, wait_s: float) -> None:
-        """Schedule `_look` in `wait_s` seconds, unless it is already due sooner."""
+    def _schedule_check(self, wait_s: float) -> None:
+        """Schedule `_check` in `wait_s` seconds, unless it is already due sooner."""
         loop = asyncio.get_running_loop()
-        if self._look_timer is not None:
-            if self._look_timer.when() <= loop.time() + wait_s:
+        if self._check_timer is not None:
+            if self._check_timer.when() <= loop.time() + wait_s:
                 return
-            self._look_timer.cancel()
+            self._check_timer.cancel()
         due_s = loop.time() + wait_s
-        self._look_timer = loop.call_at(due_s, self._look, due_s)
+        self._check_timer = loop.call_at(due_s, self._check, due_s)
 
-    def _look(self, due_s: float) -> None:
+    def _check(self, due_s: float) -> None:
         """Run the periodic checks, above all for callers' deadlines."""
-        self._look_timer = None
-        self._look_in(EXPIRE_S if self._waits else IDLE_S)
-        self._stalls.look(due_s)
+        self._check_timer = None
+        self._schedule_check(EXPIRE_S if self._waits else IDLE_S)
+        self._stalls.check(due_s)
         freeze_what_lasts()
         self._snapshots.expire()
         if self._host is not None:
@@ -317,7 +317,7 @@ class ApplicationActor:
         """Return freed memory to the system. All members free it at the same entries, so the leader waits."""
         freed = FreedMemory()
         while True:
-            await asyncio.sleep(FREED_LOOK_S)
+            await asyncio.sleep(FREED_POLL_S)
             if self._host is not None and freed.is_due(self._host.state_bytes, is_kept=self._snapshots.holds_state):
                 if await self._leads():
                     await asyncio.sleep(LEADER_TRIMS_AFTER_S)
@@ -332,7 +332,7 @@ class ApplicationActor:
 
     def peer_attached(self, answer: application_messages.AttachAnswer) -> None:
         """Adopt the new epoch at once: entries may directly follow this answer."""
-        if self._spoilt and not isinstance(answer, application_messages.NotReady):
+        if self._apply_failed and not isinstance(answer, application_messages.NotReady):
             end_process()
         if isinstance(answer, Attached):
             try:
@@ -353,7 +353,7 @@ class ApplicationActor:
                 self._deliver()
             self._host = self._new_host(attached.settings)
         self._host.attach(self._epoch)
-        self._is_disowned = False
+        self._peer_has_failed = False
         self._cluster_id = attached.cluster_id
         self._error = None
         self._failures.clear(ATTACHING)
@@ -367,11 +367,11 @@ class ApplicationActor:
         try:
             return host.apply(request)
         except ApplicationStopped as stopped:
-            self._error, self._spoilt = str(stopped), True
+            self._error, self._apply_failed = str(stopped), True
             LOG.error("group=%s member=%s %s", self._group, self._member_id, stopped)
             return host.stopped or application_messages.Stopped(index=LogIndex(0), why="unknown")
         except Exception as bug:  # our bug, not the machine's: the state is unknown, so this member stops too
-            self._error, self._spoilt = f"{type(bug).__name__}: {bug}", True
+            self._error, self._apply_failed = f"{type(bug).__name__}: {bug}", True
             LOG.exception("group=%s member=%s cannot apply", self._group, self._member_id)
             return application_messages.Stopped(index=request.first_index, why=type(bug).__name__)
         finally:
@@ -466,7 +466,7 @@ class ApplicationActor:
             index = verdict.index
         ticket, future = self._ticket()
         try:
-            if self._host is None or self._is_disowned or self._spoilt:
+            if self._host is None or self._peer_has_failed or self._apply_failed:
                 self._waits.end(ticket, NO_STATE)
             else:
                 self._host.read(ticket, request.requests, index, deadline_ms)
@@ -518,7 +518,7 @@ class ApplicationActor:
     def _ticket(self) -> tuple[Ticket, asyncio.Future[Any]]:
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         ticket = Ticket(self._waits.begin(partial(settle, future)))
-        self._look_in(EXPIRE_S)
+        self._schedule_check(EXPIRE_S)
         return ticket, future
 
     def _deliver(self) -> None:

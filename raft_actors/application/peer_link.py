@@ -172,7 +172,7 @@ class PeerEnd:
         self._member_id = member_id
         self._others: list[Any] = []
         """Handles of the other members' peers, kept so that nothing is looked up when it matters."""
-        self._look = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._watching: asyncio.Task[None] | None = None
 
     def watch(self, pid: int, attached: Attached, closed: asyncio.Event) -> None:
@@ -183,7 +183,7 @@ class PeerEnd:
         """
         if self._watching is not None:
             self._watching.cancel()
-        self._look.set()
+        self._wakeup.set()
         if pid:
             incarnation = Incarnation(directory_id=attached.directory_id, start_count=attached.start_count)
             ended = PeerEnded(cluster_id=attached.cluster_id, member_id=self._member_id, incarnation=incarnation)
@@ -195,8 +195,8 @@ class PeerEnd:
                 self._others = await asyncio.to_thread(self._find_others)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(REFRESH_S):
-                    await self._look.wait()
-            self._look.clear()
+                    await self._wakeup.wait()
+            self._wakeup.clear()
 
     async def _notify_when_ended(self, pid: int, closed: asyncio.Event, ended: bytes) -> None:
         pause_s = POLL_S[0]

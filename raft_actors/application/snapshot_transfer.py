@@ -34,7 +34,7 @@ from raft_actors.protocol.slices import (
     checked,
 )
 
-PATIENCE_S: Final = 20.0
+STALL_TIMEOUT_S: Final = 20.0
 """A restore fails after this long without progress."""
 RETRY_S: Final = 0.2
 RESTORE_SLICE_BYTES: Final = 8 * 1024 * 1024
@@ -60,8 +60,8 @@ def read_snapshot(peer: Any, restore: Restore) -> Iterator[memoryview]:
         )
         found = _fetch(peer, request)
         if found is None:
-            if time.monotonic() - progress_s > PATIENCE_S:
-                raise SnapshotFailed(f"no byte of the peer's snapshot came for {PATIENCE_S:.0f} s; tried again")
+            if time.monotonic() - progress_s > STALL_TIMEOUT_S:
+                raise SnapshotFailed(f"no byte of the peer's snapshot came for {STALL_TIMEOUT_S:.0f} s; tried again")
             way.lost()
             time.sleep(RETRY_S)
             continue

@@ -88,7 +88,7 @@ class ClientEngine:
         self._calls: dict[int, ServerCall] = {}
         self._numbers = count(1)
         self._ended: list[EndedOperations] = []
-        self._looked_ms = -1
+        self._polled_ms = -1
         """When `next_calls` was last called."""
         self._seeks_leader = False
         """Whether any work was waiting for a leader at that time."""
@@ -162,11 +162,11 @@ class ClientEngine:
             times.append(self._deadlines[0][0])
         if self._fence is not None:
             times.append(self._fence.last_deadline_ms)
-        elif self._looked_ms < self._fence_from_ms and self._session.owes_fence:
+        elif self._polled_ms < self._fence_from_ms and self._session.owes_fence:
             times.append(self._fence_from_ms)
         for pending in self._pending.values():
             if pending or (pending.kind is OperationKind.CONTACT and self._seeks_leader):
-                times += [at_ms for at_ms in pending.openings_ms() if at_ms > self._looked_ms]
+                times += [at_ms for at_ms in pending.openings_ms() if at_ms > self._polled_ms]
         return min(times, default=None)
 
     def _deadline_passed(self, operation: Operation, now_ms: int) -> None:
@@ -189,7 +189,7 @@ class ClientEngine:
 
     def next_calls(self, now_ms: int) -> list[ServerCall]:
         """Returns the calls to send now. Each stays open until the caller reports it by `answered` or `not_sent`."""
-        self._looked_ms = now_ms
+        self._polled_ms = now_ms
         begun: list[ServerCall] = []
         needs_session = self._has_commands or self._owes_fence(now_ms)
         if needs_session and not self._session_is_ready(now_ms):
@@ -215,7 +215,7 @@ class ClientEngine:
         """
         idle = self._session_used_ms is not None and now_ms - self._session_used_ms >= self._trusted_ms
         if idle and self._session.unfinished_count == 0:
-            self._session.begin_anew()
+            self._session.reset()
             self._session_used_ms = None
         return self._session.opens is not None
 
@@ -404,7 +404,7 @@ class ClientEngine:
             self._route.leads(call.member_id)
             self._pending[OperationKind.CONTACT].backoff.reset()
         if batch.session is not None:
-            batch.session.told(batch.acked_below)
+            batch.session.confirm_acked(batch.acked_below)
         if batch.ended:
             return  # it may have ended long ago, and the group may have dropped the session since
         if batch.session is not None:
@@ -430,7 +430,7 @@ class ClientEngine:
             case WindowExceeded():
                 # The group applied this batch's `acked_below` but needs a higher value. An empty batch delivers it.
                 if batch.session is self._session:
-                    self._session.told(batch.acked_below)
+                    self._session.confirm_acked(batch.acked_below)
                     self._session.acknowledge()
                     self._fence_from_ms = now_ms
                     self._fence_until_ms = max(self._fence_until_ms, batch.last_deadline_ms)

@@ -123,7 +123,8 @@ queue, and no user callback can delay a coroutine."""
 
 
 _needs_lock: Final[dict[Future[Any], bool]] = {}
-"""True: `concurrent.futures` has asked for the running future's lock. False: `tell` is ending it without the lock."""
+"""True: `concurrent.futures` has asked for the running future's lock. False: `deliver` is ending it without the
+lock."""
 
 
 class DecodedFuture(Future[T], Generic[T]):
@@ -140,8 +141,8 @@ class DecodedFuture(Future[T], Generic[T]):
     _has_callbacks = False
     """Whether callbacks may still be queued, even after the future has ended. Later callbacks queue behind them."""
 
-    _bells: list[threading.Lock] | None = None
-    """One lock per waiting thread; `tell` releases it to wake the thread."""
+    _wakeups: list[threading.Lock] | None = None
+    """One lock per waiting thread; `deliver` releases it to wake the thread."""
     _waiting: list[Any] | None = None
     _attached: list[Callable[[Future[T]], object]] | None = None
 
@@ -152,7 +153,7 @@ class DecodedFuture(Future[T], Generic[T]):
 
     # -- the sender thread --------------------------------------------------------------------------------------------
 
-    def tell(self, result: Result) -> None:
+    def deliver(self, result: Result) -> None:
         """Set the operation's outcome and wake its waiters. Called once."""
         if isinstance(result, bytes):
             self._result = result
@@ -166,8 +167,8 @@ class DecodedFuture(Future[T], Generic[T]):
                     (waiter.add_result if self._exception is None else waiter.add_exception)(self)
         self._state = FINISHED
         _needs_lock.pop(self, None)
-        for bell in tuple(self._bells or ()):
-            bell.release()
+        for wakeup in tuple(self._wakeups or ()):
+            wakeup.release()
         if self._attached:
             self._invoke_callbacks()  # type: ignore[attr-defined]
 
@@ -205,11 +206,11 @@ class DecodedFuture(Future[T], Generic[T]):
 
     @property
     def _condition(self) -> Any:  # type: ignore[override]
-        """The lock that `concurrent.futures` and `tell` hold. Each future has its own: `wait` acquires several in the
-        order of the futures' ids, so shared locks could deadlock two threads.
+        """The lock that `concurrent.futures` and `deliver` hold. Each future has its own: `wait` acquires several in
+        the order of the futures' ids, so shared locks could deadlock two threads.
 
-        Few futures need the lock, and creating it costs more than the rest of `tell`. So `tell` acquires it only if it
-        was asked for. A thread that asks while `tell` runs without the lock marks the future finished itself.
+        Few futures need the lock, and creating it costs more than the rest of `deliver`. So `deliver` acquires it only
+        if it was asked for. A thread that asks while `deliver` runs without the lock marks the future finished itself.
         """
         lock: Any = self.__dict__.setdefault("_lock", threading.RLock())
         if not _needs_lock.setdefault(self, True):
@@ -257,13 +258,13 @@ class DecodedFuture(Future[T], Generic[T]):
                 "the operation was begun before this process was forked, and only the parent learns its outcome: wait "
                 "for it there"
             )
-        bell = threading.Lock()
-        bell.acquire()
+        wakeup = threading.Lock()
+        wakeup.acquire()
         # No lock here: a signal handler may interrupt any line and wait for the sender, which needs that lock.
-        bells: list[threading.Lock] = self.__dict__.setdefault("_bells", [])
-        bells.append(bell)  # before the check: `tell` sets the state first, then releases the bells
-        if self._state != FINISHED and not bell.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s)):
-            bells.remove(bell)
+        wakeups: list[threading.Lock] = self.__dict__.setdefault("_wakeups", [])
+        wakeups.append(wakeup)  # before the check: `deliver` sets the state first, then releases these locks
+        if self._state != FINISHED and not wakeup.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s)):
+            wakeups.remove(wakeup)
             if self._state != FINISHED:
                 raise TimeoutError
 
@@ -281,22 +282,22 @@ class Deliveries:
     """
 
     def __init__(self) -> None:
-        self._told: deque[Operation] = deque()
+        self._ended: deque[Operation] = deque()
         """Ended operations whose event loops have not been woken yet."""
 
-    def tell(self, operation: Operation) -> None:
+    def deliver(self, operation: Operation) -> None:
         """Queue an ended operation whose waiter is an asyncio future. `hand_over` wakes its loop."""
-        self._told.append(operation)
+        self._ended.append(operation)
 
     def hand_over(self) -> None:
         """Wake each event loop once. Outcomes for a loop that is closed are dropped: no coroutine waits there."""
-        if not self._told:
+        if not self._ended:
             return
         by_loop: defaultdict[asyncio.AbstractEventLoop, deque[Operation]] = defaultdict(deque)
         with contextlib.suppress(IndexError):  # another thread may take some of them
             while True:
-                told = self._told.popleft()
-                by_loop[told.waiter.get_loop()].append(told)
+                ended = self._ended.popleft()
+                by_loop[ended.waiter.get_loop()].append(ended)
         for loop, operations in by_loop.items():
             with contextlib.suppress(RuntimeError):  # closed
                 loop.call_soon_threadsafe(_arrive, loop, operations)

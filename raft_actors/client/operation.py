@@ -47,7 +47,7 @@ class ClientSession:
         """Their sum: commands whose results the group may have to keep."""
         self._unfinished: dict[int, int] = {}
         """Maps each unfinished sequence to the `acked_below` that its batch carries."""
-        self._told_below = 0
+        self._confirmed_below = 0
         """The highest `acked_below` that the group is known to have applied."""
         self._fence_below = 0
         """The `acked_below` that the group still has to reach; never above the current `acked_below`."""
@@ -64,7 +64,7 @@ class ClientSession:
         if self.opens is None:
             self.opens = applied_index
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """Forget the opening index after an idle period, in which the group may have dropped the session."""
         assert not self._unfinished, "copies of one batch would open the session with two indexes"
         self.opens, self.is_open = None, False
@@ -107,13 +107,13 @@ class ClientSession:
     @property
     def owes_fence(self) -> bool:
         """Whether the group needs the current `acked_below`, and no batch in flight carries it."""
-        return self._told_below < self._fence_below and all(
+        return self._confirmed_below < self._fence_below and all(
             carried < self._fence_below for carried in self._unfinished.values()
         )
 
-    def told(self, acked_below: int) -> None:
+    def confirm_acked(self, acked_below: int) -> None:
         """The group has applied this `acked_below`."""
-        self._told_below = max(self._told_below, acked_below)
+        self._confirmed_below = max(self._confirmed_below, acked_below)
 
     def acknowledge(self) -> None:
         """Request a fence that acknowledges all ended batches, because the group keeps too many results."""

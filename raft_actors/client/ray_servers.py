@@ -133,11 +133,11 @@ class RayServers:
         self._members: tuple[MemberId, ...] = ()
         self._connection = connection()
         self._rng = random.Random()
-        self._looked = False
+        self._has_refreshed = False
         self._absent_since_s: dict[MemberId, float] = {}
         self._under_way: dict[Done, None] = {}
         """Callbacks of the calls in flight. The thread that removes a callback is the one to call it."""
-        self._tell_changed: Callable[[], None] | None = None
+        self._notify_changed: Callable[[], None] | None = None
         self._closed = False
         self._lookups = Lookups(f"raft-look-up-{group}", self._look_up, (RETRY_S_MIN, RETRY_S_MAX), self._ask_where)
         self._lookups.start()
@@ -146,11 +146,11 @@ class RayServers:
         """Returns the known members in ascending order, including those that are temporarily away."""
         return self._members
 
-    def tell_changes(self, changed: Callable[[], None]) -> None:
-        self._tell_changed = changed
+    def on_change(self, changed: Callable[[], None]) -> None:
+        self._notify_changed = changed
         changed()
 
-    def look_again(self) -> None:
+    def request_refresh(self) -> None:
         self._lookups.again()
 
     def handles(self, timeout_s: float) -> list[Any]:
@@ -161,7 +161,7 @@ class RayServers:
         with head_timeout(timeout_s):
             with self._changed:
                 self._follow_connection()
-                self._changed.wait_for(lambda: self._looked and self._has_all(), timeout_s)
+                self._changed.wait_for(lambda: self._has_refreshed and self._has_all(), timeout_s)
                 members = self._members
             if not members:
                 check_head()
@@ -191,7 +191,7 @@ class RayServers:
         except PendingCallsLimitExceeded:
             return not self._is_over(done)
         except _ConnectionOver:
-            self.look_again()
+            self.request_refresh()
             return not self._is_over(done)
         except Exception as failure:  # any error from Ray fails only this call; the sender continues
             log.debug("group %s: calling server %s failed: %s", self._group, member_id, failure)
@@ -235,7 +235,7 @@ class RayServers:
         """Drop this server and look it up again."""
         if not server.is_dead:
             server.forget()
-            self.look_again()
+            self.request_refresh()
 
     def _has_all(self) -> bool:
         return bool(self._members) and not any(
@@ -254,7 +254,7 @@ class RayServers:
             server.forget()
         for done in tuple(self._under_way):
             self._end(done, None)
-        self.look_again()
+        self.request_refresh()
 
     @head_timeout(silence_s=math.inf)  # it probes the head meanwhile, so that operations can name it
     def _look_up(self) -> bool:
@@ -276,14 +276,14 @@ class RayServers:
         with self._changed:
             if present != self._connection:
                 return False
-            self._looked = True
+            self._has_refreshed = True
             before, self._members = self._members, tuple(sorted(found | self._still_away(found)))
             for member_id in servers.keys() - set(self._members):
                 servers.pop(member_id).forget()
             self._servers = servers
             self._changed.notify_all()
-        if self._members != before and self._tell_changed is not None:
-            self._tell_changed()
+        if self._members != before and self._notify_changed is not None:
+            self._notify_changed()
         return self._has_all()
 
     def _still_away(self, found: set[MemberId]) -> set[MemberId]:
@@ -304,12 +304,12 @@ class RayServers:
                 try:
                     if server.connection == connection():
                         answer: Future[str] = server.handle.client_address.remote().future()
-                        answer.add_done_callback(partial(self._told_where, server))
+                        answer.add_done_callback(partial(self._on_address_answer, server))
                 except Exception as failure:  # calls to this server go through Ray meanwhile
                     log.debug("group %s: asking a server where it listens failed: %s", self._group, failure)
         return min((server.ask_at_s for server in asked), default=math.inf)
 
-    def _told_where(self, server: _Server, answer: Future[str]) -> None:
+    def _on_address_answer(self, server: _Server, answer: Future[str]) -> None:
         """Handle the answer to an address request. Runs in Ray's callback thread, which the whole process shares."""
         failure = answer.exception()
         if isinstance(failure, ActorDiedError):

@@ -66,9 +66,9 @@ class Records:
         try:
             if isinstance(result, OperationError):
                 raise result
-            told = measure(result)
+            columns = measure(result)
         except OperationError as failure:
-            status, error, told = failure.outcome, type(failure).__name__, failure.told
+            status, error, columns = failure.outcome, type(failure).__name__, failure.columns
         row |= {
             "status": status,
             "t_return": t_return,
@@ -77,6 +77,6 @@ class Records:
             "leader": report.leader,
             "term": report.term,
             "error": error,
-            **told,
+            **columns,
         }
         self.recorder.record("ops", row)

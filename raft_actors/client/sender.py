@@ -43,11 +43,11 @@ class Servers(Protocol):
         """Returns the known members in ascending order; empty while they are being looked up."""
         ...
 
-    def tell_changes(self, changed: Callable[[], None]) -> None:
+    def on_change(self, changed: Callable[[], None]) -> None:
         """Register a callback for changes of `members`. It may run in any thread, and must not block."""
         ...
 
-    def look_again(self) -> None:
+    def request_refresh(self) -> None:
         """Request a lookup soon, because a server named an unknown member. Lookups are rate-limited."""
         ...
 
@@ -168,7 +168,7 @@ class GroupClient:
         self._clock = clock or MonotonicClock()
         self._engine = ClientEngine(self._limits, rng or random.Random(secrets.randbits(64)), _draw_client_id)
         self._inbox: deque[_Message] = deque()
-        self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
         """Wakes the sender thread. One wake-up covers everything in the inbox."""
         self._turns: set[asyncio.AbstractEventLoop] = set()
         """Event loops that wake the sender when their turn ends, so that operations of one turn share a batch."""
@@ -186,7 +186,7 @@ class GroupClient:
         """Written by the sender thread alone."""
         self._arrived: list[Operation] = []
         """Operations on their way from the inbox to the engine."""
-        self._telling: list[EndedOperations] = []
+        self._delivering: list[EndedOperations] = []
         """Outcomes that are being delivered to their waiters."""
         self._deliveries = Deliveries()
         self.closed = False
@@ -194,7 +194,7 @@ class GroupClient:
         self._callbacks = Callbacks(f"raft-callbacks-{group}")
         self._thread = threading.Thread(target=self._run, name=f"raft-sender-{group}", daemon=True)
         self._thread.start()
-        servers.tell_changes(self._wake)
+        servers.on_change(self._wake)
 
     @property
     def is_own_thread(self) -> bool:
@@ -282,7 +282,7 @@ class GroupClient:
                 begun.size_bytes += len(request)
                 begun.counts[pool] += 1
         if refusal is not None:
-            self._tell({operation: refusal})
+            self._deliver({operation: refusal})
             self._deliveries.hand_over()
         elif self.closed:  # the sender thread may already have checked its inbox for the last time
             self._refuse_the_rest()
@@ -339,7 +339,7 @@ class GroupClient:
             while True:
                 message = self._inbox.popleft()
                 if isinstance(message, Operation):
-                    self._tell({message: outcomes.closed(None)})
+                    self._deliver({message: outcomes.closed(None)})
                 elif isinstance(message, _Call):
                     message.done(None)
         self._deliveries.hand_over()
@@ -362,8 +362,8 @@ class GroupClient:
         self._ring()
 
     def _wake(self) -> None:
-        if self._bell.empty():
-            self._bell.put(None)
+        if self._wakeup.empty():
+            self._wakeup.put(None)
 
     # -- the sender thread ----------------------------------------------------------------------------------------
 
@@ -373,19 +373,19 @@ class GroupClient:
             while not self.closed:
                 self._step()
             self._engine.close()
-            self._tell_ended()
+            self._deliver_ended()
         except BaseException as whatever:  # any exception: callers must not be left waiting for a dead thread
             failure = whatever
         self.closed = True
-        telling = [operation for ended in self._telling for operation in ended.results]
-        for operation in (*telling, *self._arrived, *self._engine.unfinished()):  # none, unless the sender failed
+        delivering = [operation for ended in self._delivering for operation in ended.results]
+        for operation in (*delivering, *self._arrived, *self._engine.unfinished()):  # none, unless the sender failed
             if operation.outcome is None:
                 failed = ClientClosed(
                     "the sender thread failed, so it may have happened or not: read before you repeat it, and see the "
                     "log",
                     outcome="unknown",
                 )
-                self._tell({operation: failed})
+                self._deliver({operation: failed})
         self._refuse_the_rest()
         self._callbacks.close()
         self.servers.close()
@@ -396,20 +396,20 @@ class GroupClient:
         tick_ms = self._engine.next_tick_ms(self._clock.now_ms())
         wait_s = IDLE_S if tick_ms is None else min(IDLE_S, max(0.0, (tick_ms - self._clock.now_ms()) / 1000))
         with contextlib.suppress(queue.Empty):
-            self._bell.get(timeout=wait_s)
+            self._wakeup.get(timeout=wait_s)
         self._turns.clear()  # else a loop that lost its wake-up callback would never schedule another
         self._receive()
         now_ms = self._clock.now_ms()
         if self._engine.know(self.servers.members()):
-            self.servers.look_again()
+            self.servers.request_refresh()
         self._engine.tick(now_ms)
-        self._tell_ended()  # first, so that these callers' next operations can join the next call
+        self._deliver_ended()  # first, so that these callers' next operations can join the next call
         for call in self._engine.next_calls(now_ms):
             done = partial(self._answered, call.number)
             operations = 0 if call.batch is None else len(call.batch.operations)
             if not self.servers.begin(call.member_id, call.kind.method, call.data, done, operations):
                 self._engine.not_sent(call.number, now_ms)
-        self._tell_ended()
+        self._deliver_ended()
 
     def _receive(self) -> None:
         """Take the messages queued so far, to be batched together. Taking later ones too could starve sending."""
@@ -435,17 +435,17 @@ class GroupClient:
             self._engine.withdraw(withdrawn)
         self.closed = closes  # last: from then on other threads may empty the inbox
 
-    def _tell_ended(self) -> None:
-        self._telling = self._engine.take_ended()
+    def _deliver_ended(self) -> None:
+        self._delivering = self._engine.take_ended()
         over = self._over
-        for ended in self._telling:
+        for ended in self._delivering:
             over.size_bytes += sum([len(operation.request) for operation in ended.results])
             over.counts[_POOLS[next(iter(ended.results)).kind]] += len(ended.results)  # a batch holds only one kind
-            self._tell(ended.results, ended.report)
+            self._deliver(ended.results, ended.report)
         self._deliveries.hand_over()
-        self._telling = []
+        self._delivering = []
 
-    def _tell(self, results: Mapping[Operation, Result], report: OperationReport = NO_REPORT) -> None:
+    def _deliver(self, results: Mapping[Operation, Result], report: OperationReport = NO_REPORT) -> None:
         for operation, ended in results.items():
             result = self.explained(ended) if type(ended) is NoQuorum else ended
             if operation.observe is not None:
@@ -456,9 +456,9 @@ class GroupClient:
             operation.outcome = result
             waiter: Waiter = operation.waiter
             if isinstance(waiter, DecodedFuture):
-                waiter.tell(result)
+                waiter.deliver(result)
             else:
-                self._deliveries.tell(operation)
+                self._deliveries.deliver(operation)
 
 
 def check_timeout(timeout_s: object) -> None:

@@ -168,10 +168,10 @@ def close_all() -> None:
         entry.caller.close()
 
 
-def _begin_anew() -> None:
+def _reset_after_fork() -> None:
     global _process  # noqa: PLW0603 - a fork is what makes a second one
     _process = _Process()
 
 
 atexit.register(close_all)
-os.register_at_fork(after_in_child=_begin_anew)
+os.register_at_fork(after_in_child=_reset_after_fork)

@@ -25,7 +25,7 @@ from raft_actors.application.actor import ServerRow, application_actor_options
 from raft_actors.application.settings import HostLimits
 from raft_actors.cluster.nodes import ActorState, RayNode, live_nodes, own_variables, pin_in_words, state_of
 from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.placement import waits_in_vain
+from raft_actors.cluster.placement import is_unschedulable
 from raft_actors.cluster.plan import ALIVE, Descriptions
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
@@ -111,13 +111,13 @@ class MemberAnswers:
 
 def ask_members(group: str, members: Iterable[MemberId], timeout_s: float) -> list[MemberAnswers]:
     names = [name(group, member_id) for name in (peer_name, server_name) for member_id in members]
-    said = answers_of({name: begin_named(name, "status") for name in names}, timeout_s)
+    statuses = answers_of({name: begin_named(name, "status") for name in names}, timeout_s)
     return [
         MemberAnswers(
             member_id=member_id,
-            peer=said[peer_name(group, member_id)],
-            server=said[server_name(group, member_id)],
-            last_node=None if said[peer_name(group, member_id)] else _last_node(peer_name(group, member_id)),
+            peer=statuses[peer_name(group, member_id)],
+            server=statuses[server_name(group, member_id)],
+            last_node=None if statuses[peer_name(group, member_id)] else _last_node(peer_name(group, member_id)),
         )
         for member_id in members
     ]
@@ -144,7 +144,7 @@ class _Pair:
 
     peer: Any
     server: Any
-    in_vain: dict[Any, ActorState] = field(default_factory=dict)
+    misplaced: dict[Any, ActorState] = field(default_factory=dict)
     """Unusable actors that hold the member's names: they wait for a node that is gone, or are servers on a different
     machine from their peer, whose socket they cannot reach."""
 
@@ -193,26 +193,26 @@ class Crashes:
 
 
 class Actors:
-    """The members' actors of one group, as they were at the last `look`."""
+    """The members' actors of one group, as they were at the last `refresh`."""
 
     def __init__(self, options: GroupOptions) -> None:
         self._options = options
         self._pairs: dict[MemberId, _Pair] = {}
         self.nodes: list[RayNode] = []
-        """Nodes that were alive at the last `look`."""
+        """Nodes that were alive at the last `refresh`."""
         self.crashes = Crashes()
         # Asking for it costs each start of a process half a second, so only where Ray has lowered the keeper's own.
         self._priority = normal_priority() if niceness() > 0 else {}
         # Wrap once: Ray treats each wrapper as a new class and exports it to the cluster before its first actor starts.
         self._application: Any = ray.remote(from_pieces(options.application))
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         self.nodes = live_nodes()
         self.crashes.poll()
         self._pairs = {member_id: self._pair(member_id) for member_id in members_with_actors(self._options.group)}
 
     def _pair(self, member_id: MemberId) -> _Pair:
-        in_vain: dict[Any, ActorState] = {}
+        misplaced: dict[Any, ActorState] = {}
         addresses = {node.node_id: node.address for node in self.nodes}
 
         def find(name: str, beside: str | None = None) -> tuple[Any, str | None]:
@@ -223,15 +223,15 @@ class Actors:
                 return actor, None
             self.crashes.count(name, state.restarts, time.monotonic())
             machine = addresses.get(state.node_id or "") if state.state == ALIVE else None
-            if waits_in_vain(state, self.nodes) or (None not in (beside, machine) and machine != beside):
-                in_vain[actor] = state
+            if is_unschedulable(state, self.nodes) or (None not in (beside, machine) and machine != beside):
+                misplaced[actor] = state
                 return None, None
             return actor, machine
 
         group = self._options.group
         peer, machine = find(peer_name(group, member_id))
         server, _ = find(server_name(group, member_id), machine)
-        return _Pair(peer=peer, server=server, in_vain=in_vain)
+        return _Pair(peer=peer, server=server, misplaced=misplaced)
 
     @property
     def members(self) -> list[MemberId]:
@@ -248,7 +248,7 @@ class Actors:
         return {
             member_id
             for member_id, pair in self._pairs.items()
-            if any(state.state != ALIVE and state.node_id is not None for state in pair.in_vain.values())
+            if any(state.state != ALIVE and state.node_id is not None for state in pair.misplaced.values())
         }
 
     def state(self, member_id: MemberId) -> ActorState | None:
@@ -271,9 +271,9 @@ class Actors:
         actor would wait for the same node."""
         group, options = self._options.group, self._options
         pair = self._pairs.setdefault(member_id, _Pair(peer=None, server=None))
-        if any(state.pin.items() <= pin.items() for state in pair.in_vain.values()):
+        if any(state.pin.items() <= pin.items() for state in pair.misplaced.values()):
             return
-        _end_all(pair.in_vain)
+        _end_all(pair.misplaced)
         peer, server = peer_name(group, member_id), server_name(group, member_id)
         if pair.peer is None:
             peer_options = PeerOptions(
@@ -305,7 +305,7 @@ class Actors:
         pair = self._pairs.pop(member_id, None)
         if pair is None:
             return
-        _end_all(pair.in_vain)
+        _end_all(pair.misplaced)
         if pair.server is not None:
             ray.kill(pair.server, no_restart=True)
         if pair.peer is not None:
@@ -314,11 +314,11 @@ class Actors:
             ray.kill(pair.peer, no_restart=True)
 
 
-def end_if_in_vain(name: str) -> None:
+def kill_if_node_is_gone(name: str) -> None:
     """End the actor of this name if it waits for a node that is gone."""
     actor = find_actor(name)
     state = None if actor is None else state_of(actor)
-    if state is not None and waits_in_vain(state, live_nodes()):  # nodes are listed last, to include a new node
+    if state is not None and is_unschedulable(state, live_nodes()):  # nodes are listed last, to include a new node
         ray.kill(actor, no_restart=True)
 
 

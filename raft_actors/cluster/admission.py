@@ -18,12 +18,12 @@ from raft_actors.storage.inspection import Holds
 
 def nothing_to_resume(group: str, reports: Sequence[NodeReport]) -> NothingToResume:
     """The refusal of `must_exist` where these nodes hold no data."""
-    looked_in = sorted({f"{report.node.address}:{report.place}" for report in reports})
+    searched = sorted({f"{report.node.address}:{report.place}" for report in reports})
     return NothingToResume(
-        f"group {group!r} has no data on any live node (looked in {', '.join(looked_in)}): look at the name, data_dir "
+        f"group {group!r} has no data on any live node (looked in {', '.join(searched)}): look at the name, data_dir "
         "and $RAFT_ACTORS_HOME, and whether all disks are mounted and all nodes have joined; to begin an empty one, "
         "leave must_exist out",
-        looked_in=looked_in,
+        searched=searched,
     )
 
 

@@ -25,7 +25,7 @@ from raft_actors.cluster.nodes import live_nodes, pin_to_labels, survey, there
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import takes
 from raft_actors.cluster.recovery import confirmed_membership
-from raft_actors.cluster.seeder import seeder_of, told
+from raft_actors.cluster.seeder import ask_seeder, seeder_of
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.errors import (
     AlreadyThere,
@@ -46,12 +46,12 @@ from raft_actors.protocol.codec import Malformed
 from raft_actors.storage.backups import BackupReader, BackupWriter, header_of
 from raft_actors.storage.snapshots import SnapshotHeader, encode_header
 
-Told = Callable[[int], None]
+OnCount = Callable[[int], None]
 """Progress callback: receives the number of state bytes copied since its last call."""
 
 FOLLOWERS_S: Final = 2.0
 """How long a follower may take to apply what the leader has; then the leader's snapshot is taken."""
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 SAVE_CALL_S: Final = 30.0
 """Timeout of one call to a member. The snapshot continues after a timeout, and the call is retried."""
 ASK_TIMEOUT_S: Final = 5.0
@@ -82,7 +82,7 @@ class Backup:
 # -- into a file ----------------------------------------------------------------------------------------------------
 
 
-def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun: Told, told_bytes: Told) -> Backup:
+def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun: OnCount, on_bytes: OnCount) -> Backup:
     """Write the group's state to `path`; every write acknowledged before this call is in it.
 
     `begun` receives the source member's id at the start of each attempt. Raises `AlreadyThere` if the file exists and
@@ -104,7 +104,7 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
         try:
             for chunk in _state_of(group, member, header):
                 writer.write(chunk)
-                told_bytes(len(chunk))
+                on_bytes(len(chunk))
             writer.commit()
         except _LOST_ON_THE_WAY as failure:  # a newer snapshot replaced this one, or its member is gone
             last = failure
@@ -133,7 +133,7 @@ def _snapshot_behind(group: str, index: LogIndex, deadline_s: float) -> tuple[Me
                 continue
             if header is not None and header.meta.last.index >= index:
                 return row.member_id, header
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     raise BackupFailed(f"no snapshot of group {group!r} was taken in time ({last}); nothing was saved, try again")
 
 
@@ -158,7 +158,7 @@ def _snapshot_of(group: str, member: MemberId, deadline_s: float) -> SnapshotHea
     if peer is None:
         return None
     while True:
-        left_s = max(LOOK_S, min(SAVE_CALL_S, deadline_s - time.monotonic()))
+        left_s = max(POLL_S, min(SAVE_CALL_S, deadline_s - time.monotonic()))
         try:
             get(peer.save_snapshot.remote(left_s), left_s + ASK_TIMEOUT_S)
         except (RayTaskError, GetTimeoutError) as failure:
@@ -188,7 +188,7 @@ def _state_of(group: str, member: MemberId, header: SnapshotHeader) -> Iterator[
 # -- from a file ----------------------------------------------------------------------------------------------------
 
 
-def restore_group(reader: BackupReader, options: GroupOptions, *, told_bytes: Told) -> None:
+def restore_group(reader: BackupReader, options: GroupOptions, *, on_bytes: OnCount) -> None:
     """Seeds the first directory of a new group from a verified file. The caller then starts the group.
 
     The group gets `options.members` places, all but the first vacant. Raises `AlreadyThere` if a group of that name
@@ -204,26 +204,28 @@ def restore_group(reader: BackupReader, options: GroupOptions, *, told_bytes: To
         _refuse_data(options, refusal)
         places = tuple(MemberId(number) for number in range(options.members))
         what = f"restoring {reader.path}"
-        told(lambda: seeder.begin.remote(encode_header(reader.said)[0], places), FOUNDER_TIMEOUT_S, what)
+        ask_seeder(
+            lambda: seeder.begin.remote(encode_header(reader.snapshot_header)[0], places), FOUNDER_TIMEOUT_S, what
+        )
         try:
             under_way: deque[Any] = deque()
             for number, chunk in enumerate(reader.chunks()):
                 under_way.append((seeder.write.remote(number, chunk), len(chunk)))
                 while len(under_way) > WRITES_AHEAD_MAX:
-                    _written(under_way, told_bytes, what)
+                    _written(under_way, on_bytes, what)
             while under_way:
-                _written(under_way, told_bytes, what)
-            told(seeder.finish.remote, FINISH_TIMEOUT_S, what)
+                _written(under_way, on_bytes, what)
+            ask_seeder(seeder.finish.remote, FINISH_TIMEOUT_S, what)
         except BaseException:
             with suppress(RaftActorsError):  # the seeder may be dead; the next attempt removes its leftovers
-                told(seeder.abandon.remote, FOUNDER_TIMEOUT_S, what)
+                ask_seeder(seeder.abandon.remote, FOUNDER_TIMEOUT_S, what)
             raise
 
 
-def _written(under_way: deque[Any], told_bytes: Told, what: str) -> None:
+def _written(under_way: deque[Any], on_bytes: OnCount, what: str) -> None:
     ref, size = under_way.popleft()
-    told(lambda: ref, FOUNDER_TIMEOUT_S, what)
-    told_bytes(size)
+    ask_seeder(lambda: ref, FOUNDER_TIMEOUT_S, what)
+    on_bytes(size)
 
 
 def _where(options: GroupOptions) -> dict[str, Any]:
@@ -252,7 +254,7 @@ def _refuse_what_runs(group: str, refusal: str) -> None:
         asked = [begin(keeper, "options"), *(begin(peer, "describe") for peer in peers.values())]
         if any(answers_of(dict(enumerate(asked)), ASK_TIMEOUT_S).values()) or time.monotonic() > deadline_s:
             raise AlreadyThere(refusal)
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 def _refuse_data(options: GroupOptions, refusal: str) -> None:

@@ -28,13 +28,13 @@ from raft_actors.cluster.lifecycle import (
     Progress,
     each_reason_once,
     group_options,
+    ignore_progress,
     keeper_progress,
     may_have_faults,
     member_rows,
     members_failed,
     members_of,
     start_group,
-    tell_nobody,
     waited_for,
 )
 from raft_actors.cluster.membership import Members
@@ -86,7 +86,7 @@ def start(
     must_exist: bool = False,
     runtime_env: dict[str, Any] | None = None,
     start_timeout_s: float = 60.0,
-    on_progress: Progress = tell_nobody,
+    on_progress: Progress = ignore_progress,
 ) -> Group:
     """Start a replicated `state_machine`, or attach to the group of this name; returns after one committed write.
 
@@ -111,7 +111,7 @@ def start(
         must_exist=must_exist,
         runtime_env=runtime_env,
     )
-    said = {
+    passed = {
         "members": members,
         "data_dir": data_dir,
         "placement": placement,
@@ -123,7 +123,7 @@ def start(
         "runtime_env": runtime_env,
     }
     with head_timeout(start_timeout_s):
-        began = start_and_write(options, said, start_timeout_s, on_progress)
+        began = start_and_write(options, passed, start_timeout_s, on_progress)
         group = connect(name)
     group.began = began
     return group
@@ -332,7 +332,7 @@ class MemberStatus:
         return asdict(self)
 
 
-_SAID: Final = frozenset(field.name for field in fields(MemberStatus)) - {"id", "directory_id", "incarnation"}
+_PEER_COLUMNS: Final = frozenset(field.name for field in fields(MemberStatus)) - {"id", "directory_id", "incarnation"}
 
 
 @head_timeout()
@@ -361,11 +361,11 @@ def status_of(row: MemberAnswers) -> MemberStatus:
     """Merges the answers of a member's two actors."""
     peer: Mapping[str, Any] = row.peer or {}
     server: Mapping[str, Any] = row.server or {}
-    said = {column: value for column, value in peer.items() if column in _SAID}
+    columns = {column: value for column, value in peer.items() if column in _PEER_COLUMNS}
     directory_id = peer.get("directory_id")
     failing = peer if peer.get("failure") else server
     failure = failing.get("failure")
-    said |= {
+    columns |= {
         "error": peer.get("error") or failure or server.get("error"),
         "failure": failure,
         "failure_count": failing["failure_count"] if failure and peer.get("state") != "failed" else 0,
@@ -378,25 +378,25 @@ def status_of(row: MemberAnswers) -> MemberStatus:
         server_pid=server.get("pid"),
         chain=server.get("chain"),
         server_stall_ms_max=server.get("stall_ms_max"),
-        **{"node": row.last_node, **said},
+        **{"node": row.last_node, **columns},
     )
 
 
-def with_the_missing(said: Sequence[MemberStatus], waited_for: Mapping[int, str]) -> tuple[MemberStatus, ...]:
+def with_the_missing(statuses: Sequence[MemberStatus], waited_for: Mapping[int, str]) -> tuple[MemberStatus, ...]:
     """Returns the rows sorted by member, adding a row for each voter or awaited member without an actor (its node is
     gone, its data is incomplete, or its actors were killed). A silent member gets the keeper's reason as its error.
 
     The voters are taken from the member with the highest term and commit index.
     """
-    said = [
+    statuses = [
         replace(status, error=waited_for.get(status.id) or status.error or SILENT)
         if status.state == UNREACHABLE
         else status
-        for status in said
+        for status in statuses
     ]
-    missing = {*_voters(said), *waited_for} - {status.id for status in said}
+    missing = {*_voters(statuses), *waited_for} - {status.id for status in statuses}
     why = "none of its actors is there"
-    rows = [*said, *(MemberStatus(id=member, error=waited_for.get(member, why)) for member in missing)]
+    rows = [*statuses, *(MemberStatus(id=member, error=waited_for.get(member, why)) for member in missing)]
     return tuple(sorted(rows, key=lambda status: status.id))
 
 
@@ -428,20 +428,20 @@ def low_priority(rows: Sequence[MemberStatus]) -> str | None:
 
 def start_and_write(
     options: GroupOptions,
-    said: Mapping[str, object],
+    passed: Mapping[str, object],
     timeout_s: float,
-    on_progress: Progress = tell_nobody,
+    on_progress: Progress = ignore_progress,
     *,
     seeded: str = "",
 ) -> Began:
     """Starts or attaches to the group, commits one write and logs how it began. Returns `start_group`'s result.
 
-    `said`: the options as the caller passed them; None means not given, so a running group may have any value.
+    `passed`: the options as the caller passed them; None means not given, so a running group may have any value.
     `seeded`: "restored" or "recovered" if the group's data was just seeded from an earlier state.
     """
     deadline_s = time.monotonic() + timeout_s
     public: Mapping[str, Any] = options.public()
-    given = {option: public[option] for option, value in said.items() if value is not None}
+    given = {option: public[option] for option, value in passed.items() if value is not None}
     how = start_group(options, given, timeout_s, on_progress)
     on_progress("enough members run; a leader is elected, and a first write committed")
     index = _committed_write(options.group, deadline_s, timeout_s)
@@ -494,7 +494,7 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float) -> int:
             if (index := _try_to_write(group, member_id)) is not None:
                 return index
             if time.monotonic() > diagnose_s:
-                begin_named(keeper_name(group), "hasten")  # it sees crashes, and by now checks only every few seconds
+                begin_named(keeper_name(group), "wake")  # it sees crashes, and by now checks only every few seconds
                 rows = group_status(group, DIAGNOSE_S)
                 blocked.raise_if_lasting(blocked_by(group, rows), sum(row.failure_count for row in rows) or diagnose_s)
                 diagnose_s = time.monotonic() + DIAGNOSE_S

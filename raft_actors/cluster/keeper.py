@@ -32,7 +32,7 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors.cluster import admission, placement, plan
-from raft_actors.cluster.actors import Actors, end_if_in_vain
+from raft_actors.cluster.actors import Actors, kill_if_node_is_gone
 from raft_actors.cluster.metrics import MetricsExport
 from raft_actors.cluster.nodes import (
     PROBE_TIMEOUT_S,
@@ -113,7 +113,7 @@ class Keeper:
         self._crashes: dict[MemberId, str] = {}
         self._failure_count = 0
         """Exceptions that the members in `_failed` have counted."""
-        self._looks = 0
+        self._rounds = 0
         self._placement_risks: list[str] = []
         self._refusal: RefusedError | None = None
         self._reports: list[NodeReport] = []
@@ -121,7 +121,7 @@ class Keeper:
         self._surveyed = NEVER
         """The last survey's reason (members and nodes) and time."""
         self._life = os.urandom(8).hex()
-        self._hasten = threading.Event()
+        self._wakeup = threading.Event()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="keeper", daemon=True)
         self._thread.start()
@@ -152,7 +152,7 @@ class Keeper:
             "failure": self._failures.repeated(),
             "stuck": None if ends else self._failures.repeated(only=CHECKING),
             "failure_count": self._failures.count + self._failure_count,
-            "looks": self._looks,
+            "rounds": self._rounds,
             "refusal": None if self._refusal is None else (self._options.request(), self._refusal),
             "trouble": SHUTTING_DOWN if ends and self._refusal is None else self._trouble,
             "waiting_for": {int(member_id): why for member_id, why in sorted(self._waiting_for.items())},
@@ -160,12 +160,12 @@ class Keeper:
 
     def fill(self, member_id: int, node: str | None) -> str | None:
         """Fill a vacant place soon, on this node if one is named; returns why it is not filled yet."""
-        self._reconciler.wish(MemberId(member_id), node)
-        self._hasten.set()
+        self._reconciler.request_node(MemberId(member_id), node)
+        self._wakeup.set()
         return self._reconciler.notes.get(MemberId(member_id)) or self._trouble
 
-    def hasten(self) -> None:
-        self._hasten.set()
+    def wake(self) -> None:
+        self._wakeup.set()
 
     def stop(self) -> str | None:
         """Stops reviving members and waits for the current check. Returns an id of this process, because Ray may
@@ -183,15 +183,15 @@ class Keeper:
             self._stop.set()
             self._metrics.stop()
             threading.Thread(target=end_forgotten, args=(self._options.group,), name="forgotten", daemon=True).start()
-        self._hasten.set()
+        self._wakeup.set()
 
     # -- one look after the other -------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         while not self._stop.wait(START_INTERVAL_S):
-            self._hasten.clear()
+            self._wakeup.clear()
             try:
-                self._look()
+                self._reconcile()
                 self._trouble = None
                 self._failures.clear(CHECKING)
             except plan.Undecided as wait:
@@ -205,76 +205,78 @@ class Keeper:
                 if not self._waiting_for and not self._actors.members:  # else a status would have no row to show it in
                     self._waiting_for = dict.fromkeys(self._places(), plan.NOT_MADE)
             if self._started:
-                self._hasten.wait(min(self._reconciler.pause_s, AWAY_INTERVAL_S if self._is_away else float("inf")))
+                self._wakeup.wait(min(self._reconciler.pause_s, AWAY_INTERVAL_S if self._is_away else float("inf")))
 
-    def _look(self) -> None:
+    def _reconcile(self) -> None:
         if self._options.record_dir is not None and not self._recorded:
             self._recorded = find_actor(recorder_name(self._options.group)) is not None
         for name in (recorder_name, faults_name):  # if their node is gone, so are their drivers: free the names
-            end_if_in_vain(name(self._options.group))
-        self._actors.look()
-        said = plan.of_the_present_cluster(self._actors.describe())
-        self._take_note(said)
-        self._make_way(said)
+            kill_if_node_is_gone(name(self._options.group))
+        self._actors.refresh()
+        descriptions = plan.of_the_present_cluster(self._actors.describe())
+        self._update_view(descriptions)
+        self._evacuate(descriptions)
         if self._configuration is None:
-            self._begin(said)
+            self._begin(descriptions)
         else:
-            self._bring_back(self._configuration, said)
+            self._recreate_missing(self._configuration, descriptions)
         if not self._started:
-            self._bootstrap(said)
+            self._bootstrap(descriptions)
         if self._started and not self._stop.is_set():
-            self._reconciler.look(said)
+            self._reconciler.reconcile(descriptions)
 
-    def _take_note(self, said: Descriptions) -> None:
-        self._configuration = plan.newest_configuration(said) or self._configuration
-        record = plan.record_of(said)
+    def _update_view(self, descriptions: Descriptions) -> None:
+        self._configuration = plan.newest_configuration(descriptions) or self._configuration
+        record = plan.record_of(descriptions)
         if record is not None:
             self._settings = decode_genesis(record).settings
         if self._configuration is not None:  # stop waiting for members that were removed or are being replaced
             self._waiting_for = {each: why for each, why in self._waiting_for.items() if each in self._places()}
-        silent = [member_id for member_id in self._places() if said.get(member_id) is None]
+        silent = [member_id for member_id in self._places() if descriptions.get(member_id) is None]
         self._is_away = bool(silent)
         for member_id in self._places():
             actor = self._actors.state(member_id) if member_id in silent else None
             state = None if actor is None else actor.state
-            why = plan.why_waited_for(said[member_id], state) if member_id in said else plan.NOT_MADE
+            why = plan.why_waited_for(descriptions[member_id], state) if member_id in descriptions else plan.NOT_MADE
             self._wait_for(member_id, why)
         peers, servers = self._crashes_of("peer", peer_name), self._crashes_of("server", server_name)
         self._crashes = servers | peers
-        self._stopped = [member_id for member_id, each in said.items() if each is not None and each.get("for_good")]
-        self._failed = plan.blocking_failures(said, peers, self._configuration, self._options.members)
-        self._failure_count = sum(each.get("failure_count", 0) for each in map(said.get, self._failed) if each)
-        self._looks += 1
+        self._stopped = [
+            member_id for member_id, each in descriptions.items() if each is not None and each.get("for_good")
+        ]
+        self._failed = plan.blocking_failures(descriptions, peers, self._configuration, self._options.members)
+        self._failure_count = sum(each.get("failure_count", 0) for each in map(descriptions.get, self._failed) if each)
+        self._rounds += 1
 
     def _crashes_of(self, part: str, name: Callable[[str, MemberId], str]) -> dict[MemberId, str]:
         crashes = {each: self._actors.crashes.of(name(self._options.group, each)) for each in self._places()}
         return {member_id: f"its {part} {why}" for member_id, why in crashes.items() if why is not None}
 
-    def _make_way(self, said: Descriptions) -> None:
+    def _evacuate(self, descriptions: Descriptions) -> None:
         """Leaves draining nodes: first the members there, then this process if its own node is draining."""
         nodes = self._actors.nodes
-        going, heirs = leaves(said, nodes, self._configuration)
+        going, successors = leaves(descriptions, nodes, self._configuration)
         if going and not self._stop.is_set():
             LOG.warning("group=%s members %s leave: their nodes are being drained", self._options.group, going)
-            make_leave(self._actors, going, heirs)
+            make_leave(self._actors, going, successors)
         here = ray.get_runtime_context().get_node_id()
         if any(node.draining and node.node_id == here for node in nodes) and not all(node.draining for node in nodes):
             end_process()  # Ray starts the keeper again, on another node
 
     # -- creating -----------------------------------------------------------------------------------------------------
 
-    def _begin(self, said: Descriptions) -> None:
+    def _begin(self, descriptions: Descriptions) -> None:
         """Creates members while no genesis is known. A directory that no peer has opened may still hold it."""
         first = [MemberId(number) for number in range(self._options.members)]
         missing = frozenset(member_id for member_id in first if not self._actors.are_complete(member_id))
-        empty = frozenset(member_id for member_id, each in said.items() if plan.is_empty(each))
+        empty = frozenset(member_id for member_id, each in descriptions.items() if plan.is_empty(each))
         if not missing or self._was_just_surveyed((missing, empty)):
             return
         reports = self._survey()
         nodes = [report.node for report in reports]
         if not self._actors.members and not self._admits(reports):
             return
-        found, several = placement.what_lies_there(reports)
+        found, several = placement.directories_by_member(reports)
         for member_id, held in several.items():
             if member_id in self._actors.peers:
                 continue
@@ -326,23 +328,23 @@ class Keeper:
 
     def _newest_of(self, member_id: MemberId, held: list[Held]) -> Held:
         """Returns the directory with the newest last entry. A wrong choice is harmless: it counts in no quorum, and
-        gives way to the directory that the members' logs name (`_bring_back`)."""
+        gives way to the directory that the members' logs name (`_recreate_missing`)."""
         lasts = last_entries(held, self._options.group)
         readable = [(last, at) for at, last in enumerate(lasts) if last is not None]
         if not readable:
             raise RuntimeError(placement.several_directories(member_id, held))
         return held[max(readable)[1]]
 
-    def _bring_back(self, configuration: Configuration, said: Descriptions) -> None:
+    def _recreate_missing(self, configuration: Configuration, descriptions: Descriptions) -> None:
         """Recreates members' missing actors where their data is. Skips vacant places, which reconciler.py fills."""
         missing = {line for line in configuration.served() if not self._actors.are_complete(line.member_id)}
-        strays = {line for line in configuration.served() if plan.is_stray(line, said.get(line.member_id))}
-        sought = {line.member_id for line in missing | strays}
-        self._doubted = {member_id: since_s for member_id, since_s in self._doubted.items() if member_id in sought}
+        strays = {line for line in configuration.served() if plan.is_stray(line, descriptions.get(line.member_id))}
+        wanted = {line.member_id for line in missing | strays}
+        self._doubted = {member_id: since_s for member_id, since_s in self._doubted.items() if member_id in wanted}
         interval_s = SURVEY_INTERVAL_S if missing else STRAYS_INTERVAL_S
         if not missing | strays or self._was_just_surveyed(frozenset(missing | strays), interval_s):
             return
-        self._reconciler.learn(said)  # learn what each directory must hold, to detect old copies (`_home_of`)
+        self._reconciler.learn(descriptions)  # learn what each directory must hold, to detect old copies (`_home_of`)
         reports = survey(live_nodes(), self._options.data_dir, self._options.group)
         nodes = {report.node.node_id: report.node for report in reports}
         for line in strays:
@@ -356,7 +358,7 @@ class Keeper:
         for line in configuration.served():
             if self._actors.are_complete(line.member_id):
                 continue
-            peer = said.get(line.member_id) if line.member_id in self._actors.peers else None
+            peer = descriptions.get(line.member_id) if line.member_id in self._actors.peers else None
             beside_it = None if peer is None else nodes.get(peer["node_id"])  # only its application is missing
             home = beside_it or self._home_of(line, reports)
             if isinstance(home, RayNode):
@@ -430,12 +432,12 @@ class Keeper:
 
     # -- bootstrap ----------------------------------------------------------------------------------------------------
 
-    def _bootstrap(self, said: Descriptions) -> None:
+    def _bootstrap(self, descriptions: Descriptions) -> None:
         """Hands out the genesis: a new record if all members are uninitialised, else the existing one (schedule 6)."""
-        record = plan.record_of(said)
-        if record is None and self._configuration is None and plan.are_all_empty(said, self._options.members):
-            record = self._new_record(said)
-        named, strangers = ([], []) if record is None else plan.empty_ones(record, said)
+        record = plan.record_of(descriptions)
+        if record is None and self._configuration is None and plan.are_all_empty(descriptions, self._options.members):
+            record = self._new_record(descriptions)
+        named, strangers = ([], []) if record is None else plan.empty_ones(record, descriptions)
         for member_id in strangers:
             self._wait_for(
                 member_id, plan.NOT_NAMED.format(shell_command(self._options.group, f"member replace {member_id}"))
@@ -444,50 +446,50 @@ class Keeper:
             self._wait_for(member_id, self._hand(member_id, record or b""))
         running = {
             member_id
-            for member_id, each in said.items()
+            for member_id, each in descriptions.items()
             if each and each["state"] == PeerState.RUNNING.value and not plan.is_superseded(each)
         }
         voters = {line.member_id for line in self._configuration.voters()} if self._configuration else set()
         self._started = not named and bool(voters) and len(running & voters) >= majority(len(voters))
 
-    def _new_record(self, said: Descriptions) -> bytes | None:
+    def _new_record(self, descriptions: Descriptions) -> bytes | None:
         """Returns a new genesis for these empty members; None if data of a group exists or once existed."""
-        lost = self._were_elsewhere(said)
-        for member_id in said if lost else ():
+        lost = self._were_elsewhere(descriptions)
+        for member_id in descriptions if lost else ():
             self._wait_for(member_id, plan.LOST)
-        if (lost and self._was_just_surveyed(plan.LOST)) or self._gave_way(said) or lost:
+        if (lost and self._was_just_surveyed(plan.LOST)) or self._gave_way(descriptions) or lost:
             return None
         options = self._options
         if options.must_exist:  # what was taken for data was an empty folder, such as a new volume
-            for member_id in said:
+            for member_id in descriptions:
                 self._actors.end(member_id)
             self._refuse(admission.nothing_to_resume(options.group, self._reports))
-        self._created, self._placement_risks = True, placement.placement_risks(said, self._reports)
+        self._created, self._placement_risks = True, placement.placement_risks(descriptions, self._reports)
         LOG.warning("group=%s created, with %s members", options.group, options.members)
-        return encode_genesis(plan.new_genesis(options.group, options.settings, said, options.members))
+        return encode_genesis(plan.new_genesis(options.group, options.settings, descriptions, options.members))
 
-    def _were_elsewhere(self, said: Descriptions) -> bool:
+    def _were_elsewhere(self, descriptions: Descriptions) -> bool:
         """Whether all members ran on nodes that are gone, whose labels or addresses passed to nodes with empty disks.
 
         If so, a group existed, because a group is created as soon as all members run. Its disks may still return.
         """
         alive = {node.node_id for node in self._actors.nodes}
-        states = [self._actors.state(member_id) for member_id in said]
+        states = [self._actors.state(member_id) for member_id in descriptions]
         return all(state is not None and state.ran_on - alive for state in states)
 
-    def _gave_way(self, said: Descriptions) -> bool:
+    def _gave_way(self, descriptions: Descriptions) -> bool:
         """Before creating a group, kills empty members whose data has appeared since. Returns whether any data has.
 
         A directory with data, brought by a new node, is opened first; an empty member has promised nothing yet.
         """
-        mine = {each["directory_id"] for each in said.values() if each is not None}
+        mine = {each["directory_id"] for each in descriptions.values() if each is not None}
         full = {
             each.member_id
             for report in self._survey()
             for each in report.found
             if not each.empty and each.directory_id not in mine
         }
-        for member_id in full & set(said):
+        for member_id in full & set(descriptions):
             self._actors.end(member_id)
         return bool(full)
 

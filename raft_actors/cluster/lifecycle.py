@@ -83,12 +83,12 @@ Progress: TypeAlias = Callable[[str], None]
 """Callback that receives a sentence whenever the progress of a start changes."""
 
 
-def tell_nobody(_: str) -> None:
+def ignore_progress(_: str) -> None:
     """The default of `on_progress`: ignores the sentence."""
 
 
 def start_group(
-    options: GroupOptions, given: Mapping[str, Any], timeout_s: float, on_progress: Progress = tell_nobody
+    options: GroupOptions, given: Mapping[str, Any], timeout_s: float, on_progress: Progress = ignore_progress
 ) -> Began:
     """Creates the group or attaches to it; it may have no leader yet. Logs the placement risks of a new group.
 
@@ -122,7 +122,7 @@ def _start_or_attach(
     running = _within(keeper.options.remote(), deadline_s, options.group, made_here=not existed)
     _check_version(options.group, running)
     first: StartProgress | None = None
-    told, blocked = "", Blocked()
+    reported, blocked = "", Blocked()
     while True:
         progress: StartProgress = _within(keeper.progress.remote(), deadline_s, options.group)
         if progress["refusal"] is not None:
@@ -130,7 +130,7 @@ def _start_or_attach(
             time.sleep(REFUSAL_KEPT_S)
             end_keeper(options.group, keeper)
             raise refusal if request == options.request() else _KeeperEnded(f"it refused another start: {refusal}")
-        may_refuse = progress["looks"] <= 1 and not progress["trouble"]  # then nothing runs, with whatever options
+        may_refuse = progress["rounds"] <= 1 and not progress["trouble"]  # then nothing runs, with whatever options
         if not may_refuse and differences({name: given[name] for name in given.keys() - IN_THE_LOG}, running):
             _check_options(options.group, given, running)
         first = first or progress
@@ -145,10 +145,10 @@ def _start_or_attach(
                 return "running" if existed else "resumed"
         retries = progress["stuck"] or set(progress["failed"]) - {*progress["stopped"], *progress["crashes"]}
         blocked.raise_if_lasting(
-            _why_blocked(options.group, progress), progress["failure_count" if retries else "looks"]
+            _why_blocked(options.group, progress), progress["failure_count" if retries else "rounds"]
         )
-        if (now := how_far(progress)) != told:
-            told = now
+        if (now := how_far(progress)) != reported:
+            reported = now
             on_progress(now)
         if time.monotonic() > deadline_s:
             raise StartTimeout(
@@ -457,10 +457,10 @@ def _in_a_process_of_its_own(arguments: tuple[Any, ...], timeout_s: float) -> bo
             f"the process that creates it exited with code {done.returncode}"
         )
         raise could_not_be_made(group, last_line(why))
-    said = json.loads(done.stdout.splitlines()[-1])
-    if said["why"] is not None:
-        raise could_not_be_made(group, said["why"])
-    return bool(said["was_made"])
+    answer = json.loads(done.stdout.splitlines()[-1])
+    if answer["why"] is not None:
+        raise could_not_be_made(group, answer["why"])
+    return bool(answer["was_made"])
 
 
 def main() -> None:

@@ -206,8 +206,8 @@ class Members:
         """
         deadline_s = time.monotonic() + timeout_s
         for line in self._view(deadline_s).lines:
-            told = None if on_progress is None else partial(_tell_of, on_progress, line.member_id)
-            self._fill(line.member_id, None, deadline_s, told)
+            on_step = None if on_progress is None else partial(_report_for, on_progress, line.member_id)
+            self._fill(line.member_id, None, deadline_s, on_step)
 
     @_within_timeout
     def remove(self, member_id: int, *, timeout_s: float = TIMEOUT_S) -> None:
@@ -219,7 +219,7 @@ class Members:
         line = self._line(member_id, deadline_s)
         self._stop_leading(line.member_id, deadline_s)
         self._change(lambda view, _: self._removal(view, line, keep_place=False), deadline_s)
-        ask(keeper_name(self._group), "hasten", timeout_s=ASK_TIMEOUT_S)
+        ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
         while line.member_id in members_with_actors(self._group) and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
 
@@ -435,7 +435,7 @@ class Members:
 
     def _fill(self, member_id: MemberId, node: str | None, deadline_s: float, on_progress: Progress | None) -> None:
         """Waits until this place has a voter. Repeats the request for `node`, because the keeper may forget it."""
-        said = ""
+        reported = ""
         while True:
             with _unknown_if(True):
                 line = self._line(member_id, deadline_s)
@@ -447,14 +447,14 @@ class Members:
                 note_change()
                 trouble = answer_of(begin(keeper, "fill", int(member_id), node), ASK_TIMEOUT_S)
             sentence = self._how_far(line, keeper, trouble)
-            if sentence != said and on_progress is not None:
+            if sentence != reported and on_progress is not None:
                 on_progress(sentence)
-            said = sentence
+            reported = sentence
             time.sleep(FILL_POLL_S)
             if time.monotonic() > deadline_s:
                 raise ChangeUnderWay(
-                    f"member {member_id} of group {self._group!r} is not a voter yet ({said}); the keeper goes on, see "
-                    "`raft-kv member list`",
+                    f"member {member_id} of group {self._group!r} is not a voter yet ({reported}); the keeper goes on, "
+                    "see `raft-kv member list`",
                     outcome="unknown",
                 )
 
@@ -469,7 +469,7 @@ class Members:
         return f"it does not vote yet, {lag}" + (f", {snapshot}" if snapshot else "")
 
 
-def _tell_of(on_progress: Progress, member_id: MemberId, sentence: str) -> None:
+def _report_for(on_progress: Progress, member_id: MemberId, sentence: str) -> None:
     on_progress(f"member {member_id}: {sentence}")
 
 

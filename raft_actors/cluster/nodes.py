@@ -27,8 +27,8 @@ from raft_actors.storage.inspection import (
     goes_with,
     holds_anything,
     inode_of,
-    is_between_two,
-    look_into,
+    inspect_directory,
+    is_recovery_interrupted,
     member_directories,
     member_path,
     peek_identity,
@@ -132,7 +132,7 @@ class NodeReport:
     goes_with: str | None = None
     """Either "container" or "pod" if the data is lost when that ends; None if nothing indicates so."""
     cut_off: tuple[MemberId, ...] = ()
-    """Members whose recovery on this node lacks its last step (`is_between_two`); `found` is then empty."""
+    """Members whose recovery on this node lacks its last step (`is_recovery_interrupted`); `found` is then empty."""
 
 
 def live_nodes() -> list[RayNode]:
@@ -221,7 +221,7 @@ def _probe(node: RayNode, data_dir: str | None, group: str) -> NodeReport:
     place = _place(data_dir, group)
     seen = NodeReport(node=node, found=(), trouble=None, place=place, goes_with=goes_with(place))
     paths = {member_id: member_path(data_dir, group, member_id) for member_id in member_directories(data_dir, group)}
-    if cut_off := tuple(member_id for member_id, path in paths.items() if is_between_two(path)):
+    if cut_off := tuple(member_id for member_id, path in paths.items() if is_recovery_interrupted(path)):
         first = f"the recovery of member {cut_off[0]} was cut off ({paths[cut_off[0]]} is being founded): run it again"
         return replace(seen, trouble=first, cut_off=cut_off)
     found = []
@@ -306,7 +306,7 @@ def _read_all(group: str, directories: list[FoundDirectory]) -> dict[str, Holds 
             contents[found.path] = f"{found.path} is no readable directory of member {found.member_id}"
             continue
         try:
-            contents[found.path] = look_into(found.path, group=group, member_id=found.member_id)
+            contents[found.path] = inspect_directory(found.path, group=group, member_id=found.member_id)
         except (RaftActorsError, OSError) as failure:
             contents[found.path] = str(failure)
     return contents

@@ -77,7 +77,7 @@ class StartProgress(TypedDict):
     """The exception among those that keeps it from creating members."""
     failure_count: int
     """Exceptions of the keeper and of the `failed` members so far."""
-    looks: int
+    rounds: int
     """How often the keeper has looked at the members."""
     refusal: tuple[dict[str, Any], RefusedError] | None
     """The request (`GroupOptions.request`) that this keeper refuses, and why. Such a keeper creates no member."""

@@ -43,7 +43,7 @@ def where_it_lies(directory_id: DirectoryId, member_id: MemberId, reports: Seque
     return list(held.values())
 
 
-def what_lies_there(reports: Sequence[NodeReport]) -> tuple[dict[MemberId, Held], dict[MemberId, list[Held]]]:
+def directories_by_member(reports: Sequence[NodeReport]) -> tuple[dict[MemberId, Held], dict[MemberId, list[Held]]]:
     """Returns the directories of members with one, and of members with several (at most one of which is valid).
 
     An empty directory counts only if the member has no other. Raylets of one machine see the same directories.
@@ -114,25 +114,25 @@ def first_pin(member_id: MemberId, placement: Placement, reports: Sequence[NodeR
 
 
 def for_vacant_place(
-    member_id: MemberId, wish: str | None, placement: Placement, reports: Sequence[NodeReport], busy: Counter[str]
+    member_id: MemberId, selector: str | None, placement: Placement, reports: Sequence[NodeReport], busy: Counter[str]
 ) -> RayNode | None:
     """Chooses a new member's node: the requested node, else a node with its labels, else the least busy node.
 
     `busy`: the number of other members by node id. Returns None if the requested node is not alive.
     """
     nodes = [report.node for report in reports]
-    if wish is not None:
-        nodes = [node for node in nodes if names(wish, node)]
+    if selector is not None:
+        nodes = [node for node in nodes if names(selector, node)]
     elif placement is not None and member_id < len(placement):
         nodes = [node for node in nodes if _matches(placement[member_id], node)] or nodes
     return min(nodes, key=lambda node: (busy[node.node_id], node.address, node.node_id), default=None)
 
 
-def names(wish: str, node: RayNode) -> bool:
-    """Whether `wish` names this node: by its address, its id, or LABEL=VALUE[,LABEL=VALUE...]."""
-    if "=" in wish:
-        return _matches(dict(pair.split("=", 1) for pair in wish.split(",") if "=" in pair), node)
-    return wish in (node.address, node.node_id)
+def names(selector: str, node: RayNode) -> bool:
+    """Whether `selector` names this node: by its address, its id, or LABEL=VALUE[,LABEL=VALUE...]."""
+    if "=" in selector:
+        return _matches(dict(pair.split("=", 1) for pair in selector.split(",") if "=" in pair), node)
+    return selector in (node.address, node.node_id)
 
 
 def pin_of(member_id: MemberId, node: RayNode, placement: Placement, nodes: Sequence[RayNode]) -> dict[str, Any]:
@@ -148,7 +148,7 @@ def pin_of(member_id: MemberId, node: RayNode, placement: Placement, nodes: Sequ
     return pin_to_address(node.address)
 
 
-def waits_in_vain(actor: ActorState, nodes: Sequence[RayNode]) -> bool:
+def is_unschedulable(actor: ActorState, nodes: Sequence[RayNode]) -> bool:
     """Whether this actor waits to be started but its pin matches no live node, for example because its machine came
     back under another address."""
     return actor.state != ALIVE and not any(takes(node, actor.pin) for node in nodes)
@@ -164,12 +164,12 @@ def _matches(labels: Mapping[str, str], node: RayNode) -> bool:
     return all(node.labels.get(label) == wanted for label, wanted in labels.items())
 
 
-def placement_risks(said: Descriptions, reports: Sequence[NodeReport]) -> list[str]:
+def placement_risks(descriptions: Descriptions, reports: Sequence[NodeReport]) -> list[str]:
     """A sentence for each risk. Only members on nodes among the reports count."""
     nodes = {report.node.node_id: report for report in reports}
     placed = {
         member_id: nodes[description["node_id"]]
-        for member_id, description in sorted(said.items())
+        for member_id, description in sorted(descriptions.items())
         if description is not None and description.get("node_id") in nodes
     }
     return [*_on_few_machines(placed), *_in_few_zones(placed, reports), *_without_a_volume(placed)]

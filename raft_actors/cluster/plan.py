@@ -65,13 +65,15 @@ class Undecided(RuntimeError):
 # -- a new group -----------------------------------------------------------------------------------------------------
 
 
-def of_the_present_cluster(said: Descriptions) -> Descriptions:
+def of_the_present_cluster(descriptions: Descriptions) -> Descriptions:
     """Returns the descriptions without the data of superseded clusters (ADR 14). A node with an old directory may
     return at any time, as may a node that was away while its group was deleted and recreated under the same name. Among
     unrelated clusters, the cluster that runs in a majority of all places wins. Raises `RuntimeError` if no cluster
     does.
     """
-    records = {each["genesis"]: decode_genesis(each["genesis"]) for each in said.values() if each and each["genesis"]}
+    records = {
+        each["genesis"]: decode_genesis(each["genesis"]) for each in descriptions.values() if each and each["genesis"]
+    }
     over = {
         record
         for record, genesis in records.items()
@@ -79,10 +81,10 @@ def of_the_present_cluster(said: Descriptions) -> Descriptions:
     }
     left = records.keys() - over
     if len(left) > 1:
-        present = _in_most_places(left, said)
+        present = _in_most_places(left, descriptions)
         if present is None:
             ids = " and ".join(sorted(records[record].cluster_id.hex() for record in left))
-            is_settled = all(each and each["state"] != PeerState.STARTING.value for each in said.values())
+            is_settled = all(each and each["state"] != PeerState.STARTING.value for each in descriptions.values())
             raise (RuntimeError if is_settled else Undecided)(
                 f"members hold data of clusters that have nothing to do with each other ({ids}): move the directories "
                 "of all but one away"
@@ -90,16 +92,16 @@ def of_the_present_cluster(said: Descriptions) -> Descriptions:
         over = records.keys() - {present}
     return {
         member_id: {**each, "genesis": None, "configuration": None} if each and each["genesis"] in over else each
-        for member_id, each in said.items()
+        for member_id, each in descriptions.items()
     }
 
 
-def _in_most_places(records: Collection[bytes], said: Descriptions) -> bytes | None:
+def _in_most_places(records: Collection[bytes], descriptions: Descriptions) -> bytes | None:
     """Returns the genesis whose voters run in a majority of all the places that these clusters name, if any."""
     running = Counter(dict.fromkeys(records, 0))
     places: set[MemberId] = set()
     for record in records:
-        of_it = {member_id: each for member_id, each in said.items() if each and each["genesis"] == record}
+        of_it = {member_id: each for member_id, each in descriptions.items() if each and each["genesis"] == record}
         configuration = newest_configuration(of_it)
         for line in () if configuration is None else configuration.voters():
             places.add(line.member_id)
@@ -116,18 +118,22 @@ def is_superseded(description: PeerDescription | None) -> bool:
     return description is not None and description["genesis"] is None and description["state"] in at_work
 
 
-def record_of(said: Descriptions) -> bytes | None:
-    return next((each["genesis"] for each in said.values() if each is not None and each["genesis"] is not None), None)
+def record_of(descriptions: Descriptions) -> bytes | None:
+    return next(
+        (each["genesis"] for each in descriptions.values() if each is not None and each["genesis"] is not None), None
+    )
 
 
-def are_all_empty(said: Descriptions, members: int) -> bool:
+def are_all_empty(descriptions: Descriptions, members: int) -> bool:
     """Whether members 0 to `members` - 1 are present, and all peers are empty."""
-    return set(range(members)) <= set(said) and all(is_empty(each) for each in said.values())
+    return set(range(members)) <= set(descriptions) and all(is_empty(each) for each in descriptions.values())
 
 
-def new_genesis(group: str, settings: bytes, said: Descriptions, members: int) -> Genesis:
+def new_genesis(group: str, settings: bytes, descriptions: Descriptions, members: int) -> Genesis:
     """Computes the genesis of these empty directories, equal in every process. Omits ids from `members` up."""
-    directories = {member_id: each["directory_id"] for member_id, each in said.items() if each and member_id < members}
+    directories = {
+        member_id: each["directory_id"] for member_id, each in descriptions.items() if each and member_id < members
+    }
     lines = tuple(
         Member(member_id=member_id, directory_id=directory_id, voter=True)
         for member_id, directory_id in sorted(directories.items())
@@ -142,12 +148,12 @@ def new_genesis(group: str, settings: bytes, said: Descriptions, members: int) -
     )
 
 
-def empty_ones(record: bytes, said: Descriptions) -> tuple[list[MemberId], list[MemberId]]:
+def empty_ones(record: bytes, descriptions: Descriptions) -> tuple[list[MemberId], list[MemberId]]:
     """Splits the empty members into those whose directory the genesis names, and the rest."""
     configuration = decode_genesis(record).configuration
     named: list[MemberId] = []
     strangers: list[MemberId] = []
-    for member_id, description in said.items():
+    for member_id, description in descriptions.items():
         if description is not None and is_empty(description):
             line = configuration.find(member_id)
             is_named = line is not None and line.directory_id == description["directory_id"]
@@ -155,10 +161,10 @@ def empty_ones(record: bytes, said: Descriptions) -> tuple[list[MemberId], list[
     return named, strangers
 
 
-def newest_configuration(said: Descriptions) -> Configuration | None:
+def newest_configuration(descriptions: Descriptions) -> Configuration | None:
     """Returns the newest configuration in force at any member; a failed member contributes that of its genesis."""
     found: list[tuple[int, Configuration]] = []
-    for description in said.values():
+    for description in descriptions.values():
         if description is None or description["genesis"] is None:
             continue
         if description["configuration"] is None:
@@ -180,7 +186,7 @@ def why_waited_for(description: PeerDescription | None, state: str | None = None
 
 
 def blocking_failures(
-    said: Descriptions, crashed: Collection[MemberId], configuration: Configuration | None, members: int
+    descriptions: Descriptions, crashed: Collection[MemberId], configuration: Configuration | None, members: int
 ) -> list[MemberId]:
     """Members that the group cannot start without, and that have failed or keep failing; empty while it can start.
 
@@ -188,17 +194,20 @@ def blocking_failures(
     than its configured one may still come. A group needs a majority of its voters; a new group (no `configuration`, and
     every member that has not failed is empty) needs all `members`.
     """
-    failed = {*crashed, *(member_id for member_id, each in said.items() if each is not None and each.get("failure"))}
+    failed = {
+        *crashed,
+        *(member_id for member_id, each in descriptions.items() if each is not None and each.get("failure")),
+    }
     if configuration is not None:
         voters = configuration.voters()
         needed, places = majority(len(voters)), len(voters)
         missing = [
             line.member_id
             for line in voters
-            if line.member_id in failed and not is_stray(line, said.get(line.member_id))
+            if line.member_id in failed and not is_stray(line, descriptions.get(line.member_id))
         ]
     else:
-        others = [said.get(MemberId(number)) for number in range(members) if number not in failed]
+        others = [descriptions.get(MemberId(number)) for number in range(members) if number not in failed]
         needed, places = members if all(map(is_empty, others)) else majority(members), members
         missing = [member_id for member_id in failed if member_id < members]
     return sorted(missing) if places - len(missing) < needed else []
@@ -240,7 +249,7 @@ class LivenessTracker:
         if line.directory_id is None or line.silent_ms is None:
             return line
         since_ms = now_ms - line.silent_ms
-        if not line.heard:
+        if not line.has_answered:
             since_ms = min(since_ms, before.get(line.directory_id, since_ms))
         self._since_ms[line.directory_id] = since_ms
         return line if line.silent_ms < OWN_COUNT_MS_MIN else replace(line, silent_ms=now_ms - since_ms)
@@ -327,8 +336,8 @@ def _for_vacant(member_id: MemberId, seen: Seen | None) -> AddMember | Fill | En
         return End(member_id, "it is being moved to another node")
     match seen.state:
         case None:
-            patience_s = SILENT_S_MAX if seen.answered else NEWCOMER_S_MAX
-            return End(member_id, "it does not answer") if seen.for_s >= patience_s else None
+            timeout_s = SILENT_S_MAX if seen.answered else NEWCOMER_S_MAX
+            return End(member_id, "it does not answer") if seen.for_s >= timeout_s else None
         case PeerState.STARTING:
             return End(member_id, "it does not come up") if seen.for_s >= NEWCOMER_S_MAX else None
         case PeerState.UNINITIALISED if seen.directory_id is not None:

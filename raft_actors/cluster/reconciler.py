@@ -45,7 +45,7 @@ PAUSE_S: Final = (0.2, 5.0)
 """Shortest and longest pause between two checks: while steps make progress, and while idle or repeating a step."""
 ON_THE_WAY_S: Final = 1.0
 """Pause between two checks while a member catches up on the log."""
-WISH_S: Final = 10.0
+NODE_REQUEST_TTL_S: Final = 10.0
 """Seconds after which a request for a node expires unless it is repeated."""
 CHANGE_TIMEOUT_S: Final = 2.0
 CHANGING: Final = "the keeper cannot change the members"
@@ -54,7 +54,7 @@ REFUSED_WEIGHT: Final = 1000
 
 
 def leaves(
-    said: Descriptions, nodes: Sequence[RayNode], configuration: Configuration | None
+    descriptions: Descriptions, nodes: Sequence[RayNode], configuration: Configuration | None
 ) -> tuple[list[MemberId], list[DirectoryId]]:
     """Members that leave nodes which are being drained, and the directories of voters that run and stay.
 
@@ -66,10 +66,12 @@ def leaves(
     and a killed voter loses nothing that it promised.
     """
     draining = {node.node_id for node in nodes if node.draining}
-    here: Mapping[MemberId, PeerDescription] = {member_id: each for member_id, each in said.items() if each is not None}
+    here: Mapping[MemberId, PeerDescription] = {
+        member_id: each for member_id, each in descriptions.items() if each is not None
+    }
     going = [member_id for member_id, each in sorted(here.items()) if each["node_id"] in draining]
     voters = () if configuration is None else configuration.voters()
-    heirs = [
+    successors = [
         line.directory_id
         for line in voters
         if line.member_id in here.keys() - set(going)
@@ -77,30 +79,31 @@ def leaves(
         and here[line.member_id]["state"] == PeerState.RUNNING.value
     ]
     needed = {line.member_id for line in voters}
-    if needed and len(heirs) < majority(len(needed)) <= len(needed.difference(going)):
+    if needed and len(successors) < majority(len(needed)) <= len(needed.difference(going)):
         going = [member_id for member_id in going if member_id not in needed]
-    return going, heirs
+    return going, successors
 
 
-def make_leave(actors: Actors, going: Collection[MemberId], heirs: Sequence[DirectoryId]) -> None:
+def make_leave(actors: Actors, going: Collection[MemberId], successors: Sequence[DirectoryId]) -> None:
     """Ends these members' processes but not their actors, which Ray restarts where they are pinned."""
-    answers_of({each: begin(actors.peers[each], "leave", list(heirs)) for each in going}, LEAVE_TIMEOUT_S)
+    answers_of({each: begin(actors.peers[each], "leave", list(successors)) for each in going}, LEAVE_TIMEOUT_S)
     for member_id in going:
         actors.restart_application(member_id)
 
 
 class Reconciler:
-    """Reconciles the members of one group with its log. `look` is called by the keeper's thread, `wish` by others."""
+    """Reconciles the members of one group with its log. `reconcile` is called by the keeper's thread, `request_node`
+    by others."""
 
     def __init__(self, options: GroupOptions, actors: Actors, failures: Failures) -> None:
         self._failures = failures
         self._options = options
         self._actors = actors
-        self._wishes: dict[MemberId, tuple[str, float]] = {}
+        self._node_requests: dict[MemberId, tuple[str, float]] = {}
         self._states: dict[MemberId, tuple[PeerState | None, float]] = {}
         """State of each peer at the last look, and since when (monotonic seconds)."""
         self._answered: set[MemberId] = set()
-        self._said_last: dict[MemberId, PeerDescription] = {}
+        self._last_descriptions: dict[MemberId, PeerDescription] = {}
         """The last description of each peer that ever answered; it names its node, for example."""
         self._where: dict[MemberId, str] = {}
         """Id of the node last tried for each place that has no voter yet."""
@@ -115,17 +118,18 @@ class Reconciler:
         self.notes: dict[MemberId, str] = {}
         """Why a vacant place is not filled yet."""
 
-    def wish(self, member_id: MemberId, node: str | None) -> None:
+    def request_node(self, member_id: MemberId, node: str | None) -> None:
         """Requests that this vacant place be filled on `node`; None: on any node."""
         if node is None:
-            self._wishes.pop(member_id, None)
+            self._node_requests.pop(member_id, None)
         else:
-            self._wishes[member_id] = node, time.monotonic()
+            self._node_requests[member_id] = node, time.monotonic()
 
-    def look(self, said: Descriptions) -> None:
-        """Takes the next steps that the log requires. `said` must predate the membership, which is fetched here."""
-        seen = {member_id: self._seen(member_id, said.get(member_id)) for member_id in self._actors.members}
-        view = self.learn(said)
+    def reconcile(self, descriptions: Descriptions) -> None:
+        """Takes the next steps that the log requires. `descriptions` must predate the membership, which is fetched
+        here."""
+        seen = {member_id: self._seen(member_id, descriptions.get(member_id)) for member_id in self._actors.members}
+        view = self.learn(descriptions)
         if view is None:
             return
         for line in view.lines:
@@ -142,14 +146,14 @@ class Reconciler:
         )
         self._lost = frozenset(plan.lost(view, replace_after_s))
         self.notes = {
-            line.member_id: self._why_vacant(line.member_id, said.get(line.member_id))
+            line.member_id: self._why_vacant(line.member_id, descriptions.get(line.member_id))
             for line in view.lines
             if line.directory_id is None
         }
         has_failed = False
         for step in steps:
             try:
-                self._take(step, view, said)
+                self._take(step, view, descriptions)
             except (RayError, OSError) as failure:  # the other steps are independent of this one
                 has_failed = True
                 self._failures.record(CHANGING, failure)
@@ -168,10 +172,12 @@ class Reconciler:
             self.pause_s = ON_THE_WAY_S if on_the_way or self._lost else PAUSE_S[1]
         self._before = steps
 
-    def learn(self, said: Descriptions) -> Membership | None:
+    def learn(self, descriptions: Descriptions) -> Membership | None:
         """Returns the leader's current view of the membership and updates `held`. Skips peers that have just failed to
         answer, and peers of a superseded cluster."""
-        able = {member_id for member_id, each in said.items() if each is not None and not plan.is_superseded(each)}
+        able = {
+            member_id for member_id, each in descriptions.items() if each is not None and not plan.is_superseded(each)
+        }
         view = ask_membership({member_id: peer for member_id, peer in self._actors.peers.items() if member_id in able})
         if view is not None:
             self.held = {
@@ -192,7 +198,7 @@ class Reconciler:
         self._states[member_id] = state, since_s
         if description is not None:
             self._answered.add(member_id)
-            self._said_last[member_id] = description
+            self._last_descriptions[member_id] = description
         if member_id not in self._actors.peers:  # an application without its peer is useless, and blocks its name
             return plan.Seen(state=None, directory_id=None, for_s=float("inf"), answered=True, in_the_way=False)
         return plan.Seen(
@@ -211,27 +217,27 @@ class Reconciler:
         """
         gone = plan.lost(view, self._options.replace_after_s)
         stay = [line.member_id for line in view.lines if line.directory_id not in (None, *gone)]
-        if not gone or any(member_id not in self._said_last for member_id in stay):
+        if not gone or any(member_id not in self._last_descriptions for member_id in stay):
             return not gone
-        taken = [str(self._said_last[member_id]["node"]) for member_id in stay]
+        taken = [str(self._last_descriptions[member_id]["node"]) for member_id in stay]
         if len(set(taken)) < len(taken):  # members share machines anyway
             return True
         places = [line.member_id for line in view.lines if line.voter and line.directory_id in gone]
-        reports = self._look_around()
+        reports = self._survey()
         homes = [self._home_for(member_id, stay, reports) for member_id in places]
         return all(home is not None and home.address not in taken for home in homes)
 
     def _is_in_the_way(self, member_id: MemberId, description: PeerDescription | None) -> bool:
-        wish = self._wish_for(member_id)
-        if wish is None:
+        requested_node = self._requested_node(member_id)
+        if requested_node is None:
             return False
         if description is None:
             return member_id in self._answered
-        return not any(names(wish, node) for node in live_nodes() if node.node_id == description["node_id"])
+        return not any(names(requested_node, node) for node in live_nodes() if node.node_id == description["node_id"])
 
-    def _wish_for(self, member_id: MemberId) -> str | None:
-        node, at_s = self._wishes.get(member_id, ("", float("-inf")))
-        return node if time.monotonic() - at_s < WISH_S else None
+    def _requested_node(self, member_id: MemberId) -> str | None:
+        node, at_s = self._node_requests.get(member_id, ("", float("-inf")))
+        return node if time.monotonic() - at_s < NODE_REQUEST_TTL_S else None
 
     def _why_vacant(self, member_id: MemberId, description: PeerDescription | None) -> str:
         if member_id not in self._actors.members:
@@ -245,10 +251,10 @@ class Reconciler:
 
     # -- steps ----------------------------------------------------------------------------------------------------
 
-    def _take(self, step: plan.Step, view: Membership, said: Descriptions) -> None:
+    def _take(self, step: plan.Step, view: Membership, descriptions: Descriptions) -> None:
         match step:
             case plan.Fill(member_id=member_id):
-                self._fill(member_id, view, said)
+                self._fill(member_id, view, descriptions)
             case plan.End(member_id=member_id, why=why):
                 LOG.warning("group=%s member=%s its actors are ended: %s", self._options.group, member_id, why)
                 self._forget(member_id)
@@ -269,7 +275,7 @@ class Reconciler:
         if node_id is not None and state is not PeerState.UNINITIALISED:
             self._refused[node_id] += 1
 
-    def _look_around(self) -> list[NodeReport]:
+    def _survey(self) -> list[NodeReport]:
         """Surveys the nodes and returns those that can run a member; data on the other nodes does not matter here."""
         reports = survey(live_nodes(), self._options.data_dir, self._options.group)
         return [report for report in reports if report.trouble is None]
@@ -278,26 +284,28 @@ class Reconciler:
         self, member_id: MemberId, others: Sequence[MemberId], reports: Sequence[NodeReport]
     ) -> RayNode | None:
         """Chooses the node for a new member at this place, given where the `others` run."""
-        busy = Counter(str(self._said_last[each]["node_id"]) for each in others if each in self._said_last)
+        busy = Counter(
+            str(self._last_descriptions[each]["node_id"]) for each in others if each in self._last_descriptions
+        )
         for node_id, times in self._refused.items():
             busy[node_id] += REFUSED_WEIGHT * times
-        return for_vacant_place(member_id, self._wish_for(member_id), self._options.placement, reports, busy)
+        return for_vacant_place(member_id, self._requested_node(member_id), self._options.placement, reports, busy)
 
-    def _fill(self, member_id: MemberId, view: Membership, said: Descriptions) -> None:
+    def _fill(self, member_id: MemberId, view: Membership, descriptions: Descriptions) -> None:
         """Creates the actors for a vacant place, on an empty directory."""
-        reports = self._look_around()
+        reports = self._survey()
         node = self._home_for(
             member_id, [line.member_id for line in view.lines if line.directory_id is not None], reports
         )
         if node is None:
-            wish = self._wish_for(member_id)
-            which = "can run a member" if wish is None else f"is {wish}"
+            requested_node = self._requested_node(member_id)
+            which = "can run a member" if requested_node is None else f"is {requested_node}"
             self.notes[member_id] = f"no live node {which}: see `ray status`"
             return
         there = next(report.found for report in reports if report.node == node)
         lies_there = next((each for each in there if each.member_id == member_id), None)
         try:
-            has_room = lies_there is None or lies_there.empty or self._set_aside(node, lies_there, said)
+            has_room = lies_there is None or lies_there.empty or self._set_aside(node, lies_there, descriptions)
         except (RayError, OSError):  # a disk that turned read-only, for example: another node may do
             self._refused[node.node_id] += 1
             raise
@@ -306,9 +314,9 @@ class Reconciler:
             nodes = [report.node for report in reports]
             self._actors.create(member_id, pin_of(member_id, node, self._options.placement, nodes))
 
-    def _set_aside(self, node: RayNode, found: FoundDirectory, said: Descriptions) -> bool:
+    def _set_aside(self, node: RayNode, found: FoundDirectory, descriptions: Descriptions) -> bool:
         """Sets `found` aside if the leader confirms, after the survey, that its place is vacant. True on success."""
-        view = self.learn(said)
+        view = self.learn(descriptions)
         line = None if view is None or not view.committed else view.line(found.member_id)
         if line is None or line.directory_id is not None:
             return False

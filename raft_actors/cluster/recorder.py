@@ -360,14 +360,14 @@ _HERE: WeakSet[RemoteRecorder] = WeakSet()
 """The recorders of this process. A process that completes a run flushes them first."""
 
 
-def _tell_the_rest() -> None:
+def _flush_at_exit() -> None:
     """Runs at process exit: closes the clients, which may record more rows, and then sends the last rows."""
     close_all()
     for recorder in list(_HERE):
         recorder.flush()
 
 
-atexit.register(_tell_the_rest)  # runs before Ray's exit handler, which was registered on import
+atexit.register(_flush_at_exit)  # runs before Ray's exit handler, which was registered on import
 os.register_at_fork(after_in_child=_HERE.clear)  # their threads stayed in the parent, which has their rows
 
 

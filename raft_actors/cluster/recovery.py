@@ -16,8 +16,8 @@ from raft_actors.cluster.lifecycle import member_rows
 from raft_actors.cluster.membership import ask_membership
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode, contents_of, live_nodes, survey, there
 from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.placement import what_lies_there
-from raft_actors.cluster.seeder import seeder_of, told
+from raft_actors.cluster.placement import directories_by_member
+from raft_actors.cluster.seeder import ask_seeder, seeder_of
 from raft_actors.cluster.shutdown import stop_group
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
@@ -27,10 +27,10 @@ from raft_actors.network.names import check_group
 from raft_actors.peer.membership import Membership
 from raft_actors.peer.status import PeerRow
 
-PATIENCE_S: Final = 3.0
+QUORUM_TIMEOUT_S: Final = 3.0
 """How long a group may take to show that it has a leader: longer than an election."""
-LOOK_S: Final = 0.1
-LOOK_TIMEOUT_S: Final = 60.0
+POLL_S: Final = 0.1
+INSPECT_TIMEOUT_S: Final = 60.0
 """How long a directory of a large log may take to be read."""
 FOUND_TIMEOUT_S: Final = 3600.0
 """How long rewriting a directory may take; a crash of the seeder is reported at once."""
@@ -104,7 +104,7 @@ class RecoveryPlan:
 
 
 def plan_recovery(
-    group: str, member: MemberId, data_dir: str | None, *, patience_s: float = PATIENCE_S
+    group: str, member: MemberId, data_dir: str | None, *, quorum_timeout_s: float = QUORUM_TIMEOUT_S
 ) -> RecoveryPlan:
     """Inspects the members' data and plans a recovery from `member`. Changes nothing.
 
@@ -113,7 +113,7 @@ def plan_recovery(
     """
     require_ray()
     check_group(group)
-    _refuse_quorum(group, patience_s)
+    _refuse_quorum(group, quorum_timeout_s)
     reports = survey(live_nodes(), data_dir, group)
     cut_off = [report.node for report in reports if member in report.cut_off]
     node = cut_off[0] if cut_off else _node_of(member, reports, group, data_dir)
@@ -133,21 +133,23 @@ def carry_out(plan: RecoveryPlan, options: GroupOptions) -> Genesis:
     `HasQuorum` if a quorum is back. Raises `AlreadyThere` if the group is being started, `CannotRecover`,
     `DirectoryLocked`, or an error from reading the old directory; that is then unchanged, and the group is stopped.
     """
-    _refuse_quorum(plan.group, PATIENCE_S)  # lost members may have returned since the plan, and be electing a leader
+    _refuse_quorum(
+        plan.group, QUORUM_TIMEOUT_S
+    )  # lost members may have returned since the plan, and be electing a leader
     with suppress(UnknownGroup, PeerFailed):  # failures recorded by the old cluster no longer matter
         stop_group(plan.group, delete_data=False)
     refusal = f"group {plan.group!r} is being started by another process: shut it down, then recover it again"
     with seeder_of(options, plan.member, there(plan.node.node_id), refusal=refusal) as seeder:
         what = f"seeding the new cluster on {plan.node.address}"
-        genesis: Genesis = told(seeder.recover.remote, FOUND_TIMEOUT_S, what)
+        genesis: Genesis = ask_seeder(seeder.recover.remote, FOUND_TIMEOUT_S, what)
         return genesis
 
 
 # -- is there a quorum? ---------------------------------------------------------------------------------------------
 
 
-def _refuse_quorum(group: str, patience_s: float) -> None:
-    view = confirmed_membership(group, patience_s)
+def _refuse_quorum(group: str, quorum_timeout_s: float) -> None:
+    view = confirmed_membership(group, quorum_timeout_s)
     if view is not None:
         raise HasQuorum(
             f"group {group!r} has a quorum, led by member {view.leader}: nothing is lost; bring the others back, or "
@@ -156,15 +158,15 @@ def _refuse_quorum(group: str, patience_s: float) -> None:
         )
 
 
-def confirmed_membership(group: str, patience_s: float) -> Membership | None:
+def confirmed_membership(group: str, quorum_timeout_s: float) -> Membership | None:
     """Returns the membership from a leader that a majority has just confirmed; None if none is found in time."""
-    deadline_s = time.monotonic() + patience_s
+    deadline_s = time.monotonic() + quorum_timeout_s
     while True:
         peers = peers_of(group)
         view = ask_membership(peers)
         if view is not None or not peers or time.monotonic() >= deadline_s:
             return view
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 # -- who holds what? ------------------------------------------------------------------------------------------------
@@ -172,7 +174,7 @@ def confirmed_membership(group: str, patience_s: float) -> Membership | None:
 
 def _node_of(member: MemberId, reports: Sequence[NodeReport], group: str, data_dir: str | None) -> RayNode:
     """Returns the node that holds the member's directory."""
-    one, several = what_lies_there(reports)
+    one, several = directories_by_member(reports)
     if member in several:
         addresses = " and ".join(sorted(node.address for node, _ in several[member]))
         raise CannotRecover(
@@ -219,7 +221,7 @@ def _holdings(group: str, reports: Sequence[NodeReport]) -> tuple[Holding, ...]:
                 commit_index=row["commit_index"],
             )
         )
-    for (node, each), holds in zip(idle, contents_of(idle, group, LOOK_TIMEOUT_S), strict=True):
+    for (node, each), holds in zip(idle, contents_of(idle, group, INSPECT_TIMEOUT_S), strict=True):
         if isinstance(holds, str):
             holdings.append(Holding(member=each.member_id, node=node.address, trouble=holds))
             continue

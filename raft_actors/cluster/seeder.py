@@ -34,8 +34,8 @@ from raft_actors.storage.wal import FileStorage
 
 LOCK_WAIT_S: Final = 15.0
 """How long a directory may be in use by a process that was told to end."""
-LOCK_LOOK_S: Final = 0.1
-NAME_LOOK_S: Final = 0.05
+LOCK_POLL_S: Final = 0.1
+NAME_POLL_S: Final = 0.05
 
 
 class Seeder:
@@ -73,7 +73,7 @@ class Seeder:
             "failure": None,
             "stuck": None,
             "failure_count": 0,
-            "looks": 0,
+            "rounds": 0,
             "refusal": None,
             "trouble": trouble,
             "waiting_for": {},
@@ -87,10 +87,10 @@ class Seeder:
 
     def begin(self, header: bytes, places: tuple[MemberId, ...]) -> None:
         """Begins a directory for the backup with this header. Raises the errors of `SeedWriter`."""
-        said = header_of(header)
+        decoded = header_of(header)
         self._refuse_what_is_there()
         with named_failures(self._place.path):
-            self._seeding = SeedWriter(self._place, said.genesis, places, said.meta)
+            self._seeding = SeedWriter(self._place, decoded.genesis, places, decoded.meta)
 
     def write(self, number: int, chunk: bytes) -> None:
         """Writes the next chunk of the state. Chunks must arrive in order."""
@@ -147,7 +147,7 @@ def _unlocked(place: SeedTarget) -> FileStorage:
         except DirectoryLocked:
             if time.monotonic() > deadline_s:
                 raise
-            time.sleep(LOCK_LOOK_S)
+            time.sleep(LOCK_POLL_S)
 
 
 @contextmanager
@@ -184,14 +184,14 @@ def seeder_of(options: GroupOptions, member_id: MemberId, where: dict[str, Any],
     while not (made := create_or_find(name, lambda: actor_class.remote(options, member_id)))[1]:
         if time.monotonic() >= deadline_s:
             raise AlreadyThere(refusal)
-        time.sleep(NAME_LOOK_S)
+        time.sleep(NAME_POLL_S)
     try:
         yield made[0]
     finally:
         end_keeper(options.group, made[0])  # the group is started next, and wants the name
 
 
-def told(call: Callable[[], Any], timeout_s: float, what: str) -> Any:
+def ask_seeder(call: Callable[[], Any], timeout_s: float, what: str) -> Any:
     """The answer of a seeder. Raises its refusals as they are, and `CannotRecover` if it dies or does not answer."""
     try:
         return get(call(), timeout_s)

@@ -20,7 +20,7 @@ from raft_actors.faults.process_faults import AGENT_S
 from raft_actors.network.actors import create_or_find, get, head_timeout, refuse_in_a_fork
 from raft_actors.network.fault_plan import Words
 from raft_actors.network.fault_rules import Node, Rule, Where
-from raft_actors.network.faulty_wire import LOOK_S
+from raft_actors.network.faulty_wire import INJECTOR_POLL_S
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, faults_name
 from raft_actors.network.transit import HeldCall
@@ -66,9 +66,9 @@ class Faults(Words[str | None]):
         fault: str | None = self._ask("add", word, rules)
         return fault
 
-    def obey(self, *rules: Rule) -> str | None:
+    def set_rules(self, *rules: Rule) -> str | None:
         """Replaces all rules with these (raft_actors.network.fault_rules). They count as one fault; returns its id."""
-        fault: str | None = self._ask("obey", rules)
+        fault: str | None = self._ask("set_rules", rules)
         return fault
 
     def remove(self, fault: str | None) -> None:
@@ -108,7 +108,7 @@ class Faults(Words[str | None]):
             time.sleep(POLL_S)
         return found
 
-    def let_go(self, *calls: HeldCall) -> None:
+    def deliver(self, *calls: HeldCall) -> None:
         """Delivers these held messages, though the link stays cut."""
         self._ask("end_held", calls, True)
 
@@ -144,18 +144,19 @@ class Faults(Words[str | None]):
     def slow(
         self, node: Node, *, stop_ms: int = 50, run_ms: int = 50, only: Only | None = None, for_s: float = FOR_S
     ) -> None:
-        """Imitates a busy machine: keeps stopping and resuming the processes, until `hasten` or for `for_s` seconds."""
+        """Imitates a busy machine: keeps stopping and resuming the processes, until `end_slow` or for `for_s`
+        seconds."""
         self._do("last", node, "slow", for_s, only, stop_ms, run_ms)
 
-    def hasten(self, node: Node) -> bool:
+    def end_slow(self, node: Node) -> bool:
         """Ends `slow`. Returns whether the fault was still active."""
         return bool(self._do("end_fault", node, "slow"))
 
     def fail_disk(self, node: Node, *, for_s: float = FOR_S) -> None:
-        """Makes the peer's file writes fail, until `mend_disk`, for `for_s` seconds, or until its process ends."""
+        """Makes the peer's file writes fail, until `repair_disk`, for `for_s` seconds, or until its process ends."""
         self._do("last", node, "fail_disk", for_s, None)
 
-    def mend_disk(self, node: Node) -> bool:
+    def repair_disk(self, node: Node) -> bool:
         """Ends `fail_disk`. Returns whether the fault was still active."""
         return bool(self._do("end_fault", node, "fail_disk"))
 
@@ -192,9 +193,9 @@ class Faults(Words[str | None]):
         """Raises `FaultsIneffective` if a fault definitely had no effect, in which case the run proves nothing."""
         ineffective = self._ask("ineffective")
         if ineffective:
-            said = "; ".join(f"{row['fault_id']} {row['kind']} {row['target']}" for row in ineffective)
+            listed = "; ".join(f"{row['fault_id']} {row['kind']} {row['target']}" for row in ineffective)
             raise FaultsIneffective(
-                f"{said}: these faults had no effect, so the run proves nothing", faults=ineffective
+                f"{listed}: these faults had no effect, so the run proves nothing", faults=ineffective
             )
 
     def followers(self) -> list[Node]:
@@ -270,7 +271,7 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
     except ValueError as refusal:  # the previous injector has just ended, and Ray has not yet released its name
         raise FaultFailed(f"the fault injector of group {name!r} was not made ({refusal}): connect again") from refusal
     if was_made:
-        time.sleep(2 * LOOK_S)  # clients that are already connected poll for the injector
+        time.sleep(2 * INJECTOR_POLL_S)  # clients that are already connected poll for the injector
     faults = Faults(name, injector)
     faults.followers()  # answered when its process is there
     deadline_s = time.monotonic() + timeout_s

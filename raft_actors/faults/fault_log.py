@@ -131,7 +131,7 @@ class FaultLog:
         self.faults.append(fault)
         return fault
 
-    def look(self, rules: Iterable[Rule], counts: Counts, now_ns: int) -> None:
+    def update(self, rules: Iterable[Rule], counts: Counts, now_ns: int) -> None:
         """Updates the open faults from `counts`, and ends each fault that has no rule left in `rules`."""
         in_force = set(rules)
         for fault in self.faults:

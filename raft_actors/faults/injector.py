@@ -197,7 +197,7 @@ class FaultInjector:
     async def followers(self) -> tuple[Node, ...]:
         return tuple(subscriber.report.node for subscriber in self._subscribers.awake())
 
-    async def _tell(self) -> None:
+    async def _synchronize(self) -> None:
         """Waits until every awake process has applied the current rules and sent a fresh report."""
         async with self._changed:
             self._version += 1
@@ -212,7 +212,7 @@ class FaultInjector:
         """Adds rules as `Plan.add` does. Returns the fault's id, or None if the call only removed rules."""
         return await self._change(word, rules, {"rules": [rule.row() for rule in rules]})
 
-    async def obey(self, rules: tuple[Rule, ...]) -> str | None:
+    async def set_rules(self, rules: tuple[Rule, ...]) -> str | None:
         """Replaces all rules with these. Returns the fault's id, or None if `rules` is empty."""
         return await self._change("rules", rules, {"count": len(rules)}, instead=True)
 
@@ -222,21 +222,21 @@ class FaultInjector:
         """Adds the rules as one fault. With `instead` they replace all other rules, whose faults end."""
 
         def change(plan: Plan) -> None:
-            plan.obey(rules) if instead else plan.add(word, *rules)
+            plan.set_rules(rules) if instead else plan.add(word, *rules)
 
         change(Plan(self._plan.rules))  # a dry run, so that a refused change leaves no trace
         await self._check(rules)
-        await self._tell()  # earlier messages must not count for the new rules
+        await self._synchronize()  # earlier messages must not count for the new rules
         # Nothing is awaited until the fault is logged, so that no other driver's change can interleave.
         before, rules_before = self._totals.counts(), self._plan.rules
         change(self._plan)
-        self._fault_log.look(() if instead else self._plan.rules, before, now_ns())  # what was replaced has ended
+        self._fault_log.update(() if instead else self._plan.rules, before, now_ns())  # what was replaced has ended
         fault = None
         if rules:
             try:
                 fault = self._fault_log.begin(word, _scope(rules), params, now_ns(), rules=rules, counts=before)
             except ValueError:
-                self._plan.obey(rules_before)
+                self._plan.set_rules(rules_before)
                 raise
         await self._settle()
         return None if fault is None else fault.fault_id
@@ -273,18 +273,18 @@ class FaultInjector:
         if not numbers:
             raise FaultFailed(f"there was no fault {fault_id!r}: nothing was taken back")
         fault, *later = self._fault_log.faults[numbers[0] :]
-        said_again = {rule for each in later if each.ended_ns is None for rule in each.rules}
-        self._plan.remove(*(rule for rule in fault.rules if rule not in said_again))
+        added_again = {rule for each in later if each.ended_ns is None for rule in each.rules}
+        self._plan.remove(*(rule for rule in fault.rules if rule not in added_again))
         await self._settle()
 
     async def _settle(self) -> None:
-        await self._tell()
-        self._fault_log.look(self._plan.rules, self._totals.counts(), now_ns())
+        await self._synchronize()
+        self._fault_log.update(self._plan.rules, self._totals.counts(), now_ns())
 
     # -- messages, one by one -----------------------------------------------------------------------------------------
 
     async def held(self) -> list[HeldCall]:
-        await self._tell()
+        await self._synchronize()
         found = [
             replace(each, process=subscriber.report.process)
             for subscriber in self._subscribers.there()
@@ -299,11 +299,11 @@ class FaultInjector:
             if subscriber is None:
                 raise FaultFailed(f"{call.message} does not wait any more: the process that held it is gone")
             subscriber.ended[call.number] = arrive
-        await self._tell()
+        await self._synchronize()
 
     async def counts(self) -> list[dict[str, int | str]]:
         """Returns the fates of all messages so far, per link, method and part, like `Plan.counts`."""
-        await self._tell()
+        await self._synchronize()
         return self._totals.rows()
 
     # -- processes, disks, nodes --------------------------------------------------------------------------------------
@@ -311,10 +311,10 @@ class FaultInjector:
     async def do(self, action: str, node: Node, *arguments: Any) -> Any:
         """Runs an action on this node's processes, disk or machine; see `ProcessFaults.do`."""
         if action == "last":
-            await self._tell()  # messages from before a pause must not count for rules added during it
+            await self._synchronize()  # messages from before a pause must not count for rules added during it
         done = await self._process_faults.do(action, node, *arguments)
         if action == "end_fault":
-            await self._tell()  # a resumed process applies the rule changes that it missed
+            await self._synchronize()  # a resumed process applies the rule changes that it missed
         return done
 
     # -- the run ------------------------------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 Never:  choosing the target and the time (process_faults.py).
 
 The agent kills only Ray workers and the raylet that started it, each by pid and only after checking what the process
-is. A lasting fault is undone when it expires or on `let_go`. A pause or a disk failure expires on time even if the
+is. A lasting fault is undone when it expires or on `end_all`. A pause or a disk failure expires on time even if the
 agent itself has died.
 """
 
@@ -39,7 +39,7 @@ Undo = Callable[[], None]
 
 GONE_S: Final = 10.0
 """Seconds that a process may take to exit after SIGKILL, or to stop after SIGSTOP."""
-LOOK_S: Final = 0.005
+POLL_S: Final = 0.005
 LOCK_TIMES: Final = 20
 LOCK_PAUSE_S: Final = 0.05
 """Attempts, and the pause between them, to kill a process that restarted before the agent locked its directory."""
@@ -231,7 +231,7 @@ class NodeAgent:
         raylet.kill()
         return _becomes(raylet, GONE)
 
-    def let_go(self) -> None:
+    def end_all(self) -> None:
         self._active.end_all()
 
     # -- inside -------------------------------------------------------------------------------------------------------
@@ -344,8 +344,8 @@ def _dismiss(guard: psutil.Process | None) -> None:
 def _guard(for_s: float, undo: str) -> psutil.Process:
     """Starts a process that runs `undo` after `for_s` if the agent dies. Detached: Ray kills a worker's children."""
     script = f"(sleep {for_s:.3f}; {undo}) >/dev/null 2>&1 & echo $!"
-    said = subprocess.run(["/bin/sh", "-c", script], start_new_session=True, stdout=subprocess.PIPE, check=True)
-    return psutil.Process(int(said.stdout))
+    output = subprocess.run(["/bin/sh", "-c", script], start_new_session=True, stdout=subprocess.PIPE, check=True)
+    return psutil.Process(int(output.stdout))
 
 
 def _worker(pid: int) -> psutil.Process:
@@ -366,9 +366,9 @@ def _worker_if_there(pid: int) -> psutil.Process | None:
         process = psutil.Process(pid)
     except psutil.NoSuchProcess:
         return None
-    said = _command(process)
-    if said and not said.startswith("ray::"):
-        raise FaultFailed(f"process {pid} is {said[:80]!r}, no actor of Ray: nothing was done")
+    output = _command(process)
+    if output and not output.startswith("ray::"):
+        raise FaultFailed(f"process {pid} is {output[:80]!r}, no actor of Ray: nothing was done")
     return process
 
 
@@ -384,7 +384,7 @@ def _becomes(process: psutil.Process, state: str) -> bool:
     """Whether the process reaches this state within `GONE_S`."""
     deadline_s = time.monotonic() + GONE_S
     while (seen := _state(process)) != state and time.monotonic() < deadline_s:
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     return seen == state
 
 

@@ -33,8 +33,8 @@ AGENT_S: Final = 30.0
 """Seconds that an agent may take to inject a fault."""
 END_S: Final = 5.0
 """Seconds that an agent may take to end a fault."""
-LOOK_S: Final = 0.1
-LOOK_AT_DISK_S: Final = 1.0
+POLL_S: Final = 0.1
+DISK_CHECK_TIMEOUT_S: Final = 1.0
 """Seconds that an agent may take to report whether a process exists. Other faults wait meanwhile."""
 ACTIONS: Final = frozenset({"kill", "remove_actor", "restart", "last", "end_fault", "wipe", "damage", "kill_node"})
 LASTING: Final = {
@@ -82,7 +82,7 @@ class ProcessFaults:
         self._fault_log = fault_log
         self._rng = rng
         self._spared_node_id = spared_node_id
-        self._tell_gone = gone
+        self._notify_gone = gone
         self._agents: dict[str, Any] = {}
         """Agents by Ray node id."""
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -145,7 +145,7 @@ class ProcessFaults:
         found = await asyncio.gather(
             *(self._ask(node_id, "unlock", member) for node_id in asked), return_exceptions=True
         )
-        silent = [node_id for node_id, said in zip(asked, found, strict=True) if isinstance(said, BaseException)]
+        silent = [node_id for node_id, answer in zip(asked, found, strict=True) if isinstance(answer, BaseException)]
         if member in self._down and True not in found and any(node_id in self._agents for node_id in silent):
             raise FaultUnanswered(f"no node agent confirmed that member {member} may run again: restart it once more")
         self._is_up(member)
@@ -190,7 +190,7 @@ class ProcessFaults:
     def _gone(self, processes: Mapping[Node, _Process]) -> None:
         """Reports these processes as killed and ends their "run" and "disk" faults."""
         for process in processes.values():
-            self._tell_gone(process.node_id, process.pid)
+            self._notify_gone(process.node_id, process.pid)
         self._over([*self._take("run", processes), *self._take("disk", processes)], now_ns())
 
     # -- what lasts ---------------------------------------------------------------------------------------------------
@@ -237,23 +237,23 @@ class ProcessFaults:
             return False
         pids = [active.process.pid for active in ended]
         ago_ns = None
-        await self._look_at_disks(ended)
+        await self._check_disks(ended)
         try:
             ago_ns = await self._ask(ended[0].process.node_id, "end", what, *pids, within_s=END_S)
         finally:
             self._over(ended, now_ns() - (ago_ns or 0))
         return bool(ago_ns == 0)
 
-    async def _look_at_disks(self, active: Iterable[_ActiveFault]) -> None:
+    async def _check_disks(self, active: Iterable[_ActiveFault]) -> None:
         """Marks a disk fault as effective if its process has died. Whether a survivor tried to write is unknown."""
 
-        async def look(fault: Fault, process: _Process) -> None:
+        async def check(fault: Fault, process: _Process) -> None:
             with contextlib.suppress(FaultFailed):
-                if await self._ask(process.node_id, "is_gone", process.pid, within_s=LOOK_AT_DISK_S):
+                if await self._ask(process.node_id, "is_gone", process.pid, within_s=DISK_CHECK_TIMEOUT_S):
                     fault.took_effect = True
 
         failed = [each for each in active if each.fault.kind == "fail_disk" and "refused" not in each.fault.params]
-        await asyncio.gather(*(look(each.fault, each.process) for each in failed))
+        await asyncio.gather(*(check(each.fault, each.process) for each in failed))
 
     def _take(self, what: str, nodes: Iterable[Node]) -> list[_ActiveFault]:
         """Removes and returns the lasting faults of these processes."""
@@ -278,9 +278,9 @@ class ProcessFaults:
         """Ends all lasting faults, on all machines at once, with a short timeout for unresponsive agents."""
         ended = list(self._active.values())
         self._active.clear()
-        await self._look_at_disks(ended)
+        await self._check_disks(ended)
         await asyncio.gather(
-            *(self._ask(node_id, "let_go", within_s=END_S) for node_id in list(self._agents)), return_exceptions=True
+            *(self._ask(node_id, "end_all", within_s=END_S) for node_id in list(self._agents)), return_exceptions=True
         )
         self._over(ended, now_ns())
         for member in list(self._down):
@@ -358,12 +358,12 @@ class ProcessFaults:
         actor = await asyncio.to_thread(find_actor, self._name(node))
         try:
             async with asyncio.timeout(ASK_S):
-                said = None if actor is None else await actor.status.remote()
+                answer = None if actor is None else await actor.status.remote()
         except (RayError, TimeoutError):
-            said = None
-        if said is None:
+            answer = None
+        if answer is None:
             raise FaultFailed(f"{self._name(node)} does not answer: nothing was done to it")
-        return _Process(pid=said["pid"], node_id=said["node_id"])
+        return _Process(pid=answer["pid"], node_id=answer["node_id"])
 
 
 def _parts(node: Node, only: str | None) -> list[Node]:
@@ -384,7 +384,7 @@ async def _is_lost(node_id: str) -> bool:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(AGENT_S):
             while node_id in {row["NodeID"] for row in await asyncio.to_thread(ray.nodes) if row["Alive"]}:
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
             return True
     return False
 

@@ -34,7 +34,7 @@ from raft_actors.network.fault_rules import (
     check_rule,
 )
 
-Said = TypeVar("Said")
+Added = TypeVar("Added")
 
 RULES_MAX: Final = 256
 """Maximum rules in a plan. Rules with the same scope replace each other, so endless growth is the caller's mistake."""
@@ -78,7 +78,7 @@ class _LinkRules:
     unavailable: Unavailable | None = None
 
 
-class Words(Generic[Said]):
+class Words(Generic[Added]):
     """The methods ("words") that add rules, shared by `Plan` and `Faults`. Each returns the result of `add`.
 
     A new rule replaces an earlier rule of the same kind and scope. Nodes are named as in fault_rules.py.
@@ -86,11 +86,11 @@ class Words(Generic[Said]):
 
     __slots__ = ()
 
-    def add(self, word: str, *rules: Rule) -> Said:
+    def add(self, word: str, *rules: Rule) -> Added:
         """Adds these rules, replacing rules of the same kind and scope and the rules of the profile named `word`."""
         raise NotImplementedError
 
-    def partition(self, *sides: Sequence[Node], held: bool = False, method: str | None = None) -> Said:
+    def partition(self, *sides: Sequence[Node], held: bool = False, method: str | None = None) -> Added:
         """Cuts all links between the sides, e.g. `partition([0, 1, "c1"], [2, "c2"])`. An unlisted node reaches all.
 
         held: messages wait for the heal, as Ray's calls do, rather than being lost. Raises `ValueError` for a node on
@@ -102,7 +102,7 @@ class Words(Generic[Said]):
             raise ValueError(f"{listed}: a node is on two sides; leave it out of all if it is to reach both")
         return self.add("partition", Partition(sides=listed, held=held, method=method))
 
-    def isolate(self, node: Node, *, held: bool = False, method: str | None = None) -> Said:
+    def isolate(self, node: Node, *, held: bool = False, method: str | None = None) -> Added:
         """Nothing passes between this node and all others."""
         return self.add("isolate", Isolate(node=node, held=held, method=method))
 
@@ -114,7 +114,7 @@ class Words(Generic[Said]):
         part: Part | None = None,
         held: bool = False,
         method: str | None = None,
-    ) -> Said:
+    ) -> Added:
         """Cuts the link from `src` to `dst`; None means all nodes. `method` and `part` narrow the cut.
 
         On Ray, `held` messages can be inspected, delivered and dropped one by one (`Faults.held`).
@@ -128,7 +128,7 @@ class Words(Generic[Said]):
         reply: float | None = None,
         told_ms: Range | None = None,
         **where: Unpack[Where],
-    ) -> Said:
+    ) -> Added:
         """Drops the given fractions of requests and of replies. An omitted leg keeps its current rule."""
         shares = ((Part.REQUEST, request), (Part.REPLY, reply))
         return self.add(
@@ -140,25 +140,25 @@ class Words(Generic[Said]):
             ),
         )
 
-    def delay(self, ms: Range, *, part: Part | None = None, **where: Unpack[Where]) -> Said:
+    def delay(self, ms: Range, *, part: Part | None = None, **where: Unpack[Where]) -> Added:
         """Delays each message by a random number of milliseconds in the range `ms`, which may reorder messages."""
         return self.add("delay", Delay(part=part, ms=ms, **where))
 
     def reorder(
         self, probability: float, *, late_ms: Range = (1, 100), part: Part | None = None, **where: Unpack[Where]
-    ) -> Said:
+    ) -> Added:
         """Delays this fraction of the messages, so that later messages overtake them."""
         return self.add("reorder", Reorder(part=part, probability=probability, late_ms=late_ms, **where))
 
     def duplicate(
         self, probability: float, *, late_ms: Range = (0, 0), part: Part | None = None, **where: Unpack[Where]
-    ) -> Said:
+    ) -> Added:
         """Delivers this fraction of the messages twice."""
         return self.add("duplicate", Duplicate(part=part, probability=probability, late_ms=late_ms, **where))
 
     # -- the profiles of labrpc, the network of MIT's labs ------------------------------------------------------------
 
-    def unreliable(self, on: bool = True) -> Said:
+    def unreliable(self, on: bool = True) -> Added:
         """Delays requests by up to 26 ms and drops one request and one reply in ten: 81 % of the calls succeed."""
         rules = (
             Delay(part=Part.REQUEST, ms=(0, 26), profile="unreliable"),
@@ -167,12 +167,12 @@ class Words(Generic[Said]):
         )
         return self.add("unreliable", *(rules if on else ()))
 
-    def long_reordering(self, on: bool = True) -> Said:
+    def long_reordering(self, on: bool = True) -> Added:
         """Delays two replies in three by 200 to 2,199 ms, 700 on average."""
         late = Reorder(part=Part.REPLY, probability=2 / 3, late_ms=(200, 2199), profile="long_reordering")
         return self.add("long_reordering", *((late,) if on else ()))
 
-    def long_delays(self, on: bool = True) -> Said:
+    def long_delays(self, on: bool = True) -> Added:
         """Makes calls over a cut link fail after up to 7 s, or with `on=False` after up to 0.1 s. By default, and after
         a heal, their callers are not notified."""
         return self.add("long_delays", Unavailable(told_ms=(0, 6999) if on else (0, 99), profile="long_delays"))
@@ -183,7 +183,8 @@ class Plan(Words[tuple[Rule, ...]]):
     """Rules in force, and counts of what they did. A word returns the rules that it adds, for `remove`."""
 
     rules: tuple[Rule, ...] = ()
-    """The rules, oldest first. They are immutable, and can be sent to another process and passed to `obey` there."""
+    """The rules, oldest first. They are immutable, and can be sent to another process and passed to `set_rules`
+    there."""
     _links: dict[Message, _LinkRules] = field(default_factory=dict)
     _others: _LinkCounts = field(default_factory=_LinkCounts)
     """Counts of links beyond LINKS_MAX."""
@@ -195,7 +196,7 @@ class Plan(Words[tuple[Rule, ...]]):
         if link is None:
             link = self._new_link(message)
         if not link.known:
-            self._look_through(link, message)
+            self._match_rules(link, message)
         link.counts.offered += 1
         link.counts.size_bytes += size_bytes
         if link.healthy:
@@ -210,18 +211,18 @@ class Plan(Words[tuple[Rule, ...]]):
 
     def add(self, word: str, *rules: Rule) -> tuple[Rule, ...]:
         stay = (old for old in self.rules if old.profile != word and not any(new.same_scope(old) for new in rules))
-        self.obey((*stay, *rules))
+        self.set_rules((*stay, *rules))
         return rules
 
     def heal(self) -> None:
         """Removes all rules, so that no message is held any more. Keeps the counts."""
-        self.obey(())
+        self.set_rules(())
 
     def remove(self, *rules: Rule) -> None:
         """Removes these rules, ignoring any that are no longer in force."""
-        self.obey(rule for rule in self.rules if rule not in rules)
+        self.set_rules(rule for rule in self.rules if rule not in rules)
 
-    def obey(self, rules: Iterable[Rule]) -> None:
+    def set_rules(self, rules: Iterable[Rule]) -> None:
         """Replaces all rules with these, given oldest first."""
         rules = tuple(rules)
         if len(rules) > RULES_MAX:
@@ -254,7 +255,7 @@ class Plan(Words[tuple[Rule, ...]]):
         self._links[message] = link
         return link
 
-    def _look_through(self, link: _LinkRules, message: Message) -> None:
+    def _match_rules(self, link: _LinkRules, message: Message) -> None:
         link.cut = link.held = False
         link.drop = link.delay = link.reorder = link.duplicate = link.unavailable = None
         link.known = link.healthy = True
@@ -321,4 +322,4 @@ def _lateness(link: _LinkRules, rng: Random) -> int:
 
 
 def _lost(told_ms: Range | None, rng: Random) -> Fate:
-    return _LOST if told_ms is None else Fate((), told_after_ms=rng.randint(*told_ms))
+    return _LOST if told_ms is None else Fate((), fails_after_ms=rng.randint(*told_ms))

@@ -54,7 +54,7 @@ class Fate:
     held_until_healed: bool = False
     """Whether the message waits while `Plan.holds` is true; the delays start afterwards. Ray behaves like this: a call
     made during a partition runs after the heal."""
-    told_after_ms: int | None = None
+    fails_after_ms: int | None = None
     """When the caller of a lost message learns that no answer will come; None: only by a timeout (UNTOLD_MS)."""
 
 
@@ -157,7 +157,7 @@ class Drop(Rule):
     counted_as = "dropped"
     probability: float
     told_ms: Range | None = None
-    """When the caller learns of the loss; see `Fate.told_after_ms`."""
+    """When the caller learns of the loss; see `Fate.fails_after_ms`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -189,7 +189,7 @@ class Duplicate(Rule):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unavailable(Rule):
-    """Sets when a caller learns that a cut has dropped its message; see `Fate.told_after_ms`."""
+    """Sets when a caller learns that a cut has dropped its message; see `Fate.fails_after_ms`."""
 
     told_ms: Range
 

@@ -110,9 +110,9 @@ class FaultyWire:
         with self._changed:
             self._transit.wait_for_rules()
 
-    def obey(self, rules: Iterable[Rule]) -> None:
+    def set_rules(self, rules: Iterable[Rule]) -> None:
         with self._changed:
-            self._transit.obey(rules, monotonic_ms())
+            self._transit.set_rules(rules, monotonic_ms())
             self._changed.notify_all()
 
     def end_held(self, number: int, arrive: bool) -> None:
@@ -209,7 +209,7 @@ def lost() -> Future[Any]:
 # -- the injector that it follows -------------------------------------------------------------------------------------
 
 
-LOOK_S: Final = 0.3
+INJECTOR_POLL_S: Final = 0.3
 """Seconds between two lookups while the injector is missing or does not answer."""
 ANSWER_S: Final = 5.0
 """How long the injector may take; it answers within `injector.NEWS_S`."""
@@ -244,14 +244,14 @@ class _Subscriber:
         while not self._wire.closed:
             answered = False
             try:
-                answered = self._is_connected() and self._look()
+                answered = self._is_connected() and self._poll()
             except Exception as failure:  # survive any error of Ray: the node's messages may wait for this thread
                 log.debug("%s: asking the injector failed: %r", self._wire.node, failure)
             if waits and not answered:  # the injector is missing or stalled
-                self._wire.obey(())
+                self._wire.set_rules(())
             waits = False
             if not answered:
-                wait((self._wire.end,), LOOK_S)
+                wait((self._wire.end,), INJECTOR_POLL_S)
         with contextlib.suppress(RayError, RuntimeError, OSError):
             if self._is_connected() and self._injector is not None:  # a new connection clears the injector
                 self._injector.leave.remote(self._process)
@@ -267,9 +267,9 @@ class _Subscriber:
     def _forget(self) -> None:
         """Forgets the injector, and ends its faults."""
         self._injector, self._version = None, 0
-        self._wire.obey(())
+        self._wire.set_rules(())
 
-    def _look(self) -> bool:
+    def _poll(self) -> bool:
         """Polls the injector once. Returns whether it answered."""
         if self._injector is None:
             self._injector = find_actor(self._name)
@@ -301,7 +301,7 @@ class _Subscriber:
         if not self._version:
             self._wire.seed(orders.seed)
         if orders.version != self._version:
-            self._wire.obey(orders.rules)
+            self._wire.set_rules(orders.rules)
         for number, arrive in orders.ended.items():
             self._wire.end_held(number, arrive)
         self._version = orders.version

@@ -44,7 +44,7 @@ class Lookups:
         self._look_up = look_up
         self._pauses_s = pauses_s
         self._meanwhile = meanwhile
-        self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._is_requested = False
         self._is_closed = False
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -60,7 +60,7 @@ class Lookups:
 
     def wake(self) -> None:
         """Call `meanwhile` now."""
-        self._bell.put(None)
+        self._wakeup.put(None)
 
     def close(self, timeout_s: float) -> None:
         """Stop the thread, and wait at most `timeout_s` seconds for it. A hanging look-up delays its end."""
@@ -71,13 +71,13 @@ class Lookups:
 
     def _run(self) -> None:
         shortest_s, longest_s = self._pauses_s
-        looked_s, pause_s, has_all = -math.inf, shortest_s, False
+        refreshed_s, pause_s, has_all = -math.inf, shortest_s, False
         while not self._is_closed:
             now_s = time.monotonic()
-            due_s = looked_s + (shortest_s if self._is_requested else REFRESH_S if has_all else pause_s)
+            due_s = refreshed_s + (shortest_s if self._is_requested else REFRESH_S if has_all else pause_s)
             if now_s < due_s:
                 with contextlib.suppress(queue.Empty):
-                    self._bell.get(timeout=max(0.0, min(due_s, self._meanwhile(now_s)) - now_s))
+                    self._wakeup.get(timeout=max(0.0, min(due_s, self._meanwhile(now_s)) - now_s))
                 continue
             self._is_requested = False  # before the look-up: a request during it brings another one
             try:
@@ -85,5 +85,5 @@ class Lookups:
             except Exception as failure:  # whatever Ray raises: without this thread no actor would be found again
                 log.debug("%s failed: %s", self._thread.name, failure)
                 has_all = False
-            looked_s = time.monotonic()
+            refreshed_s = time.monotonic()
             pause_s = shortest_s if has_all else min(2 * pause_s, longest_s)

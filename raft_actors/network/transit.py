@@ -60,7 +60,7 @@ class Transit:
         """Messages that departed before the rules were known; None: they are known."""
 
     def wait_for_rules(self) -> None:
-        """Queues all messages from now on, until the next `obey` supplies the rules."""
+        """Queues all messages from now on, until the next `set_rules` supplies the rules."""
         self._undecided = []
 
     def depart(self, message: Message, size_bytes: int, now_ms: int, arrive: Do, lost: Do) -> bool:
@@ -83,14 +83,14 @@ class Transit:
                 for delay_ms in fate.delays_ms:
                     self._later(now_ms + delay_ms, arrive)
             else:
-                told_ms = self._rng.randint(*UNTOLD_MS) if fate.told_after_ms is None else fate.told_after_ms
+                told_ms = self._rng.randint(*UNTOLD_MS) if fate.fails_after_ms is None else fate.fails_after_ms
                 self._later(now_ms + told_ms, lost)
             return False
         return True
 
-    def obey(self, rules: Iterable[Rule], now_ms: int) -> None:
+    def set_rules(self, rules: Iterable[Rule], now_ms: int) -> None:
         """Replaces all rules with these, and releases the messages that they do not hold."""
-        self.plan.obey(rules)
+        self.plan.set_rules(rules)
         undecided, self._undecided = self._undecided or (), None
         for message, size_bytes, arrive, lost in undecided:
             if self.depart(message, size_bytes, now_ms, arrive, lost):

@@ -172,13 +172,13 @@ class RayPeer(Peer):
             threading.Timer(ANSWER_S, _leave, (me,)).start()
 
     @ray.method(concurrency_group="ask")
-    def leave(self, heirs: list[bytes]) -> None:
-        """Prepare for this node's departure: transfer leadership to one of `heirs`, shut down cleanly, and exit.
+    def leave(self, successors: list[bytes]) -> None:
+        """Prepare for this node's departure: transfer leadership to one of `successors`, shut down cleanly, and exit.
 
         Ray restarts the actor wherever its pin allows.
         """
-        for heir in heirs:
-            ended = self.ask(partial(TransferRequested, to=DirectoryId(heir)), HAND_OVER_S)
+        for successor in successors:
+            ended = self.ask(partial(TransferRequested, to=DirectoryId(successor)), HAND_OVER_S)
             if not isinstance(ended, TransferEnded) or ended.done or ended.why is TransferEnd.NOT_LEADER:
                 break
         self.__ray_shutdown__()

@@ -176,10 +176,10 @@ class EffectRunner:
         genesis: Genesis,
         note: Note,
         failed: Callable[[str], None],
-        story: Callable[[str], None] | None = None,
+        trace: Callable[[str], None] | None = None,
     ) -> None:
-        """`story`, if given, receives one trace line per write, call, reply and apply call."""
-        self._story = story
+        """`trace`, if given, receives one trace line per write, call, reply and apply call."""
+        self._trace = trace
         self._genesis = genesis
         self._queues = queues
         self._transport = transport
@@ -187,16 +187,16 @@ class EffectRunner:
         self.failed = failed
 
     def write(self, persist: Persist) -> None:
-        if self._story is not None:
-            self._story(f"write {persist.seq}: {', '.join(type(record).__name__ for record in persist.records)}")
+        if self._trace is not None:
+            self._trace(f"write {persist.seq}: {', '.join(type(record).__name__ for record in persist.records)}")
         self._queues.writes.append(persist)
 
     def compact(self, to: LogIndex) -> None:
         self._queues.writes.append(Compact(to=to))
 
     def call(self, rpc_id: RpcId, envelope: Envelope) -> None:
-        if self._story is not None:
-            self._story(f"call {rpc_id} to member {envelope.to}: {_told(envelope.message)}")
+        if self._trace is not None:
+            self._trace(f"call {rpc_id} to member {envelope.to}: {_describe(envelope.message)}")
         queues, transport, message = self._queues, self._transport, envelope.message
         method = METHODS[type(message)]
 
@@ -209,8 +209,10 @@ class EffectRunner:
         )
 
     def answer(self, request_id: RequestId, envelope: Envelope | None) -> None:
-        if self._story is not None:
-            self._story("refuse a request" if envelope is None else f"answer {envelope.to}: {_told(envelope.message)}")
+        if self._trace is not None:
+            self._trace(
+                "refuse a request" if envelope is None else f"answer {envelope.to}: {_describe(envelope.message)}"
+            )
         self._queues.waiting.resolve(request_id, envelope)
 
     def apply(self, call: ApplyCall) -> None:
@@ -221,8 +223,8 @@ class EffectRunner:
         def ended(answer: application_messages.ApplyAnswer | None) -> None:
             queues.inbox.put_and_work(lambda engine: engine.applied(call.call_id, answer))
 
-        if self._story is not None:
-            self._story(f"apply {len(call.entries)} entries from {call.first_index}")
+        if self._trace is not None:
+            self._trace(f"apply {len(call.entries)} entries from {call.first_index}")
         is_small = _size_of(call.entries) <= DIRECT_BYTES_MAX
         queues.applies.put(lambda: link.apply(call, ended), direct=is_small and link.has_room)
 
@@ -290,7 +292,7 @@ class EffectRunner:
         self._queues.wake_timers()
 
 
-def _told(message: Message) -> str:
+def _describe(message: Message) -> str:
     """Describe a message without user data."""
     match message:
         case AppendEntries():

@@ -222,7 +222,7 @@ class PeerEngine:
         if now_ms - self._reported_ms >= REPORT_INTERVAL_MS:
             self._reported_ms = now_ms
             self.chains.report()
-        self.invitations.look(now_ms)
+        self.invitations.poll(now_ms)
         self._pump_application()
         if self.state.log.let_go(FORGOTTEN_AT_ONCE):
             self._ports.tick_soon()
@@ -230,7 +230,7 @@ class PeerEngine:
             why = self.snapshots.error or "its application is away"
             self._ports.failed(f"its log has {self.log_bytes} bytes, and no snapshot could be taken: {why}; fix that")
         may_take = self.feed.epoch is not None and not self.chains.in_doubt
-        self.snapshots.look(
+        self.snapshots.poll(
             now_ms, applied_index=self.feed.applied_index if may_take else None, log_bytes=self.log_bytes
         )
         if self.snapshots.needs_compaction(self.log_bytes, now_ms):

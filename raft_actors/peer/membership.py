@@ -35,7 +35,7 @@ class MemberLine:
     """Number of committed entries that the member is not known to hold; None for a vacant place."""
     silent_ms: int | None
     """Time since the member last answered, counted from the leader's election at the earliest; None if vacant."""
-    heard: bool
+    has_answered: bool
     """Whether the member has answered this leader since the election."""
 
 
@@ -72,7 +72,7 @@ def membership_of(state: State, now_ms: int) -> Membership | None:
 
     lines = []
     for member in configurations.in_force.members:
-        lag, silent_ms, heard = (None, None, False) if member.vacant else line(member.directory_id)
+        lag, silent_ms, has_answered = (None, None, False) if member.vacant else line(member.directory_id)
         lines.append(
             MemberLine(
                 member_id=member.member_id,
@@ -80,7 +80,7 @@ def membership_of(state: State, now_ms: int) -> Membership | None:
                 voter=member.voter,
                 lag=lag,
                 silent_ms=silent_ms,
-                heard=heard,
+                has_answered=has_answered,
             )
         )
     return Membership(
@@ -149,7 +149,7 @@ class Invitations:
         stopped; that call does not block inviting the replacement."""
         self._invited_ms: dict[MemberId, int] = {}
 
-    def look(self, now_ms: int) -> None:
+    def poll(self, now_ms: int) -> None:
         """Invite the silent members that are due. The engine calls this on every tick."""
         leading = self._state.leading
         if leading is None:

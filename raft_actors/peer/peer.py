@@ -192,7 +192,7 @@ class Peer:
             transport=self._environment.open_transport(others, encode_hello(hello)),
             note=self.journal.note,
             failed=self._fail,
-            story=self.journal.story if self.journal.tells_all else None,
+            trace=self.journal.trace if self.journal.is_tracing else None,
             check_every_event=self._options.faults,
         )
         self._writers = self.runtime.writers

@@ -76,7 +76,7 @@ class Runtime:
         transport: Transport,
         note: Note,
         failed: Callable[[str, BaseException | None], None],
-        story: Callable[[str], None] | None = None,
+        trace: Callable[[str], None] | None = None,
         check_every_event: bool = False,
     ) -> None:
         self._config = config
@@ -86,7 +86,7 @@ class Runtime:
         self._queues = queues = Queues(self._daemon_died)
         self._stalls = StallGauge()
         self._heartbeat_interval_s = config.heartbeat_interval_ms / 1000
-        ports = EffectRunner(self._queues, transport, genesis, note, lambda why: failed(why, None), story)
+        ports = EffectRunner(self._queues, transport, genesis, note, lambda why: failed(why, None), trace)
         self.engine = PeerEngine(
             state=state,
             genesis=genesis,
@@ -325,7 +325,7 @@ class Runtime:
         answer = self.read(timeout_ms)
         if not isinstance(answer, application_messages.ReadAt):
             return answer if isinstance(answer, application_messages.NotLeader) else None
-        found = self.look(
+        found = self.query(
             lambda engine: membership_of(engine.state, engine.now_ms()) or application_messages.NotLeader(leader=None),
             deadline_ms - self._clock.now_ms(),
         )
@@ -338,7 +338,7 @@ class Runtime:
         answer: Answer | None = self._queues.waiting.wait(number, future, timeout_ms)
         return answer
 
-    def look(self, question: Callable[[PeerEngine], object], timeout_ms: int) -> object | None:
+    def query(self, question: Callable[[PeerEngine], object], timeout_ms: int) -> object | None:
         """Run `question` on the engine in the owner's turn. Returns its result, or None on timeout."""
         future: Future[object] = Future()
         self._queues.inbox.put(lambda engine: resolve(future, question(engine)))
@@ -361,11 +361,11 @@ class Runtime:
         inbox = self._queues.inbox
         while not stop.is_set():
             inbox.wait(max(0.0, self._queues.tick_at_s - time.monotonic()))
-            inbox.work(TICK_S, self._look)
+            inbox.work(TICK_S, self._check)
         inbox.close(TICK_S)
 
-    def _look(self, engine: PeerEngine) -> None:
-        self._stalls.look(self._queues.tick_at_s)
+    def _check(self, engine: PeerEngine) -> None:
+        self._stalls.check(self._queues.tick_at_s)
         freeze_what_lasts()
         now_s = time.monotonic()
         if now_s >= self._queues.tick_at_s:
@@ -374,7 +374,7 @@ class Runtime:
 
     def _watch_election_timer(self, stop: threading.Event) -> None:
         """Wake the owner at the election deadline. The owner rechecks it, as earlier jobs may have moved it."""
-        told = None
+        reported = None
         with self._queues.timers:  # so that no notification is lost between the check and the wait
             while not stop.is_set():
                 deadline = self.engine.election_timer.deadline
@@ -383,9 +383,9 @@ class Runtime:
                     continue
                 wait_s = (deadline.at_ms - self._clock.now_ms()) / 1000
                 if wait_s <= 0:
-                    if deadline is not told:
+                    if deadline is not reported:
                         self._queues.inbox.put(PeerEngine.election_due)
-                    told, wait_s = deadline, TICK_S
+                    reported, wait_s = deadline, TICK_S
                 self._queues.timers.wait(wait_s)
 
     def _beat(self, stop: threading.Event) -> None:

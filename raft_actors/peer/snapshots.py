@@ -15,9 +15,9 @@ The argument.
   which its entries were committed. For an offered snapshot, the core names the write to wait for.
 - Late and duplicate messages change nothing: only the requested slice of the current job is accepted, and reports of
   finished jobs are ignored.
-- Every job ends. A job that receives nothing for PATIENCE_MS is abandoned, whatever the application or the other peer
-  does (only the disk has no timeout). Retries back off after each failure, and no job starts before the previous job's
-  file is reported ended. An offered snapshot takes priority over a local snapshot.
+- Every job ends. A job that receives nothing for STALL_TIMEOUT_MS is abandoned, whatever the application or the other
+  peer does (only the disk has no timeout). Retries back off after each failure, and no job starts before the previous
+  job's file is reported ended. An offered snapshot takes priority over a local snapshot.
 - An idle log shrinks to its target size. A burst of writes beside a slow snapshot leaves it larger, and no further
   growth comes to trigger the next snapshot. So that snapshot is taken anyway. If the newest snapshot covers the whole
   log, there is no next one to take, and the log is compacted up to the newest.
@@ -90,7 +90,7 @@ class BackOff:
         self.failures += 1
 
 
-PATIENCE_MS: Final = 10_000
+STALL_TIMEOUT_MS: Final = 10_000
 """How long a snapshot may make no progress."""
 ASK_AGAIN_MS: Final = 200
 """Delay before a lost slice is requested again."""
@@ -167,7 +167,7 @@ class SnapshotManager:
         self._state_bytes = 0
         """Size of the newest snapshot that this process wrote; 0 before the first."""
         self._written: tuple[WriteSeq, int] | None = None
-        """The newest write to the log, and when `look` first saw it."""
+        """The newest write to the log, and when `poll` first saw it."""
         self._compactions = 0
         """Compactions that the disk has not finished; until then the log's size says nothing."""
         self._job: Job | None = None
@@ -208,7 +208,7 @@ class SnapshotManager:
         if offer.source != self._fetching_from:
             self._fetching_from, self._fetching = offer.source, BackOff()  # a new source starts without backoff
         if self._job is not None and self._is_in_the_way(self._job, offer.source, now_ms):
-            self._give_up(self._job, "", now_ms)  # else the job could delay a needed member for PATIENCE_MS
+            self._give_up(self._job, "", now_ms)  # else the job could delay a needed member for STALL_TIMEOUT_MS
         if self._job is None and now_ms >= self._fetching.not_before_ms:
             job = self._begin(offer.source, now_ms)
             job.meta, job.after = offer.snapshot, offer.after
@@ -230,13 +230,13 @@ class SnapshotManager:
             self._wanted[number] = index
             self._taking.not_before_ms = 0  # a manual request suggests that the last failure's cause is fixed
 
-    def look(self, now_ms: int, *, applied_index: LogIndex | None, log_bytes: int) -> None:
+    def poll(self, now_ms: int, *, applied_index: LogIndex | None, log_bytes: int) -> None:
         """Advance or start a job; called on every tick. `applied_index` is None if no application may be asked."""
         if self._written is None or self._written[0] != self._state.write_seq:
             self._written = self._state.write_seq, now_ms
         job = self._job
         if job is not None:
-            self._look_after(job, now_ms)
+            self._supervise(job, now_ms)
         elif applied_index is None:
             if self._wanted:
                 self._not_saved("this member's application is away, or states are being compared; ask again")
@@ -358,13 +358,13 @@ class SnapshotManager:
             )
             self._ports.ask_peer(job.source, job.number, request)
 
-    def _look_after(self, job: Job, now_ms: int) -> None:
+    def _supervise(self, job: Job, now_ms: int) -> None:
         if job.over or job.complete or job.in_hand >= SLICES_AHEAD_MAX:
             return  # waiting for the disk, which has no timeout
         if job.source is not None and job.meta is not None and job.meta.last.index <= self._state.commit_index:
             self._give_up(job, "", now_ms)  # log replication caught up first
-        elif now_ms - job.progress_ms >= PATIENCE_MS:
-            self._give_up(job, f"nothing came for {PATIENCE_MS // 1000} s", now_ms)
+        elif now_ms - job.progress_ms >= STALL_TIMEOUT_MS:
+            self._give_up(job, f"nothing came for {STALL_TIMEOUT_MS // 1000} s", now_ms)
         elif job.lost_ms is not None and now_ms - job.lost_ms >= ASK_AGAIN_MS:
             self._ask(job, now_ms)
         elif job.asked_ms is not None and now_ms - job.asked_ms >= 2 * self._config.rpc_deadline_ms:

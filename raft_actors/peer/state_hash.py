@@ -59,7 +59,7 @@ class OwnChains:
         """Returns the checkpoints to keep reporting until they are agreed, oldest first."""
         return tuple(Checkpoint(index=index, chain=chain) for index, chain in sorted(self._computed.items()))
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """Forget the computed checkpoints, because the state was replaced. Agreed checkpoints remain."""
         self._computed.clear()
 
@@ -178,7 +178,7 @@ class ChainWatch:
 
         `computed` follows with this state's own checkpoints, so a previous state's are never reported as its work.
         """
-        self._own.begin_anew()
+        self._own.reset()
         self._computed_by = self._state.directory_id if provenance is None else provenance.computed_by
         self._copied_to = LogIndex(0) if provenance is None else applied_index
 

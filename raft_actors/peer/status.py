@@ -83,15 +83,15 @@ class EventJournal:
             )
             term_now = self._term
         if LOG.isEnabledFor(level):
-            story = " ".join(f"{name}={value}" for name, value in details.items() if name != "term")
-            LOG.log(level, "group=%s member=%s term=%s %s %s", self._group, self._member_id, term_now, kind, story)
+            pairs = " ".join(f"{name}={value}" for name, value in details.items() if name != "term")
+            LOG.log(level, "group=%s member=%s term=%s %s %s", self._group, self._member_id, term_now, kind, pairs)
 
     @property
-    def tells_all(self) -> bool:
-        """Whether `story` logs anything, that is, whether DEBUG is enabled."""
+    def is_tracing(self) -> bool:
+        """Whether `trace` logs anything, that is, whether DEBUG is enabled."""
         return LOG.isEnabledFor(logging.DEBUG)
 
-    def story(self, text: str) -> None:
+    def trace(self, text: str) -> None:
         """Log one trace line at DEBUG, without keeping it."""
         LOG.debug("group=%s member=%s term=%s %s", self._group, self._member_id, self._term, text)
 

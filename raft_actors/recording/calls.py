@@ -37,7 +37,7 @@ class CallRecords:
             return ended
         t_sent = recorder.now_ns()
 
-        def told(future: Future[Any]) -> None:
+        def on_done(future: Future[Any]) -> None:
             failure = future.exception()
             row = {
                 "method": method,
@@ -54,4 +54,4 @@ class CallRecords:
             recorder.record("rpcs", row)
             ended(future)
 
-        return told
+        return on_done

@@ -120,7 +120,7 @@ class BackupReader(SnapshotRecords):
             try:
                 super().__init__(files, self.path, descriptor)
                 self.size_bytes: Final = self._size
-                self.said: Final = self._said()
+                self.snapshot_header: Final = self._read_snapshot_header()
             except BaseException:
                 files.close(descriptor)
                 raise
@@ -143,7 +143,7 @@ class BackupReader(SnapshotRecords):
             why=why,
         )
 
-    def _said(self) -> SnapshotHeader:
+    def _read_snapshot_header(self) -> SnapshotHeader:
         begin = os.pread(self._descriptor, len(MAGIC), 0)
         if not MAGIC.startswith(begin):
             raise BackupForeign(

@@ -228,11 +228,11 @@ def _lock(files: Files, directory: int, path: str) -> int:
     descriptor = open_file(files, directory, path, LOCK, OPEN_OR_CREATE)
     try:
         if not files.lock(descriptor):
-            said = read_all(files, descriptor, _LOCK_BYTES).decode(errors="replace").strip(" \n\0")
+            holder = read_all(files, descriptor, _LOCK_BYTES).decode(errors="replace").strip(" \n\0")
             raise DirectoryLocked(
-                f"data directory {path} is in use by {said or 'another process'}; end that process, or wait for it",
+                f"data directory {path} is in use by {holder or 'another process'}; end that process, or wait for it",
                 path=path,
-                holder=said,
+                holder=holder,
             )
     except BaseException:
         files.close(descriptor)

@@ -189,7 +189,7 @@ class Holds:
     """Why its member must not run by itself, if a STOPPED file says so."""
 
 
-def look_into(path: str, *, group: str, member_id: MemberId) -> Holds:
+def inspect_directory(path: str, *, group: str, member_id: MemberId) -> Holds:
     """Reads a member's directory under its lock; changes no log. The directory must exist (`peek_identity`).
 
     Raises what opening it raises: `DirectoryLocked` while a process of the member lives, `LogDamaged`.
@@ -255,7 +255,7 @@ def set_aside(path: str, *, group: str, member_id: MemberId, directory_id: Direc
     return aside
 
 
-def is_between_two(path: str) -> bool:
+def is_recovery_interrupted(path: str) -> bool:
     """Whether a recovery was interrupted after setting the old directory aside and before renaming the new one.
 
     Nothing exists at `path` then, which must not be mistaken for a member without data.

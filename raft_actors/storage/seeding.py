@@ -131,7 +131,7 @@ class SeedWriter:
             storage.write([Append(entries=(Entry(id=last, payload=first, stamp_ms=stamp_ms),))])
         storage.write([HardState(term=term, voted_for=None)])
         storage.close()
-        self._look_again(last.index, term)
+        self._verify(last.index, term)
 
     def abandon(self) -> None:
         """Removes the unfinished directory. Never raises: the next attempt removes any leftovers."""
@@ -141,7 +141,7 @@ class SeedWriter:
             with suppress(OSError):
                 remove_unfinished(self._place)
 
-    def _look_again(self, last: LogIndex, term: Term) -> None:
+    def _verify(self, last: LogIndex, term: Term) -> None:
         with closing(self._place.open(self._place.beside, self._files)) as storage:
             found = storage.recovered
         held = found.entries[-1].index if found.entries else found.base.index
@@ -195,7 +195,7 @@ def remove_unfinished(place: SeedTarget) -> None:
         shutil.rmtree(place.beside)
 
 
-def awaits_its_name(place: SeedTarget) -> bool:
+def is_ready_to_rename(place: SeedTarget) -> bool:
     """Whether the place is empty and the directory beside it is fully seeded, so that only `settle` remains.
 
     Raises the errors of `FileStorage.open` if that directory exists but is unusable.
@@ -225,7 +225,7 @@ def seed_in_place_of(place: SeedTarget, open_old: Callable[[], FileStorage], fir
     `open_old` opens the old directory; see `SeedWriter.finish` for `first`. A retry completes an interrupted call.
     Raises `CannotRecover`, errors from opening and reading, or OSError; the old directory's data is then unchanged.
     """
-    if awaits_its_name(place):
+    if is_ready_to_rename(place):
         settle(place)
         with closing(place.open(place.path)) as storage:
             assert storage.recovered.genesis is not None, "a directory that was founded has a genesis"

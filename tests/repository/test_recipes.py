@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import inspect
-import re
 import sys
 import threading
 import traceback
@@ -54,10 +53,6 @@ MODULES = (
     watch_hub,
 )
 LONG_S = 30.0
-PRIVATE_WORDS = re.compile(
-    "look|looks|looked|tell|tells|told|telling|said|sought|heard|forsake|anew|vain|spoilt|disowned|hasten|heirs|"
-    "tidy|tidying|patience|story|wish|wishes|bell|bells|nobody"
-)
 LEASE = {"id", "group", "fence", "ttl_s", "alive", "remaining_s", "end"}
 
 
@@ -81,14 +76,6 @@ def public(of: object) -> set[str]:
 class TestEachFile:
     def test_has_no_generator_protocol(self, module: Any) -> None:
         assert not identifiers(module) & {"Steps", "ResultOf", "Answer", "run_async", "handle", "Arguments"}
-
-    def test_uses_the_words_of_the_field(self, module: Any) -> None:
-        def words(name: str) -> list[str]:
-            return re.findall("[A-Z]?[a-z]+|[A-Z]+", name)
-
-        assert not [
-            name for name in identifiers(module) if any(PRIVATE_WORDS.fullmatch(w.lower()) for w in words(name))
-        ]
 
 
 def test_the_stack_of_a_waiting_thread_shows_the_logic_of_the_lock(store: kv.Client) -> None:

@@ -84,7 +84,7 @@ class Lab(ABC):
         entries of terms and no commands of clients. Empty for one that is down."""
 
     @abstractmethod
-    def obey(self, rules: Sequence[Rule]) -> None:
+    def set_rules(self, rules: Sequence[Rule]) -> None:
         """Exactly these rules are in force when this returns."""
 
     @abstractmethod
@@ -132,12 +132,12 @@ class Lab(ABC):
     def set_network(self, *, unreliable: bool, long_reordering: bool) -> None:
         """labrpc's profiles."""
         self._unreliable, self._long_reordering = unreliable, long_reordering
-        self.obey(self.rules())
+        self.set_rules(self.rules())
 
     def set_links(self, cut: set[tuple[int, int]]) -> None:
         """Exactly these links are cut, each in its direction; in force when this returns."""
         self._cut = cut
-        self.obey(self.rules())
+        self.set_rules(self.rules())
 
     def rules(self) -> tuple[Rule, ...]:
         """What the network does now. Calls over cut links always fail late (`long_delays`)."""

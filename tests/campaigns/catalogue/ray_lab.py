@@ -106,8 +106,8 @@ class RayLab(Lab):
         answer = asked_at(self._name, member, b"")
         return {} if answer is None else read_commands(answer)
 
-    def obey(self, rules: Sequence[Rule]) -> None:
-        self.faults.obey(*rules)
+    def set_rules(self, rules: Sequence[Rule]) -> None:
+        self.faults.set_rules(*rules)
 
     def message_counts(self) -> list[dict[str, Any]]:
         return self.faults.counts()

@@ -43,7 +43,7 @@ def bytes_beside_a_slow_follower(lab: Lab) -> None:
     leader = lab.check_one_leader()
     slow = lab.others(leader)[0]
     answers = Delay(src=slow + lab.first_number, dst=leader + lab.first_number, part=Part.REPLY, ms=LATE_MS)
-    lab.obey((*lab.rules(), answers))
+    lab.set_rules((*lab.rules(), answers))
     before = lab.rpc_bytes()
     for number in range(100):
         last = lab.start(leader, b"%04d" % number * 250)

@@ -85,7 +85,7 @@ def figure8(lab: Lab) -> None:
     ours have one each: a hundred on Ray, thirteen in each world.
     """
     lab.one(by=1)
-    lab.obey((*lab.rules(), Delay(method=METHODS[AppendEntries], ms=SLOW_MS)))
+    lab.set_rules((*lab.rules(), Delay(method=METHODS[AppendEntries], ms=SLOW_MS)))
     for _ in range(lab.rounds(100)):
         leader = lab.check_one_leader()
         lab.offer_to_all(lab.next_command())

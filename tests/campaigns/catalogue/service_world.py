@@ -119,7 +119,7 @@ class ServiceWorld(Simulation):
         plan.unreliable(self._row.unreliable)
         if at is not None and members is not None:
             plan.partition(members[:at], members[at:])
-        self.plan.obey(plan.rules)
+        self.plan.set_rules(plan.rules)
         self.network.let_go()
 
     def _until_all_get_on(self) -> None:

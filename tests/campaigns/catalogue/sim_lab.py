@@ -125,7 +125,7 @@ class SimLab(Lab):
         """`kept`: how many of the last events a failure tells; None: all."""
         super().__init__(row.size, unreliable=row.unreliable)
         self.world = RowWorld(row, seed, kept=kept)
-        self.obey(self.rules())
+        self.set_rules(self.rules())
 
     def end(self) -> None:
         """Everything is healed; the group has to agree once more, and to come to rest, its logs and states equal."""
@@ -230,8 +230,8 @@ class SimLab(Lab):
             self.world.tell("", f"-- cut: {' '.join(f'{src + 1}-{dst + 1}' for src, dst in sorted(cut)) or 'nothing'}")
         super().set_links(cut)
 
-    def obey(self, rules: Sequence[Rule]) -> None:
-        self.world.plan.obey(rules)
+    def set_rules(self, rules: Sequence[Rule]) -> None:
+        self.world.plan.set_rules(rules)
         self.world.network.let_go()
 
     def message_counts(self) -> list[dict[str, int | str]]:

@@ -188,7 +188,7 @@ def slow_member(scene: Scene) -> Begun:
     """It stands still half of the time."""
     member = scene.target()
     scene.faults.slow(member)
-    return Begun(end=lambda: scene.faults.hasten(member), hits=frozenset({member}))
+    return Begun(end=lambda: scene.faults.end_slow(member), hits=frozenset({member}))
 
 
 # -- disks, memory, nodes ------------------------------------------------------------------------------------------
@@ -205,7 +205,7 @@ def fail_disk(scene: Scene) -> Begun:
     def end() -> None:
         nonlocal had_effect
         had_effect = scene.peer_pid(member) not in (None, process)
-        scene.faults.mend_disk(member)
+        scene.faults.repair_disk(member)
 
     return Begun(took_effect=lambda: had_effect, end=end, hits=frozenset({member}))
 

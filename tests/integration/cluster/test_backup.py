@@ -236,7 +236,7 @@ class TestRecover:
             for member in (1, 2):
                 lose(name, member, Path(data_dir), tmp_path / "elsewhere" / name)
             with pytest.raises(CannotRecover, match=r"member 1 .* has no data directory .* those of members \[0\]"):
-                plan_recovery(name, MemberId(1), data_dir, patience_s=0.0)
+                plan_recovery(name, MemberId(1), data_dir, quorum_timeout_s=0.0)
             plan = kv.plan_recovery(name, 0)
             assert plan.chosen is not None
             assert (plan.chosen.last_index or 0) >= index

@@ -89,7 +89,7 @@ class TestWhoMay:
                 faults.connect(group_name)
             assert faults_name(group_name) not in actors_of(group_name)
             peer = ray.get_actor(f"raft:{group_name}:peer:0", namespace=NAMESPACE)
-            assert [name for name in dir(peer) if "fault" in name or "obey" in name] == []
+            assert [name for name in dir(peer) if "fault" in name or "set_rules" in name] == []
 
     def test_without_a_group_there_is_nothing_to_connect_to(self, ray_cluster: None) -> None:
         with pytest.raises(UnknownGroup):
@@ -191,7 +191,7 @@ class TestLinks:
             injector.remove("f999")
         with pytest.raises(FaultFailed, match="whole members"):
             injector.kill("s0", stay_down=True)
-        assert injector.obey() is None, "none of these left a rule"
+        assert injector.set_rules() is None, "none of these left a rule"
 
 
 def legs_of(injector: Faults) -> Counter[tuple[Part, str]]:
@@ -223,7 +223,7 @@ class TestSingleMessages:
         write = c1.submit_put("held", 1, timeout_s=PATIENT_S)
         first = injector.wait_for_held(1, dst=leads, method="append_entries")
         assert not write.done()
-        injector.let_go(*first)
+        injector.deliver(*first)
         eventually(lambda: not set(first) & set(injector.held()))
         injector.heal()
         assert write.result(PATIENT_S) > 0
@@ -345,7 +345,7 @@ class TestProcesses:
         pid = row_of(NAME, slow).pid
         injector.slow(slow, stop_ms=80, run_ms=20)
         injector.kill(f"s{slow}")
-        injector.hasten(slow)
+        injector.end_slow(slow)
         assert pid is not None
         eventually(lambda: psutil.Process(pid).status() != psutil.STATUS_STOPPED)
         c1.put("slowed", 1, timeout_s=PATIENT_S)
@@ -362,7 +362,7 @@ class TestProcesses:
         slow = others_of_three(leader_of(NAME))[0]
         injector.slow(slow, stop_ms=60, run_ms=40)
         c1.put("slow", 1, timeout_s=PATIENT_S)
-        assert injector.hasten(slow)
+        assert injector.end_slow(slow)
         eventually(lambda: all_running(NAME))
 
     def test_a_disk_that_refuses_ends_the_process_and_costs_nothing(self, injector: Faults, c1: kv.Client) -> None:

@@ -109,7 +109,7 @@ def old_answers_prove_nothing(injector: Faults, near: kv.Client, far: kv.Client,
     second = f"second, at {time.monotonic_ns()}"
     version = far.put("x", second, timeout_s=ELECTED_S)
     read = read_at(leads, "x")
-    injector.let_go(*injector.held(dst=leads))
+    injector.deliver(*injector.held(dst=leads))
     assert not was_read(read), "it missed what had been acknowledged before it began"
     injector.heal()
     assert near.get("x", timeout_s=HEALED_S) == second
@@ -127,16 +127,16 @@ def test_smoke(injector: Faults, near: kv.Client) -> None:
     write = near.submit_put("smoke", 1, timeout_s=PATIENT_S)
     injector.wait_for_held(1, src=leads, dst=follower)
     assert not write.done()
-    injector.let_go(*injector.held(src=leads, dst=follower))
+    injector.deliver(*injector.held(src=leads, dst=follower))
     answers = injector.wait_for_held(1, src=follower, dst=leads)
     assert not write.done(), "the follower has it, and the leader does not know"
-    injector.let_go(*answers)
+    injector.deliver(*answers)
     while not write.done():  # heartbeats are held too, and the write may have been in the second message
-        injector.let_go(*injector.held())
+        injector.deliver(*injector.held())
     assert write.result(0) > 0
     read = near.submit_get("smoke", timeout_s=1.0)
     while not read.done():
-        injector.let_go(*injector.held())
+        injector.deliver(*injector.held())
     assert read.result(0) == 1
 
 
@@ -220,7 +220,7 @@ def test_offers_and_slices_of_a_snapshot_can_be_held_and_let_go(
     held = injector.wait_for_held(1, method=method, timeout_s=PATIENT_S)
     assert {(each.message.method, each.message.part) for each in held} == {(method, part)}
     near.put("snapshots", f"{method} {part.value}", timeout_s=PATIENT_S)
-    injector.let_go(*held)
+    injector.deliver(*held)
     eventually(lambda: not set(held) & set(injector.held()))
     injector.heal()
     assert len(set(eventually(chains_at_rest))) == 1
@@ -241,7 +241,7 @@ def test_each_kind_of_message_can_be_held_and_let_go(
     write, read = near.submit_put("each", new, timeout_s=2 * PATIENT_S), near.submit_get("each", timeout_s=PATIENT_S)
     held = injector.wait_for_held(1, method=method, timeout_s=PATIENT_S)
     assert {(each.message.method, each.message.part) for each in held} == {(method, part)}
-    injector.let_go(*held)
+    injector.deliver(*held)
     eventually(lambda: not set(held) & set(injector.held()))
     injector.heal()
     assert write.result(2 * PATIENT_S) > 0
@@ -260,7 +260,7 @@ def test_an_order_to_campaign_that_arrives_late_deposes_nobody(injector: Faults,
     late = injector.wait_for_held(1, src=leads, dst=first, method="request_vote")
     assert membership.move_leader(second, timeout_s=PATIENT_S) == second
     term = max(row.term for row in kv.status(NAME).members)
-    injector.let_go(*late)
+    injector.deliver(*late)
     eventually(lambda: not set(late) & set(injector.held()))
     for number in range(LATE_PUTS):
         near.put("moved", number, timeout_s=PATIENT_S)
@@ -276,7 +276,7 @@ def test_reports_of_state_chains_can_be_held_and_let_go(injector: Faults, near: 
     for number in range(CHECKPOINT_INTERVAL):
         near.put("chains", number, timeout_s=PATIENT_S)
     held = injector.wait_for_held(1, method="report_chains", timeout_s=PATIENT_S)
-    injector.let_go(*held)
+    injector.deliver(*held)
     eventually(lambda: not set(held) & set(injector.held()))
     injector.heal()
     assert near.get("chains", timeout_s=PATIENT_S) == CHECKPOINT_INTERVAL - 1
@@ -294,7 +294,7 @@ def test_an_invitation_can_be_held_and_let_go(injector: Faults, near: kv.Client,
         replacing = pool.submit(kv.membership(NAME).replace, behind, timeout_s=2 * PATIENT_S)
         held = injector.wait_for_held(1, method="join", timeout_s=PATIENT_S)
         near.put("joins", part.value, timeout_s=PATIENT_S)
-        injector.let_go(*held)
+        injector.deliver(*held)
         injector.heal()
         replacing.result()
     eventually(lambda: all_running(NAME))
@@ -314,11 +314,11 @@ def test_requests_that_arrive_an_election_late_change_nothing(
     far.put("late", "new", timeout_s=ELECTED_S)
     term = max(row.term for row in kv.status(NAME).members)
     late = injector.wait_for_held(1, method=method)
-    injector.let_go(*late)
+    injector.deliver(*late)
     eventually(lambda: not set(late) & set(injector.held()))
     for number in range(LATE_PUTS):
         new_version = far.put("late", f"new {number}", timeout_s=PATIENT_S)
-        injector.let_go(*injector.held(method=method))
+        injector.deliver(*injector.held(method=method))
     assert max(row.term for row in kv.status(NAME).members) == term, "somebody was deposed by what is over"
     injector.heal()
     old_version = old.result(PATIENT_S)

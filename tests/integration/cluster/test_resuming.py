@@ -78,8 +78,8 @@ def test_what_must_exist_and_does_not_leaves_nothing_behind(group_name: str, dat
     """And keeps nobody from beginning it: who does, at the same time, has a store."""
     with pytest.raises(NothingToResume) as refusal:
         kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG, must_exist=True)
-    assert refusal.value.looked_in == [f"{ray.util.get_node_ip_address()}:{data_dir}/{group_name}"]
-    assert refusal.value.looked_in[0] in str(refusal.value)
+    assert refusal.value.searched == [f"{ray.util.get_node_ip_address()}:{data_dir}/{group_name}"]
+    assert refusal.value.searched[0] in str(refusal.value)
     assert actors_of(group_name) == []
     assert not Path(data_dir).exists()
 

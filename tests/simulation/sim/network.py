@@ -56,7 +56,7 @@ class Network:
             for delay_ms in delays_ms:
                 timeline.after(delay_ms * 1000 + self.latency_us(), process, arrive, content)
         elif lost is not None:
-            told_ms = fate.told_after_ms
+            told_ms = fate.fails_after_ms
             lost(self._rng.randint(*_UNTOLD_US) if told_ms is None else told_ms * 1000 + self.latency_us())
 
     def latency_us(self) -> int:

@@ -256,10 +256,10 @@ class FakeServers:
         self._held: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._lock = threading.Lock()
 
-    def tell_changes(self, changed: Callable[[], None]) -> None:
+    def on_change(self, changed: Callable[[], None]) -> None:
         self.changed = changed
 
-    def look_again(self) -> None:
+    def request_refresh(self) -> None:
         self.was_told_to_look.set()
 
     def members(self) -> tuple[MemberId, ...]:

@@ -69,9 +69,9 @@ FAULTS: Final[dict[str, tuple[str, Callable[..., object]]]] = {
         "_return_of",
         lambda call: call.returned - 1 if call.returned > call.invoked else call.returned,
     ),
-    "any version will do": ("KeyModel._told", lambda model, state, version: state),
+    "any version will do": ("KeyModel._at_version", lambda model, state, version: state),
     "a version that nobody heard is never heard": (
-        "KeyModel._told",
+        "KeyModel._at_version",
         lambda model, state, version: state if UNHEARD in state or version == state[1] else None,
     ),
     "conditions are not looked at": ("KeyModel._condition", lambda model, state, if_version: state),

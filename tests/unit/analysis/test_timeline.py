@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.analysis.checker.explain import VALUE_SHOWN, asked, short_value, told, why
+from raft_actors.analysis.checker.explain import VALUE_SHOWN, answered, asked, short_value, why
 from raft_actors.analysis.checker.history import UNSEEN, Call, Deleted, Mismatch, WrongType
 from raft_actors.analysis.checker.search import Judgement, Verdict, judge
 from raft_actors.analysis.plots.violation import MOMENT_GAP, Bar, Layout, layout, save_timeline, timeline, unit_of
@@ -35,7 +35,7 @@ def verdict_of(*calls: Call) -> Verdict:
 
 def bars(*calls: Call, **more: Any) -> list[tuple[str, int, int, int | None, str, str]]:
     made = layout(history(*calls), **more)
-    return [(bar.client, bar.lane, bar.begin, bar.end, bar.asked, bar.told) for bar in made.bars]
+    return [(bar.client, bar.lane, bar.begin, bar.end, bar.asked, bar.answered) for bar in made.bars]
 
 
 class TestBars:
@@ -66,7 +66,7 @@ class TestBars:
 
     def test_several_that_return_at_one_moment_are_marked(self) -> None:
         made = layout(history(A1, get(2, 3, "z", 9), get(2, 3, "a", 1)))
-        assert [bar.told for bar in made.bars if bar.is_last] == ["→ v9 'z'", "→ v1 'a'"]
+        assert [bar.answered for bar in made.bars if bar.is_last] == ["→ v9 'z'", "→ v1 'a'"]
 
     def test_the_last_are_shown_and_the_rest_is_counted(self) -> None:
         puts = [put(2 * number, 2 * number + 1, number, number + 1) for number in range(40)]
@@ -132,7 +132,7 @@ class TestTexts:
         ],
     )
     def test_a_call(self, call: Call, first: str, second: str) -> None:
-        assert (asked(call), told(call)) == (first, second)
+        assert (asked(call), answered(call)) == (first, second)
 
     def test_keys_are_named_where_there_are_several(self) -> None:
         assert [bar[4] for bar in bars(A1, replace(A1, key="other"))] == ["put k 'a'", "put other 'a'"]

@@ -539,7 +539,7 @@ class TestMemoryThatWasFreed:
     ) -> None:
         trims: list[float] = []
         monkeypatch.setattr(actor_module, "trim_memory", lambda: trims.append(time.monotonic()))
-        monkeypatch.setattr(actor_module, "FREED_LOOK_S", 0.001)
+        monkeypatch.setattr(actor_module, "FREED_POLL_S", 0.001)
         monkeypatch.setattr(actor_module, "LEADER_TRIMS_AFTER_S", leader_waits_s)
 
         async def told(pair: Pair) -> None:

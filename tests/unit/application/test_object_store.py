@@ -11,7 +11,7 @@ import pytest
 from ray.exceptions import GetTimeoutError, ObjectLostError, ObjectStoreFullError, RayActorError
 
 from raft_actors.application import snapshot_transfer
-from raft_actors.application.snapshot_transfer import PATIENCE_S, RETRY_S, read_snapshot
+from raft_actors.application.snapshot_transfer import RETRY_S, STALL_TIMEOUT_S, read_snapshot
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.errors import SnapshotFailed, SnapshotGone
 from raft_actors.network import object_store
@@ -147,17 +147,17 @@ class TestReading:
         world.going_wrong = [LOST] * 1000
         with pytest.raises(SnapshotFailed, match="no byte"):
             read(world)
-        assert PATIENCE_S < world.now_s <= PATIENCE_S + 2 * RETRY_S
+        assert STALL_TIMEOUT_S < world.now_s <= STALL_TIMEOUT_S + 2 * RETRY_S
 
     def test_each_slice_is_a_new_beginning(self, world: World) -> None:
-        almost = [LOST] * int(PATIENCE_S / RETRY_S - 1)
+        almost = [LOST] * int(STALL_TIMEOUT_S / RETRY_S - 1)
         world.going_wrong = [*almost, None, *almost]
         assert read(world) == STATE
 
     def test_whoever_takes_long_with_the_bytes_does_not_wait_for_them(self, world: World) -> None:
         def slowly() -> Iterator[bytes]:
             for piece in read_snapshot(world, RESTORE):
-                world.now_s += 2 * PATIENCE_S
+                world.now_s += 2 * STALL_TIMEOUT_S
                 world.going_wrong = [LOST]
                 yield piece
 

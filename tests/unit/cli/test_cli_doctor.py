@@ -14,7 +14,7 @@ from raft_actors.kv.cli.doctor import (
     FSYNC_COUNT,
     Findings,
     fsync_ms,
-    look_here,
+    inspect_node,
     member_troubles,
     node_troubles,
     security_risks,
@@ -67,14 +67,14 @@ class TestVerdict:
 
 class TestLookingAtANode:
     def test_the_sync_is_measured_where_the_root_would_be_made_and_leaves_nothing(self, tmp_path: Path) -> None:
-        row = look_here(str(tmp_path / "not" / "yet"))
+        row = inspect_node(str(tmp_path / "not" / "yet"))
         assert row["data_root"] == str(tmp_path / "not" / "yet")
         assert row["fsync_ms"] >= 0
         assert list(tmp_path.iterdir()) == []
         assert FSYNC_COUNT % 2 == 1, "a median of an even number is nobody's time"
 
     def test_a_root_that_cannot_be_written_is_trouble_and_no_traceback(self) -> None:
-        row = look_here("/proc/raft-actors")
+        row = inspect_node("/proc/raft-actors")
         assert "cannot be written" in row["data_trouble"]
         assert "fsync_ms" not in row
 

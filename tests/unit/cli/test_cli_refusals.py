@@ -69,7 +69,7 @@ def test_what_goes_on_until_ctrl_c_ends_well_with_it(command: str, monkeypatch: 
     store = SimpleNamespace(watch=lambda prefix, since: nullcontext(interrupted()))
     monkeypatch.setattr(Common, "connected", lambda _: nullcontext())
     monkeypatch.setattr(Common, "store", lambda _, **__: nullcontext(store))
-    monkeypatch.setattr(top.Look, "at", lambda _: next(interrupted()))
+    monkeypatch.setattr(top.Sample, "at", lambda _: next(interrupted()))
     result = invoke(command)
     assert (result.exit_code, result.output) == (0, "")
 

@@ -11,19 +11,19 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from raft_actors.exit_codes import NO, No, Question, Questions, telling
+from raft_actors.exit_codes import NO, No, Question, Questions, preserve_exit_code
 
 ROOT = Path(__file__).resolve().parents[3]
 PROGRAM = """
 import sys, click
-from raft_actors.exit_codes import Question, Questions, telling
+from raft_actors.exit_codes import Question, Questions, preserve_exit_code
 @click.group(cls=Questions)
 def program(): pass
 @program.command(cls=Question)
 @click.argument("code", type=int)
 @click.pass_context
 def ask(context, code):
-    with telling(code):
+    with preserve_exit_code(code):
         for _ in range(100):
             click.echo("x" * 10_000)
     context.exit(code)
@@ -74,7 +74,7 @@ class TestAQuestion:
     @pytest.mark.parametrize("failure", [OSError(28, "No space left on device"), MemoryError(), KeyboardInterrupt()])
     def test_stays_answered_by_no_whatever_runs_out_while_that_is_told(self, failure: BaseException) -> None:
         def ask(code: int) -> None:
-            with telling(code):
+            with preserve_exit_code(code):
                 raise failure
             raise No("no order")
 

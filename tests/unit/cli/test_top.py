@@ -9,7 +9,7 @@ from rich.console import Console
 
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.core.types import MemberId
-from raft_actors.kv.cli.top import STATE_FROM, Look, _screen, headline, members, quantile
+from raft_actors.kv.cli.top import STATE_FROM, Sample, _screen, headline, members, quantile
 from raft_actors.process import BOUNDS_S, RequestTimes
 
 
@@ -25,10 +25,10 @@ def answers(member: int, times: RequestTimes, pid: int = 7, **peer: Any) -> Memb
 def test_rates_and_latencies_are_those_between_the_looks() -> None:
     times = RequestTimes()
     times.add(9.0, 1000)  # before
-    before = Look(10.0, [answers(0, times, role="leader"), answers(1, RequestTimes())])
+    before = Sample(10.0, [answers(0, times, role="leader"), answers(1, RequestTimes())])
     for _ in range(100):
         times.add(0.002, 5)
-    now = Look(12.0, [answers(0, times, role="leader", cpu_s=2.0, log_syncs=20, log_sync_s=1.05), before.rows[1]])
+    now = Sample(12.0, [answers(0, times, role="leader", cpu_s=2.0, log_syncs=20, log_sync_s=1.05), before.rows[1]])
     head = headline(before, now)
     assert (head["leader"], head["term"], head["running"], head["keys"]) == (0, 2, "2/2", 1)
     assert head["writes_per_s"] == 250
@@ -42,10 +42,10 @@ def test_rates_and_latencies_are_those_between_the_looks() -> None:
 
 def test_a_p99_needs_a_hundred_requests() -> None:
     times = RequestTimes()
-    before = Look(10.0, [answers(0, times)])
+    before = Sample(10.0, [answers(0, times)])
     for _ in range(99):
         times.add(0.002, 5)
-    head = headline(before, Look(12.0, [answers(0, times)]))
+    head = headline(before, Sample(12.0, [answers(0, times)]))
     assert head["writes_p50_ms"] > 1
     assert head["writes_p99_ms"] is None
 
@@ -53,9 +53,9 @@ def test_a_p99_needs_a_hundred_requests() -> None:
 def test_a_process_that_is_a_new_one_has_no_rates_yet() -> None:
     times = RequestTimes()
     times.add(0.002, 5)
-    before = Look(0.0, [answers(0, times, pid=7)])
+    before = Sample(0.0, [answers(0, times, pid=7)])
     silent = MemberAnswers(member_id=MemberId(1), peer=None, server=None, last_node="10.0.0.7")
-    now = Look(1.0, [answers(0, times, pid=8), silent])
+    now = Sample(1.0, [answers(0, times, pid=8), silent])
     assert headline(before, now)["writes_per_s"] == 0
     first, second = members(before, now)
     assert "cpu_%" not in first
@@ -65,8 +65,8 @@ def test_a_process_that_is_a_new_one_has_no_rates_yet() -> None:
 def test_a_voter_without_actors_is_counted_as_down(monkeypatch: pytest.MonkeyPatch) -> None:
     rows = [answers(member, RequestTimes(), voters=[0, 1, 2]) for member in (0, 2)]
     monkeypatch.setattr("raft_actors.kv.cli.top.member_rows", lambda _: rows)
-    now = Look.at("prod")
-    before = Look(now.at_s - 1, now.rows)
+    now = Sample.at("prod")
+    before = Sample(now.at_s - 1, now.rows)
     assert headline(before, now)["running"] == "2/3"
     assert [row["state"] for row in members(before, now)] == ["running", "does not answer", "running"]
 
@@ -76,7 +76,7 @@ def test_a_terminal_of_80_columns_cuts_no_address_and_no_number() -> None:
     busy |= {"log_bytes": 612 * 2**20, "commit_index": 12_350, "stall_ms_max": 4321.0}
     nodes = [f"192.168.100.{member}" for member in (101, 102, 103)]
     looks = [
-        Look(at_s, [answers(member, RequestTimes(), node=node, **said) for member, node in enumerate(nodes)])
+        Sample(at_s, [answers(member, RequestTimes(), node=node, **said) for member, node in enumerate(nodes)])
         for at_s, said in ((0.0, {}), (2.0, busy))
     ]
     console = Console(width=80)

@@ -115,7 +115,7 @@ class TestResults:
             results = [asyncio.get_running_loop().create_future() for _ in range(8)]
             for result in results:
                 outcome = bytes(TURN_BYTES_MAX)
-                deliveries.tell(Operation(OperationKind.READ, b"", 1, 1, waiter=result, outcome=outcome))
+                deliveries.deliver(Operation(OperationKind.READ, b"", 1, 1, waiter=result, outcome=outcome))
             deliveries.hand_over()
             while not all(result.done() for result in results):
                 turns += 1
@@ -295,7 +295,7 @@ class TestALoopThatEnds:
             servers.release()
         assert int(client.submit(b"y", LONG_S).result(LONG_S)) > 1
         assert not any(task.done() for task in tasks)
-        assert not client._deliveries._told
+        assert not client._deliveries._ended
         for task in tasks:
             task._log_destroy_pending = False  # type: ignore[attr-defined]
 

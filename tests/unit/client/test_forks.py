@@ -153,5 +153,5 @@ def test_a_child_that_ends_leaves_the_rows_to_the_parent() -> None:
     """The parent may be sending them, and the child would wait for that for ever."""
     rows = RemoteRecorder("g", None, RunClock.start())
     with rows._sending:
-        assert in_a_child(recorder._tell_the_rest) == "None"
+        assert in_a_child(recorder._flush_at_exit) == "None"
     rows.close()

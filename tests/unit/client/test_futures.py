@@ -84,7 +84,7 @@ def test_the_end_may_come_before_any_line_of_a_thread_that_begins_to_wait() -> N
     assert len(lines) > 10
     for line in range(1, len(lines)):  # before the last one the time is over
         future = pending()
-        at_each_line(partial(future.tell, b"done"), partial(future.result, 0.2), only=line)
+        at_each_line(partial(future.deliver, b"done"), partial(future.result, 0.2), only=line)
         assert future.result() == b"done"
 
 
@@ -99,12 +99,12 @@ def test_who_looks_at_any_line_of_its_end_is_not_told_of_it_twice() -> None:
                 looks.append(pool.submit(wait, both, 5.0))
                 time.sleep(0.01)
 
-            count = at_each_line(look, partial(ended.tell, b""), only=line)
+            count = at_each_line(look, partial(ended.deliver, b""), only=line)
             if line > count:
                 break
             time.sleep(0.01)
             assert not looks[-1].done()
-            running.tell(b"")
+            running.deliver(b"")
             assert looks[-1].result(LONG_S).done == {ended, running}
             assert not {ended, running} & _needs_lock.keys(), "a future that has ended is kept"
         assert len(looks) > 5
@@ -113,7 +113,7 @@ def test_who_looks_at_any_line_of_its_end_is_not_told_of_it_twice() -> None:
 def test_its_end_is_told_to_who_begins_to_look_at_that_moment() -> None:
     for line in range(1, 30):
         ended, running = pending(), pending()
-        end = threading.Thread(target=ended.tell, args=(b"",))
+        end = threading.Thread(target=ended.deliver, args=(b"",))
 
         def let_it_end(end: threading.Thread = end) -> None:
             end.start()
@@ -124,6 +124,6 @@ def test_its_end_is_told_to_who_begins_to_look_at_that_moment() -> None:
             break
         end.join()
         assert wait((ended, running), 0.0).done == {ended}
-        running.tell(b"")
+        running.deliver(b"")
         assert not {ended, running} & _needs_lock.keys(), "a future that has ended is kept"
     assert line > 10

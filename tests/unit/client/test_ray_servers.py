@@ -134,7 +134,7 @@ def ask_now(servers: RayServers, of: Any) -> None:
     """Where it listens, as is done once a minute."""
     count = len(of.handle.client_address.calls)
     of.ask_at_s = 0.0
-    servers.look_again()
+    servers.request_refresh()
     wait_for(lambda: len(of.handle.client_address.calls) > count)
 
 
@@ -173,7 +173,7 @@ class TestWhoIsThere:
     def test_who_ended_is_called_again_once_he_was_made_anew(self, ray: Ray, servers: RayServers) -> None:
         """Meanwhile Ray does not name him, and the others are all there."""
         ray.actors[SECOND_NAME] = Handle("another")
-        servers.look_again()
+        servers.request_refresh()
         ended = server(servers)
         server(servers, SECOND)
         del ray.actors[NAME]
@@ -189,9 +189,9 @@ class TestWhoIsThere:
         """Who waits for somebody to ask does not have to look."""
         server(servers)
         told: list[tuple[MemberId, ...]] = []
-        servers.tell_changes(lambda: told.append(servers.members()))
+        servers.on_change(lambda: told.append(servers.members()))
         ray.actors[SECOND_NAME] = Handle("another")
-        servers.look_again()
+        servers.request_refresh()
         wait_for(lambda: len(told) == 2)
         assert told == [(FIRST,), (FIRST, SECOND)]
 
@@ -250,7 +250,7 @@ class TestSockets:
     def near(self, ray: Ray, servers: RayServers) -> Any:
         """The second server, connected."""
         ray.actors[SECOND_NAME] = Handle("near", "near")
-        servers.look_again()
+        servers.request_refresh()
         found = server(servers, SECOND)
         wait_for(lambda: found.link)
         return found
@@ -266,7 +266,7 @@ class TestSockets:
 
     def test_are_not_there_for_servers_of_other_nodes(self, ray: Ray, servers: RayServers) -> None:
         ray.actors[SECOND_NAME] = handle = Handle("far", "far")
-        servers.look_again()
+        servers.request_refresh()
         found = server(servers, SECOND)
         wait_for(lambda: handle.client_address.calls)
         assert servers.begin(SECOND, "submit", b"batch", lambda _: None)
@@ -316,7 +316,7 @@ class TestSockets:
         ask_now(servers, near)
         count = len(near.handle.client_address.calls)
         for _ in range(3):
-            servers.look_again()
+            servers.request_refresh()
             wait_for(lambda: not servers._lookups._is_requested)
         assert len(near.handle.client_address.calls) == count
 
@@ -334,7 +334,7 @@ class TestSockets:
     def test_of_one_that_cannot_be_asked_are_missed_by_nobody(self, ray: Ray, servers: RayServers) -> None:
         ray.actors[SECOND_NAME] = older = Handle("older")
         del older.client_address
-        servers.look_again()
+        servers.request_refresh()
         server(servers, SECOND)
         assert servers.begin(SECOND, "submit", b"", lambda _: None)
 

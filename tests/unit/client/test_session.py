@@ -29,12 +29,12 @@ class TestOpens:
         given = session()
         given.end(given.cut([b""]).sequence)
         given.answered()
-        given.begin_anew()
+        given.reset()
         given.learn(9)
         batch = given.cut([b""])
         assert (batch.opens, batch.acked_below) == (9, batch.sequence)
         with pytest.raises(AssertionError, match="with two indexes"):
-            given.begin_anew()
+            given.reset()
 
     def test_without_it_no_batch_may_be_cut(self) -> None:
         with pytest.raises(AssertionError, match="before an applied index is known"):
@@ -82,7 +82,7 @@ class TestTheFence:
         assert not given.owes_fence
         given.end(later.sequence)
         assert given.owes_fence, "it ended, but the group may not have heard of it"
-        given.told(later.acked_below)
+        given.confirm_acked(later.acked_below)
         assert not given.owes_fence
 
     def test_is_owed_when_the_group_keeps_too_many_results(self) -> None:
@@ -98,7 +98,7 @@ class TestTheFence:
         given.end(done)
         given.acknowledge()
         assert given.owes_fence, "else the one that was refused is so for ever"
-        given.told(refused)
+        given.confirm_acked(refused)
         assert not given.owes_fence
         given.end(refused)
         assert given.owes_fence

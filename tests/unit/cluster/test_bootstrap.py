@@ -51,7 +51,7 @@ class HandDriven(Keeper):
 
     def look(self) -> dict[MemberId, bytes]:
         """One round; what was handed to whom."""
-        self._take_note(self.says)
+        self._update_view(self.says)
         self._bootstrap(self.says)
         return self.handed
 
@@ -219,7 +219,7 @@ class TestWhatMustExist:
         with pytest.raises(NothingToResume, match="no data"):
             looking.look()
         assert (looking.handed, looking.ended) == ({}, [*MEMBERS])
-        assert looking.progress()["refusal"][1].looked_in == ["ten:/d"]
+        assert looking.progress()["refusal"][1].searched == ["ten:/d"]
 
     @pytest.mark.parametrize("holds", [True, False])
     def test_members_are_made_only_where_there_is_data(self, monkeypatch: pytest.MonkeyPatch, holds: bool) -> None:
@@ -283,10 +283,10 @@ class TestWhoFailed:
     def test_the_keeper_says_so_until_it_sees_them_again(self) -> None:
         looking = HandDriven({number: self.failed(number) for number in MEMBERS})
         looking.look()
-        assert (looking.progress()["failed"], looking.progress()["looks"]) == ([0, 1, 2], 1)
+        assert (looking.progress()["failed"], looking.progress()["rounds"]) == ([0, 1, 2], 1)
         looking.says[MEMBERS[0]] = None
         looking.look()
-        assert (looking.progress()["failed"], looking.progress()["looks"]) == ([1, 2], 2)
+        assert (looking.progress()["failed"], looking.progress()["rounds"]) == ([1, 2], 2)
         looking.says[MEMBERS[1]] = None
         looking.look()
         assert looking.progress()["failed"] == []

@@ -12,8 +12,10 @@ from tests.simulation.rig.disks import directory_id
 WHO = directory_id(2)
 
 
-def line(silent_ms: int, *, heard: bool) -> MemberLine:
-    return MemberLine(member_id=MemberId(2), directory_id=WHO, voter=True, lag=0, silent_ms=silent_ms, heard=heard)
+def line(silent_ms: int, *, has_answered: bool) -> MemberLine:
+    return MemberLine(
+        member_id=MemberId(2), directory_id=WHO, voter=True, lag=0, silent_ms=silent_ms, has_answered=has_answered
+    )
 
 
 def counted(liveness: LivenessTracker, now_ms: int, *lines: MemberLine) -> list[int | None]:
@@ -25,33 +27,33 @@ def counted(liveness: LivenessTracker, now_ms: int, *lines: MemberLine) -> list[
 
 def test_the_count_of_one_leader_is_added_to_that_of_the_one_before() -> None:
     liveness = LivenessTracker()
-    assert counted(liveness, 10_000, line(3_000, heard=True)) == [3_000]
-    assert counted(liveness, 14_000, line(1_500, heard=False)) == [7_000]
-    assert counted(liveness, 19_000, line(1_000, heard=False)) == [12_000]
+    assert counted(liveness, 10_000, line(3_000, has_answered=True)) == [3_000]
+    assert counted(liveness, 14_000, line(1_500, has_answered=False)) == [7_000]
+    assert counted(liveness, 19_000, line(1_000, has_answered=False)) == [12_000]
 
 
 def test_an_answer_to_this_leader_ends_it() -> None:
     liveness = LivenessTracker()
-    counted(liveness, 10_000, line(9_000, heard=True))
-    assert counted(liveness, 15_000, line(1_200, heard=True)) == [1_200]
-    assert counted(liveness, 18_000, line(2_000, heard=False)) == [4_200], "counted from that answer on"
+    counted(liveness, 10_000, line(9_000, has_answered=True))
+    assert counted(liveness, 15_000, line(1_200, has_answered=True)) == [1_200]
+    assert counted(liveness, 18_000, line(2_000, has_answered=False)) == [4_200], "counted from that answer on"
 
 
 def test_a_leader_of_a_moment_says_nothing_of_who_works() -> None:
     """It may have answered leaders that nobody looked at."""
     liveness = LivenessTracker()
-    counted(liveness, 10_000, line(9_000, heard=True))
-    assert counted(liveness, 12_000, line(OWN_COUNT_MS_MIN - 1, heard=False)) == [OWN_COUNT_MS_MIN - 1]
-    assert counted(liveness, 12_001, line(OWN_COUNT_MS_MIN, heard=False)) == [11_001], "but nothing is forgotten"
+    counted(liveness, 10_000, line(9_000, has_answered=True))
+    assert counted(liveness, 12_000, line(OWN_COUNT_MS_MIN - 1, has_answered=False)) == [OWN_COUNT_MS_MIN - 1]
+    assert counted(liveness, 12_001, line(OWN_COUNT_MS_MIN, has_answered=False)) == [11_001], "but nothing is forgotten"
 
 
 def test_the_first_look_knows_what_the_leader_does() -> None:
-    assert counted(LivenessTracker(), 10_000, line(4_000, heard=False)) == [4_000]
+    assert counted(LivenessTracker(), 10_000, line(4_000, has_answered=False)) == [4_000]
 
 
 def test_who_left_the_configuration_is_forgotten() -> None:
     liveness = LivenessTracker()
-    counted(liveness, 10_000, line(9_000, heard=True))
-    vacant = replace(line(0, heard=False), directory_id=None, silent_ms=None, lag=None)
+    counted(liveness, 10_000, line(9_000, has_answered=True))
+    vacant = replace(line(0, has_answered=False), directory_id=None, silent_ms=None, lag=None)
     assert counted(liveness, 11_000, vacant) == [None]
-    assert counted(liveness, 13_000, line(1_500, heard=False)) == [1_500]
+    assert counted(liveness, 13_000, line(1_500, has_answered=False)) == [1_500]

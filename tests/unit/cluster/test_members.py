@@ -61,7 +61,7 @@ class Leader(Members):
                 voter=line.voter,
                 lag=None if line.vacant else 0,
                 silent_ms=None if line.vacant else self.looks,
-                heard=not line.vacant,
+                has_answered=not line.vacant,
             )
             for line in self.members.members
         )
@@ -104,9 +104,6 @@ class Leader(Members):
 
     def _stop_leading(self, member_id: MemberId, deadline_s: float) -> None:
         """Another one leads."""
-
-    def _hasten(self) -> None:
-        """No keeper."""
 
 
 class Moving(Leader):

@@ -15,7 +15,7 @@ import pytest
 from raft_actors.cluster import actors, backup, keeper, reconciler
 from raft_actors.cluster.keeper import Keeper
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
-from raft_actors.cluster.placement import waits_in_vain
+from raft_actors.cluster.placement import is_unschedulable
 from raft_actors.cluster.plan import ALIVE, Descriptions
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
@@ -94,7 +94,7 @@ class PlayedRay:
         """Start whatever can be started, and begin to start again what ran on a node that is gone."""
         for name, actor in self.actors.items():
             waiting = replace(actor, state="RESTARTING" if actor.node_id else "PENDING_CREATION")
-            if waits_in_vain(waiting, self.nodes):
+            if is_unschedulable(waiting, self.nodes):
                 self.actors[name] = waiting
             else:
                 (address,) = (resource.removeprefix("node:") for resource in actor.pin["resources"])
@@ -116,11 +116,11 @@ class Looking(Keeper):
         self, configuration: Configuration | None = CONFIGURATION, said: Descriptions | None = None
     ) -> dict[int, str]:
         """One round, and what Ray makes of it; on which node each peer runs."""
-        self._actors.look()
+        self._actors.refresh()
         if configuration is None:
             self._begin(said or {})
         else:
-            self._bring_back(configuration, said or {})
+            self._recreate_missing(configuration, said or {})
         self._played.place()
         return {
             int(member): str(actor.node_id).removeprefix("id of ")
@@ -198,7 +198,7 @@ def test_who_was_removed_is_waited_for_no_more(played: PlayedRay) -> None:
     looking.look()
     assert "is on no live node" in looking.waits_for()[2]
     looking._configuration = Configuration(members=CONFIGURATION.members[:2])
-    looking._take_note({})
+    looking._update_view({})
     assert sorted(looking.waits_for()) == [0, 1]
 
 
@@ -292,7 +292,9 @@ def test_nor_is_it_by_a_keeper_that_was_just_started(played: PlayedRay, monkeypa
     played.place()
     played.last_index = 7
     lines = tuple(
-        MemberLine(member_id=member, directory_id=directory_id(member), voter=True, lag=0, silent_ms=0, heard=True)
+        MemberLine(
+            member_id=member, directory_id=directory_id(member), voter=True, lag=0, silent_ms=0, has_answered=True
+        )
         for member in MEMBERS
     )
     view = Membership(
@@ -344,7 +346,7 @@ def test_what_would_wait_for_the_same_again_is_not_made_anew(played: PlayedRay) 
     played.disks = {"a": [], "b": []}
     played.place()
     looking = Looking(played)
-    looking._actors.look()
+    looking._actors.refresh()
     looking._actors.create(MEMBERS[2], pin_to_address("c"))
     assert played.killed == []
 
@@ -352,11 +354,11 @@ def test_what_would_wait_for_the_same_again_is_not_made_anew(played: PlayedRay) 
 def test_a_recorder_whose_node_went_before_it_began_gives_its_name_free(played: PlayedRay) -> None:
     name = recorder_name("g")
     played.options(name=name, **pin_to_address("c")).remote()
-    actors.end_if_in_vain(name)
+    actors.kill_if_node_is_gone(name)
     assert name in played.actors
     del played.disks["c"]
-    actors.end_if_in_vain(name)
-    actors.end_if_in_vain(name)
+    actors.kill_if_node_is_gone(name)
+    actors.kill_if_node_is_gone(name)
     assert played.killed == [name]
 
 

@@ -20,13 +20,13 @@ from raft_actors.cluster.nodes import (
 from raft_actors.cluster.placement import (
     copied_directory,
     copies_among,
+    directories_by_member,
     first_pin,
     for_vacant_place,
+    is_unschedulable,
     names,
     pin_of,
     several_directories,
-    waits_in_vain,
-    what_lies_there,
     where_it_lies,
 )
 from raft_actors.core.types import DirectoryId, MemberId
@@ -70,13 +70,13 @@ def test_a_copy_on_another_machine_is_another_directory_and_another_raylet_is_no
         for each, inode in zip(reports, ("boot-1 7:1", "boot-1 7:1", "boot-2 7:1"), strict=True)
     ]
     assert [node for node, _ in where_it_lies(directory_id(2), TWO, copied)] == [A, C]
-    _, several = what_lies_there(copied)
+    _, several = directories_by_member(copied)
     assert copies_among(several[TWO]) == several[TWO]
     assert "10.0.0.1:/data and 10.0.0.3:/data" in copied_directory("g", TWO, several[TWO])
 
 
 def test_directories_of_different_ids_are_no_copies() -> None:
-    _, several = what_lies_there([report(A, (2, directory_id(2))), report(B, (2, directory_id(2, 1)))])
+    _, several = directories_by_member([report(A, (2, directory_id(2))), report(B, (2, directory_id(2, 1)))])
     assert copies_among(several[TWO]) == []
 
 
@@ -95,11 +95,11 @@ def test_directories_of_different_ids_are_no_copies() -> None:
 )
 def test_an_actor_waits_in_vain_for_what_no_live_node_is(state: str, pin: dict[str, Any], in_vain: bool) -> None:
     """One on a live node is only slow, or stands still: it is not moved."""
-    assert waits_in_vain(ActorState(state=state, node_id="id-z", pin=pin), (A, B, C)) is in_vain
+    assert is_unschedulable(ActorState(state=state, node_id="id-z", pin=pin), (A, B, C)) is in_vain
 
 
 def nodes_of(reports: list[NodeReport]) -> tuple[dict[int, RayNode], dict[int, list[RayNode]]]:
-    one, several = what_lies_there(reports)
+    one, several = directories_by_member(reports)
     return {m: node for m, (node, _) in one.items()}, {m: [node for node, _ in held] for m, held in several.items()}
 
 
@@ -108,7 +108,7 @@ def test_of_several_directories_of_a_place_none_is_taken_on_a_guess() -> None:
     first, old, new = directory_id(0), directory_id(2), directory_id(2, 1)
     reports = [report(A, (0, first), (2, new)), report(B, (0, first)), report(C, (2, old))]
     assert nodes_of(reports) == ({0: A}, {2: [C, A]})
-    _, several = what_lies_there(reports)
+    _, several = directories_by_member(reports)
     assert "10.0.0.1:/data and 10.0.0.3:/data" in several_directories(TWO, several[TWO])
 
 

@@ -49,7 +49,7 @@ class Played(Actors):
     @staticmethod
     def voter(number: int, directory: DirectoryId) -> MemberLine:
         return MemberLine(
-            member_id=MemberId(number), directory_id=directory, voter=True, lag=0, silent_ms=0, heard=True
+            member_id=MemberId(number), directory_id=directory, voter=True, lag=0, silent_ms=0, has_answered=True
         )
 
     # -- what the caretaker sees and does -----------------------------------------------------------------------------
@@ -116,7 +116,7 @@ class Played(Actors):
     def vacate(self, member_id: int) -> None:
         """As somebody asked for it: `raft-kv member replace`."""
         self.lines[member_id] = replace(
-            self.lines[member_id], directory_id=None, voter=False, lag=None, silent_ms=None, heard=False
+            self.lines[member_id], directory_id=None, voter=False, lag=None, silent_ms=None, has_answered=False
         )
 
     def lose(self, member_id: int) -> None:
@@ -128,7 +128,7 @@ class Played(Actors):
         """Until nothing moves; on which machine each voter is."""
         for _ in range(LOOKS):
             said = {member: None if member in self.silent else self.says(member) for member in self.where}
-            self.reconciler.look(said)
+            self.reconciler.reconcile(said)
             self.silent -= {line.member_id for line in self.lines if line.directory_id is None}
         return {line.member_id: self.where[line.member_id].address for line in self.lines if line.voter}
 

@@ -36,7 +36,7 @@ def voter(number: int, *, silent_ms: int = 0) -> MemberLine:
         voter=True,
         lag=0,
         silent_ms=silent_ms,
-        heard=True,
+        has_answered=True,
     )
 
 
@@ -45,7 +45,9 @@ def non_voter(number: int, *, lag: int = 0, silent_ms: int = 0) -> MemberLine:
 
 
 def vacant(number: int) -> MemberLine:
-    return MemberLine(member_id=MemberId(number), directory_id=None, voter=False, lag=None, silent_ms=None, heard=False)
+    return MemberLine(
+        member_id=MemberId(number), directory_id=None, voter=False, lag=None, silent_ms=None, has_answered=False
+    )
 
 
 def view(*lines: MemberLine, committed: bool = True) -> Membership:

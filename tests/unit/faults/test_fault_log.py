@@ -70,13 +70,13 @@ class Run:
         self.now_ns += 1
         counts = self.counts()
         fault = self.fault_log.begin("word", "0->1", {"ms": "5"}, self.now_ns, rules=rules, counts=counts)
-        self.process.plan.obey((*beside, *rules))
+        self.process.plan.set_rules((*beside, *rules))
         return fault
 
     def look(self) -> list[Fault]:
         self.now_ns += 1
         open_before = [fault for fault in self.fault_log.faults if fault.ended_ns is None]
-        self.fault_log.look(self.process.plan.rules, self.counts(), self.now_ns)
+        self.fault_log.update(self.process.plan.rules, self.counts(), self.now_ns)
         return [fault for fault in open_before if fault.ended_ns is not None]
 
 
@@ -192,11 +192,11 @@ class TestBite:
     def test_who_seemed_toothless_may_bite_later(self) -> None:
         run = Run()
         fault = run.begin(Delay(ms=(5, 5)), CUT_1)
-        run.process.plan.obey(fault.rules[:1])
+        run.process.plan.set_rules(fault.rules[:1])
         run.process.send(request(0, 1), MANY)
         run.look()
         assert fault.took_effect is False
-        run.process.plan.obey(fault.rules)
+        run.process.plan.set_rules(fault.rules)
         run.process.send(request(0, 1))
         run.look()
         assert fault.took_effect is True
@@ -224,7 +224,7 @@ class TestBite:
         assert fault.took_effect is True
         others = Run()
         fault = others.begin(rule)
-        others.process.plan.obey([_of_another_kind(rule)])
+        others.process.plan.set_rules([_of_another_kind(rule)])
         others.process.send(request(0, 1), MANY)
         others.look()
         assert (fault.took_effect, fault.offered) == (False, MANY), "what another kind does is no bite of this one"
@@ -238,7 +238,7 @@ class TestBite:
 
     def test_only_what_happened_after_it_began_counts(self) -> None:
         run = Run()
-        run.process.plan.obey([CUT_1])
+        run.process.plan.set_rules([CUT_1])
         run.process.send(request(0, 1), MANY)
         fault = run.begin(CUT_1)
         run.look()
@@ -276,15 +276,15 @@ class TestBite:
         """On an unreliable network where everybody is cut off nothing is dropped: no flaw of the network."""
         run = Run()
         fault = run.begin(Delay(ms=(5, 5)), Drop(probability=1.0))
-        run.process.plan.obey((*fault.rules, Cut()))
+        run.process.plan.set_rules((*fault.rules, Cut()))
         run.process.send(request(0, 1), MANY)
         run.look()
         assert fault.took_effect is None
-        run.process.plan.obey(fault.rules)
+        run.process.plan.set_rules(fault.rules)
         run.process.send(request(0, 1), MANY)
         run.look()
         assert fault.took_effect is None, "dropped before it could be late"
-        run.process.plan.obey(fault.rules[:1])
+        run.process.plan.set_rules(fault.rules[:1])
         run.process.send(request(0, 1))
         run.look()
         assert fault.took_effect is True
@@ -410,9 +410,9 @@ class TestRows:
         seen.took_effect = True
         unseen = run.fault_log.begin("fail_disk", "2", {}, 8)
         unseen.took_effect = False
-        run.process.plan.obey([*ineffective.rules, *unknown.rules])
+        run.process.plan.set_rules([*ineffective.rules, *unknown.rules])
         run.process.send(request(0, 1), MANY)
-        run.process.plan.obey([*ineffective.rules, *unknown.rules, *took_effect.rules])
+        run.process.plan.set_rules([*ineffective.rules, *unknown.rules, *took_effect.rules])
         run.process.send(request(0, 1))
         run.look()
         assert (ineffective.took_effect, unknown.took_effect, took_effect.took_effect) == (False, None, True)

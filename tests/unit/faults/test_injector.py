@@ -91,7 +91,7 @@ def test_everybody_has_said_what_passed_before_somebody_stands_still(
         said.append(deed)
         return True
 
-    monkeypatch.setattr(injector, "_tell", tell)
+    monkeypatch.setattr(injector, "_synchronize", tell)
     monkeypatch.setattr(injector, "_process_faults", SimpleNamespace(do=do))
     asyncio.run(injector.do("last", 0, "pause", 5.0, None))
     assert said == ["counted", "last"]

@@ -35,7 +35,7 @@ LONG_S = 61 + os.getpid() % 1000 / 1000
 def agent(tmp_path: Path) -> Iterator[NodeAgent]:
     found = NodeAgent("g", str(tmp_path))
     yield found
-    found.let_go()
+    found.end_all()
 
 
 @pytest.fixture
@@ -198,7 +198,7 @@ def test_an_object_store_that_is_let_go_while_it_fills_is_free(
     def put(value: pickle.PickleBuffer) -> pickle.PickleBuffer:
         held.append(weakref.ref(value))
         if len(held) == 3:
-            agent.let_go()
+            agent.end_all()
         return value
 
     monkeypatch.setattr(raft_actors.faults.node_agent.ray, "put", put)

@@ -71,5 +71,5 @@ class Call:
 
 def settle(wire: FaultyWire, *rules: Rule) -> None:
     """Obey these rules, and wait until both legs of all that is under way, and not held, have arrived."""
-    wire.obey([*rules, Delay(src=MARKER, ms=(MARKER_MS, MARKER_MS)), Delay(dst=MARKER, ms=(MARKER_MS, MARKER_MS))])
+    wire.set_rules([*rules, Delay(src=MARKER, ms=(MARKER_MS, MARKER_MS)), Delay(dst=MARKER, ms=(MARKER_MS, MARKER_MS))])
     Call(b"").send(wire, MARKER).next_told()

@@ -295,7 +295,7 @@ class TestValues:
 
     def test_rules_travel_and_decide_the_same_elsewhere(self) -> None:
         here, there = full_plan(), Plan()
-        there.obey(pickle.loads(pickle.dumps(here.rules)))
+        there.set_rules(pickle.loads(pickle.dumps(here.rules)))
         assert there.rules == here.rules
         assert story(here, 5) == story(there, 5)
 

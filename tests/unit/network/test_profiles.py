@@ -48,7 +48,7 @@ class TestUnreliable:
     def test_one_request_in_ten_is_lost_and_its_caller_told_after_27_ms(self) -> None:
         lost = [fate for fate in fates(self.plan(), REQUEST) if not fate.delays_ms]
         assert_share(len(lost), DRAWS, 0.1)
-        assert {fate.told_after_ms for fate in lost} == {27}
+        assert {fate.fails_after_ms for fate in lost} == {27}
 
     def test_the_others_are_late_by_0_to_26_ms_evenly(self) -> None:
         late = [fate.delays_ms[0] for fate in fates(self.plan(), REQUEST) if fate.delays_ms]
@@ -59,8 +59,8 @@ class TestUnreliable:
 
     def test_one_reply_in_ten_is_lost_and_the_others_come_at_once(self) -> None:
         replies = fates(self.plan(), REPLY)
-        assert_share(replies.count(Fate((), told_after_ms=0)), DRAWS, 0.1)
-        assert set(replies) == {Fate((), told_after_ms=0), Fate((0,))}
+        assert_share(replies.count(Fate((), fails_after_ms=0)), DRAWS, 0.1)
+        assert set(replies) == {Fate((), fails_after_ms=0), Fate((0,))}
 
     def test_81_calls_in_100_succeed(self) -> None:
         plan, rng = self.plan(), Random(4)
@@ -104,7 +104,7 @@ class TestLongDelays:
         plan = Plan()
         plan.long_delays(on)
         plan.isolate(1)
-        told = [fate.told_after_ms for fate in fates(plan, REQUEST)]
+        told = [fate.fails_after_ms for fate in fates(plan, REQUEST)]
         numbers = [ms for ms in told if ms is not None]
         assert len(numbers) == DRAWS
         assert 0 <= min(numbers) <= most / 1000

@@ -86,7 +86,7 @@ def fixture_ray(monkeypatch: pytest.MonkeyPatch) -> Iterator[Ray]:
     ray = Ray()
     monkeypatch.setattr(raft_actors.network.faulty_wire, "ray", ray)
     monkeypatch.setattr(raft_actors.network.actors, "ray", ray)
-    monkeypatch.setattr(raft_actors.network.faulty_wire, "LOOK_S", LOOK_S)
+    monkeypatch.setattr(raft_actors.network.faulty_wire, "INJECTOR_POLL_S", LOOK_S)
     yield ray
     for thread in threading.enumerate():
         if thread.name.startswith("faults for"):

@@ -33,7 +33,7 @@ class Road:
 
     def __init__(self, *rules: Rule, seed: int = 1) -> None:
         self.transit = Transit(Random(seed))
-        self.transit.obey(rules, 0)
+        self.transit.set_rules(rules, 0)
         self.done: list[str] = []
 
     def send(self, name: str, message: Message = TO_1, now_ms: int = 0) -> bool:
@@ -137,7 +137,7 @@ class TestLost:
     def test_a_heal_does_not_bring_it_back(self) -> None:
         road = Road(Cut(src=0, dst=1), Unavailable(told_ms=(50, 50)))
         road.send("a")
-        road.transit.obey((), 10)
+        road.transit.set_rules((), 10)
         assert road.at(1000) == ["a lost"]
 
 
@@ -149,7 +149,7 @@ class TestHeld:
         assert not road.send("a", now_ms=4)
         (held,) = road.transit.held()
         assert (held.message, held.since_ms) == (TO_1, 4)
-        road.transit.obey((HOLD_1, Delay(ms=(1, 1), dst=2)), 500)
+        road.transit.set_rules((HOLD_1, Delay(ms=(1, 1), dst=2)), 500)
         assert road.transit.next_ms is None
         assert road.at(1_000_000) == []
         assert road.waiting() == [held.number]
@@ -159,7 +159,7 @@ class TestHeld:
         for name, message in (("a", TO_2), ("b", TO_1), ("c", TO_2)):
             road.send(name, message)
         assert road.waiting() == sorted(road.waiting())
-        road.transit.obey((), 70)
+        road.transit.set_rules((), 70)
         assert road.transit.next_ms == 70
         assert road.transit.held() == ()
         assert road.at(70) == ["a", "b", "c"]
@@ -168,21 +168,21 @@ class TestHeld:
         road = Road(HOLD_1, Cut(src=0, dst=2, held=True))
         road.send("a", TO_1)
         road.send("b", TO_2)
-        road.transit.obey((HOLD_1,), 9)
+        road.transit.set_rules((HOLD_1,), 9)
         assert road.at(9) == ["b"]
         assert [held.message for held in road.transit.held()] == [TO_1]
 
     def test_a_cut_that_loses_in_the_place_of_one_that_holds_lets_go_what_was_sent_before_it(self) -> None:
         road = Road(HOLD_1)
         road.send("before")
-        road.transit.obey((Cut(src=0, dst=1), Unavailable(told_ms=(0, 0))), 9)
+        road.transit.set_rules((Cut(src=0, dst=1), Unavailable(told_ms=(0, 0))), 9)
         road.send("after", now_ms=9)
         assert road.at(9) == ["before", "after lost"]
 
     def test_its_delays_begin_when_it_goes(self) -> None:
         road = Road(HOLD_1, Delay(ms=(5, 5)), Duplicate(probability=1.0, late_ms=(20, 20)))
         road.send("a", now_ms=100)
-        road.transit.obey((), 1000)
+        road.transit.set_rules((), 1000)
         assert [road.at(now_ms) for now_ms in (1004, 1005, 1024, 1025)] == [[], ["a"], [], ["a"]]
 
     @pytest.mark.parametrize(("arrive", "outcome"), [(True, "b"), (False, "b lost")], ids=["let go", "lost"])
@@ -196,7 +196,7 @@ class TestHeld:
         assert road.waiting() == [first, third]
         assert not road.transit.end_held(second, arrive, 41), "it does not wait any more"
         assert road.at(1000) == [outcome]
-        road.transit.obey((), 2000)
+        road.transit.set_rules((), 2000)
         assert road.at(2000) == ["a", "c"]
 
     @pytest.mark.parametrize("arrive", [True, False])
@@ -258,7 +258,7 @@ def test_each_message_arrives_once_for_each_copy_or_is_told_lost_once() -> None:
         at_once = set()
         for now_ms in range(1000):
             if now_ms % 50 == 0:
-                road.transit.obey(rng.sample(kinds, rng.randint(0, 4)), now_ms)
+                road.transit.set_rules(rng.sample(kinds, rng.randint(0, 4)), now_ms)
             src, dst = rng.sample(nodes, 2)
             message = Message(src, dst, rng.choice(["append_entries", "request_vote"]), rng.choice(list(Part)))
             if road.send(f"{now_ms}", message, now_ms):
@@ -267,7 +267,7 @@ def test_each_message_arrives_once_for_each_copy_or_is_told_lost_once() -> None:
                 if rng.random() < 0.01:
                     road.transit.end_held(held.number, rng.random() < 0.5, now_ms)
             road.at(now_ms)
-        road.transit.obey((), 1000)
+        road.transit.set_rules((), 1000)
         road.at(1000 + UNTOLD_MS[1])
         assert road.transit.next_ms is None
         ended = [name.removesuffix(" lost") for name in road.done]

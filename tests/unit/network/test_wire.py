@@ -64,7 +64,7 @@ class TestBegin:
 
     @pytest.mark.parametrize("rules", [(), (LATE_REPLIES,), (HOLD_REPLIES,)], ids=["no rule", "late", "held"])
     def test_a_begin_that_raises_at_once_raises_at_the_caller(self, wire: FaultyWire, rules: tuple[Rule, ...]) -> None:
-        wire.obey(rules)
+        wire.set_rules(rules)
         call = Call(OSError("no more calls"))
         with pytest.raises(OSError, match="no more calls"):
             call.send(wire)
@@ -73,7 +73,7 @@ class TestBegin:
 
     @pytest.mark.parametrize("rule", [LATE_REQUESTS, HOLD_REQUESTS], ids=["late", "held"])
     def test_one_that_raises_late_ends_the_call_with_that_exception(self, wire: FaultyWire, rule: Rule) -> None:
-        wire.obey([rule])
+        wire.set_rules([rule])
         refusal = OSError("no more calls")
         call = Call(refusal).send(wire)
         settle(wire)
@@ -82,7 +82,7 @@ class TestBegin:
         assert call.is_silent
 
     def test_a_late_one_is_not_made_by_its_caller(self, wire: FaultyWire) -> None:
-        wire.obey([LATE_REQUESTS])
+        wire.set_rules([LATE_REQUESTS])
         made_by: Queue[threading.Thread] = Queue()
 
         def begin() -> Future[object]:
@@ -105,14 +105,14 @@ class TestLost:
     """Who lost a leg learns that nobody knows."""
 
     def test_a_lost_request_was_never_begun(self, wire: FaultyWire) -> None:
-        wire.obey([LOST_REQUESTS])
+        wire.set_rules([LOST_REQUESTS])
         call = Call(b"yes").send(wire)
         assert isinstance(call.next_told().exception(), CallLost)
         settle(wire)
         assert call.is_silent
 
     def test_a_lost_reply_is_told_as_lost_though_the_call_ran(self, wire: FaultyWire) -> None:
-        wire.obey([LOST_REPLIES])
+        wire.set_rules([LOST_REPLIES])
         call = Call(b"yes").send(wire)
         assert call.next_begun().result() == b"yes"
         assert isinstance(call.next_told().exception(), CallLost)
@@ -125,7 +125,7 @@ class TestLost:
     def test_a_future_that_fails_is_told_at_once_although_its_reply_would_not_pass(
         self, wire: FaultyWire, rule: Rule
     ) -> None:
-        wire.obey([rule])
+        wire.set_rules([rule])
         call = Call().send(wire)
         failure = OSError("the actor died")
         call.begun.get_nowait().set_exception(failure)
@@ -135,9 +135,9 @@ class TestLost:
     def test_calls_that_wait_over_a_cut_link_are_in_nobodys_way_after_the_heal(self, wire: FaultyWire) -> None:
         """labrpc's `TestRegression1`: twenty calls over a disabled end, which is enabled: the next call is quick, and
         the callee has seen one."""
-        wire.obey([Cut(src=HERE, dst=THERE), Unavailable(told_ms=(1000, 1000))])
+        wire.set_rules([Cut(src=HERE, dst=THERE), Unavailable(told_ms=(1000, 1000))])
         pending = [Call(b"yes").send(wire) for _ in range(20)]
-        wire.obey(())
+        wire.set_rules(())
         call = Call(b"yes").send(wire)
         assert call.told.get_nowait().result() == b"yes", "not here and now"
         assert all(each.is_silent for each in pending), "none was under way any more"
@@ -145,7 +145,7 @@ class TestLost:
         assert [each.begun.qsize() for each in (*pending, call)] == [*[0] * 20, 1]
 
     def test_the_reply_goes_the_other_way(self, wire: FaultyWire) -> None:
-        wire.obey([Cut(src=HERE, dst=THERE, part=Part.REPLY), Delay(src=THERE, part=Part.REQUEST, ms=(50, 50))])
+        wire.set_rules([Cut(src=HERE, dst=THERE, part=Part.REPLY), Delay(src=THERE, part=Part.REQUEST, ms=(50, 50))])
         assert Call(b"yes").send(wire).told.get_nowait().result() == b"yes"
 
 
@@ -156,7 +156,7 @@ class TestCopies:
         self, wire: FaultyWire
     ) -> None:
         """It may run in the next process, which would say that nothing was done of what the first one did."""
-        wire.obey([TWICE])
+        wire.set_rules([TWICE])
         call = Call().send(wire)
         first, second = call.next_begun(), call.next_begun()
         second.set_result(b"I do not lead")
@@ -167,7 +167,7 @@ class TestCopies:
         assert call.is_silent
 
     def test_it_is_not_begun_when_the_call_is_over(self, wire: FaultyWire) -> None:
-        wire.obey([TWICE])
+        wire.set_rules([TWICE])
         call = Call(b"first", b"second").send(wire)
         assert call.next_told().result() == b"first"
         settle(wire)
@@ -175,7 +175,7 @@ class TestCopies:
         assert call.is_silent
 
     def test_nor_when_the_first_was_refused(self, wire: FaultyWire) -> None:
-        wire.obey([TWICE])
+        wire.set_rules([TWICE])
         refused = OSError("no more calls")
         call = Call(refused, b"second").send(wire)
         assert call.next_told().exception() is refused
@@ -184,7 +184,7 @@ class TestCopies:
         assert call.is_silent
 
     def test_a_reply_that_comes_twice_is_told_once(self, wire: FaultyWire) -> None:
-        wire.obey([Duplicate(src=THERE, probability=1.0, late_ms=(1, 1))])
+        wire.set_rules([Duplicate(src=THERE, probability=1.0, late_ms=(1, 1))])
         call = Call(b"yes").send(wire)
         assert call.next_told().result() == b"yes"
         settle(wire)
@@ -192,7 +192,7 @@ class TestCopies:
         assert call.is_silent
 
     def test_a_copy_that_fails_ends_nothing(self, wire: FaultyWire) -> None:
-        wire.obey([TWICE])
+        wire.set_rules([TWICE])
         call = Call().send(wire)
         first, second = call.next_begun(), call.next_begun()
         second.set_exception(OSError("the actor died"))
@@ -207,7 +207,7 @@ class TestHeld:
     """What waits can be seen, and seen to one by one."""
 
     def test_held_shows_what_waits_in_the_order_in_which_it_was_sent(self, wire: FaultyWire) -> None:
-        wire.obey([HOLD_REQUESTS, Cut(src=2, dst=HERE, held=True)])
+        wire.set_rules([HOLD_REQUESTS, Cut(src=2, dst=HERE, held=True)])
         Call().send(wire)
         answered = Call(b"yes").send(wire, 2)
         assert [held.message for held in wire.held()] == [
@@ -217,7 +217,7 @@ class TestHeld:
         assert answered.begun.get_nowait().result() == b"yes", "it ran; its reply waits"
 
     def test_one_request_is_let_go_and_another_lost_while_the_link_stays_cut(self, wire: FaultyWire) -> None:
-        wire.obey([HOLD_REQUESTS])
+        wire.set_rules([HOLD_REQUESTS])
         calls = [Call(b"yes").send(wire) for _ in range(4)]
         settle(wire, HOLD_REQUESTS)
         numbers = [held.number for held in wire.held()]
@@ -233,7 +233,7 @@ class TestHeld:
         assert wire.held() == ()
 
     def test_one_reply_is_let_go_and_another_lost(self, wire: FaultyWire) -> None:
-        wire.obey([HOLD_REPLIES])
+        wire.set_rules([HOLD_REPLIES])
         calls = [Call(f"{number}".encode()).send(wire) for number in range(3)]
         settle(wire, HOLD_REPLIES)
         numbers = [held.number for held in wire.held()]
@@ -241,11 +241,11 @@ class TestHeld:
         assert calls[2].next_told().result() == b"2"
         wire.end_held(numbers[0], False)
         assert isinstance(calls[0].next_told().exception(), CallLost)
-        wire.obey(())
+        wire.set_rules(())
         assert calls[1].next_told().result() == b"1"
 
     def test_a_number_that_does_not_wait_is_nothing(self, wire: FaultyWire) -> None:
-        wire.obey([HOLD_REQUESTS])
+        wire.set_rules([HOLD_REQUESTS])
         call = Call(b"yes").send(wire)
         (held,) = wire.held()
         for number in (held.number - 1, held.number + 1):
@@ -286,9 +286,9 @@ class TestCounts:
         assert (replies["offered"], replies["size_bytes"]) == (1, size_bytes)
 
     def test_what_was_lost_was_sent_and_what_failed_has_no_reply(self, wire: FaultyWire) -> None:
-        wire.obey([LOST_REQUESTS])
+        wire.set_rules([LOST_REQUESTS])
         Call().send(wire, size_bytes=7).next_told()
-        wire.obey(())
+        wire.set_rules(())
         Call().send(wire, size_bytes=5).next_begun().set_exception(OSError("the actor died"))
         (requests,) = wire.counts()
         assert (requests["offered"], requests["size_bytes"], requests["dropped"]) == (2, 12, 1)
@@ -303,7 +303,7 @@ class TestDice:
             calls = [Call(b"yes").send(wire) for _ in range(64)]
             return [call.next_told().exception() is not None for call in calls]
 
-        wire.obey([Drop(dst=THERE, probability=0.5, told_ms=(0, 0))])
+        wire.set_rules([Drop(dst=THERE, probability=0.5, told_ms=(0, 0))])
         first = lost("7/0")
         assert 10 < sum(first) < 54
         assert lost("7/0") == first
@@ -321,12 +321,12 @@ class TestThreads:
     def test_whoever_is_called_may_wait_for_another_thread_that_uses_the_wire(
         self, wire: FaultyWire, rules: tuple[Rule, ...]
     ) -> None:
-        wire.obey(rules)
+        wire.set_rules(rules)
         told: Queue[object] = Queue()
         with ThreadPoolExecutor(2) as pool:
 
             def use_wire() -> int:
-                wire.obey(rules)
+                wire.set_rules(rules)
                 return len(wire.held()) + len(wire.counts())
 
             def begin() -> Future[object]:
@@ -339,13 +339,13 @@ class TestThreads:
                 told.put(pool.submit(use_wire).result(DEADLINE_S))
 
             wire.send(THERE, "append_entries", 0, begin, ended)
-            wire.obey(rules)
+            wire.set_rules(rules)
             for held in wire.held():
                 wire.end_held(held.number, True)
             told.get(timeout=DEADLINE_S)
 
     def test_whoever_is_told_may_call_again(self, wire: FaultyWire) -> None:
-        wire.obey([LATE_REQUESTS, LATE_REPLIES])
+        wire.set_rules([LATE_REQUESTS, LATE_REPLIES])
         again = Call(b"again")
 
         def ended(future: Future[object]) -> None:
@@ -358,7 +358,7 @@ class TestThreads:
     def test_one_who_raises_when_told_costs_nobody_else(
         self, wire: FaultyWire, rule: Rule, caplog: pytest.LogCaptureFixture
     ) -> None:
-        wire.obey([rule])
+        wire.set_rules([rule])
 
         def ended(future: Future[object]) -> None:
             raise ValueError("of the caller")
@@ -369,7 +369,7 @@ class TestThreads:
         assert "of the caller" in caplog.text
 
     def test_what_comes_later_but_is_due_sooner_is_not_slept_through(self, wire: FaultyWire) -> None:
-        wire.obey([Delay(dst=2, ms=(3_600_000, 3_600_000)), LATE_REQUESTS])
+        wire.set_rules([Delay(dst=2, ms=(3_600_000, 3_600_000)), LATE_REQUESTS])
         late = Call().send(wire, 2)
         assert Call(b"yes").send(wire).next_told().result() == b"yes"
         assert late.is_silent
@@ -387,7 +387,7 @@ class TestClose:
         assert not follower.is_alive()
 
     def test_close_ends_the_thread_and_what_was_under_way_is_never_called(self, wire: FaultyWire) -> None:
-        wire.obey([HOLD_REQUESTS, Delay(dst=2, ms=(500, 500)), Delay(src=3, ms=(500, 500)), Cut(src=HERE, dst=4)])
+        wire.set_rules([HOLD_REQUESTS, Delay(dst=2, ms=(500, 500)), Delay(src=3, ms=(500, 500)), Cut(src=HERE, dst=4)])
         calls = [Call(b"yes").send(wire, dst) for dst in (THERE, 2, 3, 4)]
         calls[2].next_begun()
         (thread,) = threads_of(wire)
@@ -395,7 +395,7 @@ class TestClose:
         wire.close()
         assert wire.closed
         assert not thread.is_alive()
-        wire.obey(())
+        wire.set_rules(())
         for held in wire.held():
             wire.end_held(held.number, True)
         assert all(call.is_silent for call in calls)
@@ -410,13 +410,13 @@ class TestClose:
 
     @pytest.mark.parametrize("rules", [(), (LATE_REQUESTS,), (HOLD_REQUESTS,)], ids=["no rule", "late", "held"])
     def test_nothing_is_begun_afterwards(self, wire: FaultyWire, rules: tuple[Rule, ...]) -> None:
-        wire.obey(rules)
+        wire.set_rules(rules)
         wire.close()
         assert Call(b"yes").send(wire).is_silent
         assert wire.held() == ()
 
     def test_whoever_is_told_may_close_it_and_what_was_due_with_that_is_never_called(self, wire: FaultyWire) -> None:
-        wire.obey([HOLD_REQUESTS])
+        wire.set_rules([HOLD_REQUESTS])
         closed = threading.Event()
 
         def ended(future: Future[object]) -> None:
@@ -426,7 +426,7 @@ class TestClose:
         wire.send(THERE, "append_entries", 0, Call(b"yes").begin, ended)
         call = Call(b"yes").send(wire)
         (thread,) = threads_of(wire)
-        wire.obey(())  # both go at the same time
+        wire.set_rules(())  # both go at the same time
         assert closed.wait(DEADLINE_S)
         thread.join(DEADLINE_S)
         assert not thread.is_alive()
@@ -434,7 +434,7 @@ class TestClose:
 
     def test_close_waits_for_who_is_being_told(self, wire: FaultyWire, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(raft_actors.network.faulty_wire, "CLOSE_S", DEADLINE_S)
-        wire.obey([LATE_REQUESTS])
+        wire.set_rules([LATE_REQUESTS])
         entered, leave = threading.Event(), threading.Event()
 
         def ended(future: Future[object]) -> None:

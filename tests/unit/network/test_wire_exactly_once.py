@@ -84,7 +84,7 @@ def test_a_call_ends_exactly_once_whatever_copies_lateness_and_losses(
             return future
 
         for rules in stages:
-            wire.obey([*rules, TOLD_SOON])
+            wire.set_rules([*rules, TOLD_SOON])
             for outcome in outcomes:
                 told: Queue[Future[object]] = Queue()
                 try:
@@ -93,7 +93,7 @@ def test_a_call_ends_exactly_once_whatever_copies_lateness_and_losses(
                     assert outcome == "refuses"
                 else:
                     calls.append(told)
-        wire.obey(())
+        wire.set_rules(())
         ends = [told.get(timeout=DEADLINE_S) for told in calls]
         ray_thread.submit(int).result(DEADLINE_S)
         settle(wire)
@@ -132,7 +132,7 @@ def test_calls_end_once_while_many_threads_send_and_the_rules_change() -> None:
         def change_rules() -> None:
             rng = Random(5)
             while not going.is_set():
-                wire.obey([*rng.choice(stages)])
+                wire.set_rules([*rng.choice(stages)])
                 for held in wire.held():
                     wire.end_held(held.number, rng.random() < 0.5)
                 wire.counts()
@@ -145,7 +145,7 @@ def test_calls_end_once_while_many_threads_send_and_the_rules_change() -> None:
         finally:
             going.set()
             follower.join(DEADLINE_S)
-        wire.obey(())
+        wire.set_rules(())
         for told in calls:
             told.get(timeout=DEADLINE_S)
         settle(wire)

@@ -83,7 +83,7 @@ class Bench:
         """After so much time."""
         self.now_ms += ms
         applied = None if self.applied is None else LogIndex(self.applied)
-        self.manager.look(self.now_ms, applied_index=applied, log_bytes=self.log_bytes)
+        self.manager.poll(self.now_ms, applied_index=applied, log_bytes=self.log_bytes)
         return self
 
     def commits(self, index: int) -> Bench:

@@ -25,7 +25,7 @@ class Bench:
         """Whom it invites when so much time has passed."""
         self.ports.invited.clear()
         self.peer.wait(ms)
-        self.invitations.look(self.peer.now_ms)
+        self.invitations.poll(self.peer.now_ms)
         return self.ports.invited
 
 

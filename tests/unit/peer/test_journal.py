@@ -29,11 +29,11 @@ def test_an_event_is_one_line_with_group_member_and_term(
 
 def test_the_story_is_told_at_debug_only(journal: EventJournal, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO, "raft_actors.peer"):
-        assert not journal.tells_all
-        journal.story("write 1: Append")
+        assert not journal.is_tracing
+        journal.trace("write 1: Append")
     with caplog.at_level(logging.DEBUG, "raft_actors.peer"):
-        assert journal.tells_all
-        journal.story("write 2: Append")
+        assert journal.is_tracing
+        journal.trace("write 2: Append")
     assert caplog.messages == ["group=prod member=2 term=0 write 2: Append"]
 
 

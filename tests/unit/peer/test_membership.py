@@ -20,7 +20,7 @@ def test_only_a_leader_says_anything() -> None:
 def test_a_new_leader_counts_from_its_election_and_has_heard_of_nobody_but_itself() -> None:
     peer = leader()
     peer.wait(700)
-    assert {number: (line.silent_ms, line.heard) for number, line in lines(peer).items()} == {
+    assert {number: (line.silent_ms, line.has_answered) for number, line in lines(peer).items()} == {
         0: (0, True),
         1: (700, False),
         2: (700, False),
@@ -33,7 +33,7 @@ def test_who_answered_was_heard_and_is_silent_since_then() -> None:
     peer.beat()
     peer.accepted(1)
     peer.wait(400)
-    assert {number: (line.silent_ms, line.heard) for number, line in lines(peer).items()} == {
+    assert {number: (line.silent_ms, line.has_answered) for number, line in lines(peer).items()} == {
         0: (0, True),
         1: (400, True),
         2: (700, False),

@@ -101,7 +101,7 @@ def test_members_can_be_looked_up_while_states_are_in_doubt_timing_sensitive(pee
             agreed=False,
             checkpoints=(Checkpoint(index=LogIndex(1024), chain=chain),),
         )
-        leader.runtime.look(partial(PeerEngine.chains_reported, report=report), 1000)
+        leader.runtime.query(partial(PeerEngine.chains_reported, report=report), 1000)
     assert engine.chains.in_doubt
     assert isinstance(leader.runtime.membership(int(LONG_S * 1000)), Membership)
 
@@ -149,7 +149,7 @@ def test_an_idle_follower_sleeps_between_heartbeats_and_wakes_for_an_entry_timin
     wait_for(lambda: len(ticks) == 1)
     time.sleep(0.2)
     assert len(ticks) == 1
-    runtime.look(lambda engine: engine._ports.tick_soon(), 1000)
+    runtime.query(lambda engine: engine._ports.tick_soon(), 1000)
     wait_for(lambda: len(ticks) == 2)
     assert ticks[1] - ticks[0] < 5
     began_s = time.monotonic()
@@ -171,7 +171,7 @@ def test_a_candidates_heartbeats_repeat_the_calls_that_fail() -> None:
     try:
         now_ms = runtime.engine.now_ms()
         timeout = ElectionTimedOut(now_ms=now_ms, generation=runtime.engine.state.timer_generation)
-        runtime.look(lambda engine: engine.handle(timeout), int(LONG_S * 1000))
+        runtime.query(lambda engine: engine.handle(timeout), int(LONG_S * 1000))
         wait_for(lambda: min(calls[MemberId(2)], calls[MemberId(3)]) >= 3)
         assert runtime.engine.state.campaign == 1
     finally:

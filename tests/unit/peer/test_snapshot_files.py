@@ -8,7 +8,7 @@ from raft_actors.config import RaftConfig
 from raft_actors.core.effects import FetchSnapshot
 from raft_actors.core.types import EntryId
 from raft_actors.peer.snapshot_files import FileStep, NameSnapshot
-from raft_actors.peer.snapshots import IDLE_MS, PATIENCE_MS, RETRY_MS, SMALL_STATE_BYTES
+from raft_actors.peer.snapshots import IDLE_MS, RETRY_MS, SMALL_STATE_BYTES, STALL_TIMEOUT_MS
 from tests.support.core.builders import append, entry, follower, last_of, log_of, offer, only, restored, snapshot
 from tests.unit.peer.snapshot_bench import DEADLINE_MS, DUE, TEN, Bench
 
@@ -63,7 +63,7 @@ class TestAName:
         assert not bench.named
 
     def test_a_whole_one_has_all_the_time_that_the_disk_needs(self) -> None:
-        bench = Bench().taking().give(ends=True).look(10 * PATIENCE_MS).written()
+        bench = Bench().taking().give(ends=True).look(10 * STALL_TIMEOUT_MS).written()
         assert (bench.named, bench.given_up) == (True, [])
 
     def test_only_then_the_core_hears_of_it(self) -> None:

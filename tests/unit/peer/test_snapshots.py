@@ -8,7 +8,7 @@ import pytest
 
 from raft_actors.core.types import EntryId
 from raft_actors.peer.snapshot_files import FileStep
-from raft_actors.peer.snapshots import ASK_AGAIN_MS, PATIENCE_MS, RETRY_MS, SLICES_AHEAD_MAX, NotSaved, Saved
+from raft_actors.peer.snapshots import ASK_AGAIN_MS, RETRY_MS, SLICES_AHEAD_MAX, STALL_TIMEOUT_MS, NotSaved, Saved
 from raft_actors.protocol.slices import INLINE_BYTES_MAX
 from tests.support.core.builders import (
     CLUSTER_ID,
@@ -121,7 +121,7 @@ class TestWhoWantsOne:
         elif end == "file":
             bench.filed(FileStep.ENDED, "no space")
         elif end == "patience":
-            bench.look(PATIENCE_MS)
+            bench.look(STALL_TIMEOUT_MS)
         else:
             bench.manager.application_changed(bench.now_ms)
         bench.filed(FileStep.ENDED)
@@ -234,7 +234,7 @@ class TestSlices:
 
     def test_nothing_is_asked_for_behind_the_last_one_and_nothing_taken(self) -> None:
         bench = Bench().taking().give(10, ends=True).give(10, offset=10)
-        bench.lose().look(PATIENCE_MS).refuse()
+        bench.lose().look(STALL_TIMEOUT_MS).refuse()
         assert (len(bench.stores), len(bench.asks), bench.given_up) == (1, 1, [])
 
     def test_nothing_is_taken_of_one_that_was_given_up(self) -> None:
@@ -283,7 +283,7 @@ class TestWhatIsLost:
 class TestAfterTheApplicationOrALeader:
     def test_it_is_patient_only_so_long(self) -> None:
         bench = Bench().taking()
-        for _ in range(PATIENCE_MS // 100 - 1):
+        for _ in range(STALL_TIMEOUT_MS // 100 - 1):
             bench.look(100)
         assert bench.given_up == []
         assert bench.look(100).given_up == [bench.job]
@@ -292,7 +292,7 @@ class TestAfterTheApplicationOrALeader:
     def test_each_progress_is_a_new_beginning(self, progress: str) -> None:
         bench = Bench().taking().give()
         for _ in range(2):
-            bench.look(PATIENCE_MS - 1)
+            bench.look(STALL_TIMEOUT_MS - 1)
             if progress == "slice":
                 bench.give()
             else:
@@ -300,18 +300,18 @@ class TestAfterTheApplicationOrALeader:
             assert bench.given_up == []
         if progress == "slice":
             bench.written()
-        assert bench.look(PATIENCE_MS).given_up == [bench.job]
+        assert bench.look(STALL_TIMEOUT_MS).given_up == [bench.job]
 
     def test_a_slow_disk_is_waited_for(self) -> None:
         bench = Bench().taking()
         for _ in range(SLICES_AHEAD_MAX):
             bench.give()
-        assert bench.look(10 * PATIENCE_MS).given_up == []
-        assert bench.written().look(PATIENCE_MS - 1).given_up == []
+        assert bench.look(10 * STALL_TIMEOUT_MS).given_up == []
+        assert bench.written().look(STALL_TIMEOUT_MS - 1).given_up == []
 
     def test_lost_slices_are_no_progress(self) -> None:
         bench = Bench().fetching()
-        for _ in range(PATIENCE_MS // ASK_AGAIN_MS):
+        for _ in range(STALL_TIMEOUT_MS // ASK_AGAIN_MS):
             bench.lose().look(ASK_AGAIN_MS)
         assert bench.given_up == [bench.job]
 
@@ -331,7 +331,7 @@ class TestAfterTheApplicationOrALeader:
         bench = Bench().taking().give()
         for _ in range(2):
             bench.manager.application_changed(bench.now_ms)
-        bench.refuse().look(PATIENCE_MS)
+        bench.refuse().look(STALL_TIMEOUT_MS)
         assert bench.given_up == [bench.job]
         assert [kind for kind, _ in bench.ends] == ["snapshot_failed"]
         bench.filed(FileStep.ENDED)

@@ -41,7 +41,7 @@ class StorageContract:
         """The next write fails."""
         raise NotImplementedError
 
-    def mend_disk(self) -> None:
+    def repair_disk(self) -> None:
         raise NotImplementedError
 
     def again(self, storage: Storage) -> Storage:
@@ -286,7 +286,7 @@ class StorageContract:
         self.break_disk()
         with pytest.raises(SnapshotFailed):
             sink.commit()
-        self.mend_disk()
+        self.repair_disk()
         take_snapshot(storage, 1, 3)
         storage.write([append(command(1, 6))])
         found = self.again(storage).recovered
@@ -391,7 +391,7 @@ class StorageContract:
         self.break_disk()
         with pytest.raises(StorageFailed):
             storage.write([append(command(1, 2))])
-        self.mend_disk()
+        self.repair_disk()
         with pytest.raises(StorageFailed):
             storage.write([append(command(1, 2))])
         with pytest.raises(StorageFailed):

@@ -66,7 +66,7 @@ def refusal(path: Path) -> BackupRefused:
 class TestWhatIsSaved:
     def test_can_be_read_and_is_nobody_elses_to_read(self, file: Path) -> None:
         reader = BackupReader(str(file))
-        assert (reader.said, tuple(reader.chunks()), reader.verify()) == (HEADER, CHUNKS, 24)
+        assert (reader.snapshot_header, tuple(reader.chunks()), reader.verify()) == (HEADER, CHUNKS, 24)
         reader.close()
         assert stat.S_IMODE(file.stat().st_mode) == 0o600
         assert [path.name for path in file.parent.iterdir()] == [file.name]
@@ -96,8 +96,8 @@ class TestWhatIsSaved:
         storage.close()
         (name,) = (tmp_path / "0").glob("*.snap")
         reader = BackupReader(str(name))
-        assert reader.said.genesis == GENESIS
-        assert reader.said.meta == meta(1, 2)
+        assert reader.snapshot_header.genesis == GENESIS
+        assert reader.snapshot_header.meta == meta(1, 2)
         assert reader.verify() > 0
         reader.close()
 

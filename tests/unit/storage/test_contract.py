@@ -65,7 +65,7 @@ class TestFileStorage(StorageContract):
     def break_disk(self):
         self.files.broken = True
 
-    def mend_disk(self):
+    def repair_disk(self):
         self.files.broken = False
 
 
@@ -86,7 +86,7 @@ class TestFileStorageOnFaultyFiles(StorageContract):
     def break_disk(self):
         self.files.fail_at = len(self.files.calls)
 
-    def mend_disk(self):
+    def repair_disk(self):
         self.files.fail_at = None
 
 
@@ -106,5 +106,5 @@ class TestMemoryStorage(StorageContract):
     def break_disk(self):
         self.disk.broken = True
 
-    def mend_disk(self):
+    def repair_disk(self):
         self.disk.broken = False

@@ -19,7 +19,13 @@ from raft_actors.core.types import GENESIS_ID, VACANT, CoreSettings, DirectoryId
 from raft_actors.errors import CannotRecover, StorageError
 from raft_actors.protocol.entries import successor_cluster_id, supersedes
 from raft_actors.storage.files import Files
-from raft_actors.storage.inspection import ASIDE_SUFFIX, FOUNDING_SUFFIX, is_between_two, look_into, peek_identity
+from raft_actors.storage.inspection import (
+    ASIDE_SUFFIX,
+    FOUNDING_SUFFIX,
+    inspect_directory,
+    is_recovery_interrupted,
+    peek_identity,
+)
 from raft_actors.storage.interface import Recovered
 from raft_actors.storage.seeding import (
     SeedTarget,
@@ -336,7 +342,7 @@ class TestInPlaceOfAnotherOne:
         place = place_at(tmp_path)
         old_directory(place)
         names = {path.name: path.read_bytes() for path in Path(place.path).iterdir() if path.name != "LOCK"}
-        seen = look_into(place.path, group=GROUP, member_id=MEMBER)
+        seen = inspect_directory(place.path, group=GROUP, member_id=MEMBER)
         assert (seen.last, seen.snapshot_index, seen.stopped) == (EntryId(Term(2), LogIndex(6)), 3, None)
         assert seen.cluster == GENESIS.cluster_id.hex()
         assert {path.name: path.read_bytes() for path in Path(place.path).iterdir() if path.name != "LOCK"} == names
@@ -392,7 +398,7 @@ class TestKilledAtEachStep:
                 except MachineStopped:
                     pass
             there = peek_identity(place.path, group=GROUP, member_id=MEMBER)
-            assert (there is None) == is_between_two(place.path)
+            assert (there is None) == is_recovery_interrupted(place.path)
             between += there is None
             if there == before:
                 assert not os.path.exists(place.path + ASIDE_SUFFIX)
