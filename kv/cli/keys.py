@@ -32,7 +32,7 @@ from raft_actors.kv.cli.render import (
 from raft_actors.kv.client import Client
 from raft_actors.kv.errors import ResultTooLarge
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX
-from raft_actors.kv.protocol.leases import BARRIER, PLACES_MAX
+from raft_actors.kv.protocol.leases import BARRIER, CONTENDERS_MAX
 from raft_actors.kv.protocol.queues import QueueItem
 from raft_actors.kv.protocol.results import Contender
 from raft_actors.kv.protocol.values import opened
@@ -231,7 +231,7 @@ def locks(common: Common, prefix: str) -> None:
     with common.store() as store:
         contenders, has_more = _first_contenders(store, prefix)
     if has_more:
-        say(f"the first {PLACES_MAX:,} are shown: name a PREFIX to see others")
+        say(f"the first {CONTENDERS_MAX:,} are shown: name a PREFIX to see others")
     common.show(list(map(_row, contenders)), LOCK_COLUMNS)
 
 
@@ -240,7 +240,7 @@ def _first_contenders(store: Client, prefix: str) -> tuple[list[Contender], bool
     try:
         return store.contenders(prefix), False
     except ResultTooLarge:
-        return store.contenders(prefix, limit=PLACES_MAX), True
+        return store.contenders(prefix, limit=CONTENDERS_MAX), True
 
 
 @click.command(cls=WordsQuestion)
@@ -261,8 +261,8 @@ def unlock(common: Common, lock: str, lease_id: int | None) -> None:
         is_cut = has_more and len(line) == len(contenders)
         if is_cut and (line[-1].holds if lease_id is None else not wanted):
             raise click.ClickException(
-                f"only the first {PLACES_MAX:,} places of {lock!r} can be listed, and nothing was taken: give the --id "
-                "of one that `raft-kv locks` shows"
+                f"only the first {CONTENDERS_MAX:,} places of {lock!r} can be listed, and nothing was taken: give "
+                "the --id of one that `raft-kv locks` shows"
             )
         ended = [contender for contender in wanted if store.end_lease(contender.lease_id)]
     if not ended:

@@ -47,7 +47,7 @@ def version_columns(result: bytes) -> Row:
 
 
 def position_columns(result: bytes) -> Row:
-    return {"version": results.decode_standing(result).lease_id}
+    return {"version": results.decode_position(result).lease_id}
 
 
 def removal_columns(result: bytes) -> Row:

@@ -27,7 +27,7 @@ from raft_actors.kv.protocol.encoded import pack_many
 BARRIER: Final = b"\xff"
 """Prefix of a barrier's line. It is invalid UTF-8, so the name cannot collide with a lock's or a semaphore's."""
 PERMITS_MAX: Final = 1_000_000
-PLACES_MAX: Final = 1_000
+CONTENDERS_MAX: Final = 1_000
 """The most places that a caller gets. An answer has one more if there are more."""
 _GRANT: Final = Struct("<BQ")
 """Op, time to live in ms; then the holder's description."""
@@ -45,7 +45,7 @@ def encode_grant(ttl_ms: int, holder: bytes, *, limits: Limits) -> bytes:
 
 
 def encode_enter(
-    line: str,
+    wait_queue: str,
     ttl_ms: int,
     permits: int,
     holder: bytes,
@@ -59,7 +59,7 @@ def encode_enter(
     limits.check_ttl(ttl_ms)
     if type(permits) is not int or not 1 <= permits <= PERMITS_MAX:
         raise ArgumentInvalid(f"{permits!r} permits or parties: it must be a whole number from 1 to {PERMITS_MAX}")
-    name = (BARRIER if is_barrier else b"") + encode_name(line)
+    name = (BARRIER if is_barrier else b"") + encode_name(wait_queue)
     return _ENTER.pack(Opcode.ENTER, ttl_ms, permits, bool(resize), len(name)) + name + holder[:HOLDER_BYTES_MAX]
 
 
@@ -73,10 +73,10 @@ def encode_for_lease(op: Opcode, lease_id: int) -> bytes:
     return _LEASE.pack(op, lease_id)
 
 
-def encode_places_query(line: str) -> bytes:
+def encode_contenders_query(wait_queue: str) -> bytes:
     """Query for the places in the lines with this name prefix. An empty prefix includes the leases that are in no line.
     Raises `ArgumentInvalid`."""
-    return bytes((Opcode.PLACES,)) + (b"" if line == "" else encode_name(line))
+    return bytes((Opcode.PLACES,)) + (b"" if wait_queue == "" else encode_name(wait_queue))
 
 
 def encode_renew(lease_ids: Iterable[int]) -> bytes:
@@ -95,8 +95,8 @@ def decode_enter(command: bytes) -> tuple[bytes, int, int, bool, bytes]:
     _, ttl_ms, permits, resize, name_bytes = head_of(_ENTER, command)
     holder_at = _ENTER.size + name_bytes
     name, holder = command[_ENTER.size : holder_at], command[holder_at : holder_at + HOLDER_BYTES_MAX]
-    is_line = 1 <= len(name) <= NAME_BYTES_MAX + len(BARRIER) and len(name) == name_bytes
-    if not is_line or not 1 <= permits <= PERMITS_MAX or resize > 1:
+    is_name = 1 <= len(name) <= NAME_BYTES_MAX + len(BARRIER) and len(name) == name_bytes
+    if not is_name or not 1 <= permits <= PERMITS_MAX or resize > 1:
         raise CommandMalformed.of()
     return name, ttl_ms, permits, bool(resize), holder
 

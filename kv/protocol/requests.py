@@ -30,7 +30,7 @@ from raft_actors.kv.protocol.commands import (
 )
 from raft_actors.kv.protocol.conditions import MISSING, Condition, Missing
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
-from raft_actors.kv.protocol.leases import PLACES_MAX
+from raft_actors.kv.protocol.leases import CONTENDERS_MAX
 from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Claimed, QueueState
 from raft_actors.kv.protocol.results import Committed, Contender, Page, WaitPosition
 from raft_actors.kv.protocol.values import decode, encode, plain
@@ -250,7 +250,7 @@ class Requests:
 
     def enter(
         self,
-        line: str,
+        wait_queue: str,
         ttl_s: float,
         permits: int,
         holder: bytes,
@@ -259,33 +259,34 @@ class Requests:
         is_barrier: bool = False,
     ) -> StoreRequest[WaitPosition]:
         how: dict[str, Any] = {"resize": resize, "is_barrier": is_barrier, "limits": self.limits}
-        data = lease_commands.encode_enter(plain(line), self.ttl_ms(ttl_s), plain(permits), holder, **how)
-        return StoreRequest("enter", data, results.decode_standing, is_urgent=True, measure=rows.position_columns)
+        data = lease_commands.encode_enter(plain(wait_queue), self.ttl_ms(ttl_s), plain(permits), holder, **how)
+        return StoreRequest("enter", data, results.decode_position, is_urgent=True, measure=rows.position_columns)
 
     def position(self, lease_id: int) -> StoreRequest[WaitPosition]:
         query = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
-        return StoreRequest("standing", query, results.decode_standing, "linearizable")
+        return StoreRequest("standing", query, results.decode_position, "linearizable")
 
     def confirm(self, lease_id: int) -> StoreRequest[WaitPosition]:
         """Like `position`, but also confirms that the holder of a place at a barrier is present."""
         data = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
-        return StoreRequest("confirm", data, results.decode_standing, is_urgent=True)
+        return StoreRequest("confirm", data, results.decode_position, is_urgent=True)
 
     def contenders(self, prefix: str, limit: int | None) -> StoreRequest[list[Contender]]:
         """The first `limit` contenders; with None all of them, or `ResultTooLarge`."""
         limit = plain(limit)
-        if limit is not None and not (type(limit) is int and 1 <= limit <= PLACES_MAX):
-            raise ArgumentInvalid(f"limit={limit!r:.80} must be a whole number from 1 to {PLACES_MAX}, or None")
+        if limit is not None and not (type(limit) is int and 1 <= limit <= CONTENDERS_MAX):
+            raise ArgumentInvalid(f"limit={limit!r:.80} must be a whole number from 1 to {CONTENDERS_MAX}, or None")
 
         def listed(result: bytes) -> list[Contender]:
-            places = results.decode_places(result)
-            if limit is None and len(places) > PLACES_MAX:
+            places = results.decode_contenders(result)
+            if limit is None and len(places) > CONTENDERS_MAX:
                 raise ResultTooLarge(
-                    f"more than {PLACES_MAX:,} holders and waiters have this prefix: give a longer prefix, or a limit"
+                    f"more than {CONTENDERS_MAX:,} holders and waiters have this prefix: give a longer prefix, "
+                    "or a limit"
                 )
             return places[:limit]
 
-        return StoreRequest("places", lease_commands.encode_places_query(plain(prefix)), listed, "linearizable")
+        return StoreRequest("places", lease_commands.encode_contenders_query(plain(prefix)), listed, "linearizable")
 
     def fenced(self, request: StoreRequest[T], fence: LeaseToken | None) -> StoreRequest[T]:
         """Makes the request conditional on `fence` still being held, if a fence is given."""

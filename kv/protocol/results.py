@@ -50,7 +50,7 @@ _OK: Final = bytes((OK,))
 
 _VERSION: Final = Struct("<BQ")
 """OK and a version: all that most results hold."""
-_STANDING: Final = Struct("<BQQIQ")
+_POSITION: Final = Struct("<BQQIQ")
 """OK, then a `WaitPosition`."""
 _ADDED: Final = Struct("<BQQq")
 """OK, the version, the version before, and the counter."""
@@ -164,9 +164,9 @@ def encode_added(version: int, before: int, value: int) -> bytes:
     return _ADDED.pack(OK, version, before, value)
 
 
-def encode_standing(lease_id: int, before_count: int, permits: int, cohort: int) -> bytes:
+def encode_position(lease_id: int, before_count: int, permits: int, cohort: int) -> bytes:
     """Result of enter and standing."""
-    return _STANDING.pack(OK, lease_id, before_count, permits, cohort)
+    return _POSITION.pack(OK, lease_id, before_count, permits, cohort)
 
 
 def encode_fields(fields: Iterable[Field]) -> bytes:
@@ -245,11 +245,11 @@ def decode_added(result: bytes) -> Added:
     return Added(*_numbers(_ADDED, result))
 
 
-def decode_standing(result: bytes) -> WaitPosition:
-    return WaitPosition(*_numbers(_STANDING, result))
+def decode_position(result: bytes) -> WaitPosition:
+    return WaitPosition(*_numbers(_POSITION, result))
 
 
-def decode_places(result: bytes) -> list[Contender]:
+def decode_contenders(result: bytes) -> list[Contender]:
     """Places line by line, each line in its order."""
     fields = fields_of(result)
     places = [Contender._make(fields[at : at + 6]) for at in range(0, len(fields) - 5, 6)]

@@ -15,7 +15,7 @@ from raft_actors.kv.protocol.encoded import pack_many, unpack_many
 HOLD_MS: Final = 2_000
 """Milliseconds that a server waits for a change before it answers that there was none."""
 
-LINE: Final = b"\xff"
+WAIT_QUEUE: Final = b"\xff"
 """Prefix that marks a change as one to a line. It is invalid UTF-8, so no client's key starts with it."""
 QUEUE_NEWS: Final = b"\xfe"
 """Prefix of a queue's name in the notice that an item is waiting where none was."""

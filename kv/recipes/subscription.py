@@ -16,7 +16,7 @@ from raft_actors.client.operation import Request
 from raft_actors.errors import ClientClosed, NoQuorum, Overloaded, RaftActorsError, Timeout
 from raft_actors.kv.calls import POLL_S, Late, Mailbox, Waiter
 from raft_actors.kv.errors import ArgumentInvalid
-from raft_actors.kv.protocol.watch import LINE
+from raft_actors.kv.protocol.watch import WAIT_QUEUE
 from raft_actors.kv.recipes.lease import HeldLease
 from raft_actors.kv.recipes.watch_hub import Delivery, Item, WatchInbox, hub_of
 
@@ -152,7 +152,7 @@ class Notifications(Subscription):
     def __init__(self, waiter: Waiter, name: bytes, until_s: float, lease: HeldLease | None = None) -> None:
         """`name`: the name under which the store announces the changes. `lease`: the contender that waits. Only changes
         that may concern it count, and its loss ends the wait with `LeaseEnded`."""
-        super().__init__(waiter, LINE + name, until_s)
+        super().__init__(waiter, WAIT_QUEUE + name, until_s)
         self.inbox.lease_id = 0 if lease is None else lease.id
         self._lease = lease
         self._needs_refresh = True

@@ -19,7 +19,7 @@ from typing import Final, TypeAlias
 from raft_actors.client.sender import GroupClient
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed
-from raft_actors.kv.protocol.watch import HOLD_MS, LINE, News, Refusal, WatchCall, decode_answer, encode_call
+from raft_actors.kv.protocol.watch import HOLD_MS, WAIT_QUEUE, News, Refusal, WatchCall, decode_answer, encode_call
 
 log = logging.getLogger(__name__)
 
@@ -91,7 +91,7 @@ class WatchInbox:
         self.hub.leave(self)
 
     def wants(self, key: bytes) -> bool:
-        return key == self.prefix if self.is_one_key or key[:1] == LINE else key.startswith(self.prefix)
+        return key == self.prefix if self.is_one_key or key[:1] == WAIT_QUEUE else key.startswith(self.prefix)
 
 
 @dataclass(slots=True)

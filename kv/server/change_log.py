@@ -18,7 +18,16 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raft_actors.kv.protocol.encoded import Rope
-from raft_actors.kv.protocol.watch import HOLD_MS, LINE, Kind, News, Refusal, WatchCall, decode_call, encode_answer
+from raft_actors.kv.protocol.watch import (
+    HOLD_MS,
+    WAIT_QUEUE,
+    Kind,
+    News,
+    Refusal,
+    WatchCall,
+    decode_call,
+    encode_answer,
+)
 
 CHANGES_MAX: Final = 100_000
 BYTES_MAX: Final = 16 * 1024 * 1024
@@ -29,7 +38,7 @@ ANSWER_BYTES_MAX: Final = 1024 * 1024
 
 def concerns(key: bytes, prefixes: tuple[bytes, ...]) -> bool:
     """Whether the key starts with one of the prefixes. The name of a line must match exactly."""
-    return key in prefixes if key[:1] == LINE else key.startswith(prefixes)
+    return key in prefixes if key[:1] == WAIT_QUEUE else key.startswith(prefixes)
 
 
 class Changed(NamedTuple):

@@ -11,7 +11,7 @@ from weakref import ReferenceType, ref
 
 from raft_actors.application.frozen import Frozen, SortedKeys
 from raft_actors.kv.protocol.encoded import ITEM, Rope
-from raft_actors.kv.protocol.watch import LINE, Kind
+from raft_actors.kv.protocol.watch import WAIT_QUEUE, Kind
 from raft_actors.kv.server.change_log import Changed, ChangeLog, Watched
 from raft_actors.kv.server.leases import LeaseTable
 
@@ -121,11 +121,13 @@ class Keyspace:
             self._changes = ChangeLog(self.write_count)
         return Watched(self.write_count, self._changes)
 
-    def notify(self, line: bytes, last_in: int = 0) -> None:
+    def notify(self, wait_queue: bytes, last_in: int = 0) -> None:
         """Notifies the waiters of a line or queue. `last_in` is the line's last lease with a permit, so that the
         waiters after it need not ask for their position."""
         if self._changes is not None:
-            self._changes.add(Changed(self.write_count, LINE + line, last_in, Kind.DELETED, None, len(line)))
+            self._changes.add(
+                Changed(self.write_count, WAIT_QUEUE + wait_queue, last_in, Kind.DELETED, None, len(wait_queue))
+            )
 
     def freeze(self) -> Frozen[Rope]:
         """Returns a view of the current keys and values, which stays unchanged for as long as it is referenced."""

@@ -39,7 +39,7 @@ class LeaseRow(NamedTuple):
     deadline_ms: int
     """Log time."""
     holder: bytes
-    line: bytes
+    wait_queue: bytes
     permits: int
     """Permits of the line, or of the barrier that it has passed; 0: neither."""
     rank: int
@@ -63,18 +63,18 @@ class _Lease:
     ttl_ms: int
     deadline_ms: int
     holder: bytes
-    line: bytes = b""
+    wait_queue: bytes = b""
     """The name of the lease's line; empty: none."""
     passed: Passed | None = None
     keys: set[bytes] = field(default_factory=set)
 
 
 @dataclass(slots=True)
-class _Line:
+class _WaitQueue:
     """The holders and waiters of a lock, a semaphore or a barrier."""
 
     permits: int
-    places: list[int] = field(default_factory=list)
+    contenders: list[int] = field(default_factory=list)
     """Lease ids, ascending, which is the order of arrival."""
     confirmed: set[int] = field(default_factory=set)
     """Leases at a barrier whose holders have confirmed their presence."""
@@ -83,7 +83,7 @@ class _Line:
 class EndedLease(NamedTuple):
     """What a lease leaves behind."""
 
-    line: bytes
+    wait_queue: bytes
     keys: list[bytes]
     """Ascending."""
 
@@ -92,16 +92,16 @@ class LeaseTable:
     """All leases and lines of a store. Used by one thread at a time."""
 
     def __init__(self, rows: Iterable[LeaseRow] = ()) -> None:
-        self._lines: dict[bytes, _Line] = {}
+        self._wait_queues: dict[bytes, _WaitQueue] = {}
         self._leases: dict[int, _Lease] = {}
         for row in rows:
             passed = Passed(row.rank, row.permits, row.cohort) if row.cohort else None
-            self._leases[row.lease_id] = _Lease(row.ttl_ms, row.deadline_ms, row.holder, row.line, passed)
-            if row.line:
-                line = self._lines.setdefault(row.line, _Line(row.permits))
-                line.places.append(row.lease_id)
-                line.confirmed.update([row.lease_id] * row.rank)
-        self._barriers = {name for name in self._lines if name.startswith(BARRIER)}
+            self._leases[row.lease_id] = _Lease(row.ttl_ms, row.deadline_ms, row.holder, row.wait_queue, passed)
+            if row.wait_queue:
+                wait_queue = self._wait_queues.setdefault(row.wait_queue, _WaitQueue(row.permits))
+                wait_queue.contenders.append(row.lease_id)
+                wait_queue.confirmed.update([row.lease_id] * row.rank)
+        self._barriers = {name for name in self._wait_queues if name.startswith(BARRIER)}
         self._deadlines = [(lease.deadline_ms, lease_id) for lease_id, lease in self._leases.items()]
         """A heap. Renewals leave stale deadlines in it, but the top entry is always current."""
         heapq.heapify(self._deadlines)
@@ -112,18 +112,20 @@ class LeaseTable:
     @property
     def lock_count(self) -> int:
         """Number of locks, semaphores and elections that have a holder or a waiter."""
-        return len(self._lines) - len(self._barriers)
+        return len(self._wait_queues) - len(self._barriers)
 
     def rows(self) -> list[LeaseRow]:
         rows = []
         for lease_id, lease in sorted(self._leases.items()):
             rank, parties, cohort = lease.passed or (0, 0, 0)
             permits = parties
-            if lease.line:
-                line = self._lines[lease.line]
-                rank, permits = int(lease_id in line.confirmed), line.permits
+            if lease.wait_queue:
+                wait_queue = self._wait_queues[lease.wait_queue]
+                rank, permits = int(lease_id in wait_queue.confirmed), wait_queue.permits
             rows.append(
-                LeaseRow(lease_id, lease.ttl_ms, lease.deadline_ms, lease.holder, lease.line, permits, rank, cohort)
+                LeaseRow(
+                    lease_id, lease.ttl_ms, lease.deadline_ms, lease.holder, lease.wait_queue, permits, rank, cohort
+                )
             )
         return rows
 
@@ -161,14 +163,14 @@ class LeaseTable:
         self._drop_stale_deadlines()
         if lease is None:
             return None
-        if lease.line:
-            line = self._lines[lease.line]
-            del line.places[bisect_left(line.places, lease_id)]
-            line.confirmed.discard(lease_id)
-            if not line.places:
-                del self._lines[lease.line]
-                self._barriers.discard(lease.line)
-        return EndedLease(lease.line, sorted(lease.keys))
+        if lease.wait_queue:
+            wait_queue = self._wait_queues[lease.wait_queue]
+            del wait_queue.contenders[bisect_left(wait_queue.contenders, lease_id)]
+            wait_queue.confirmed.discard(lease_id)
+            if not wait_queue.contenders:
+                del self._wait_queues[lease.wait_queue]
+                self._barriers.discard(lease.wait_queue)
+        return EndedLease(lease.wait_queue, sorted(lease.keys))
 
     def end_due(self, now_ms: int) -> Iterator[EndedLease]:
         """Ends the expired leases, the longest overdue first.
@@ -200,82 +202,93 @@ class LeaseTable:
 
     def check_permits(self, name: bytes, permits: int) -> None:
         """Raises `PermitsDiffer` if the line exists with another number of permits."""
-        line = self._lines.get(name)
-        if line is not None and line.permits != permits:
-            raise PermitsDiffer.of(permits=line.permits, given=permits)
+        wait_queue = self._wait_queues.get(name)
+        if wait_queue is not None and wait_queue.permits != permits:
+            raise PermitsDiffer.of(permits=wait_queue.permits, given=permits)
 
     def stand(self, lease_id: int, name: bytes, permits: int) -> int:
         """Appends the newest lease to the line, and sets the line's permits. Returns the last lease to notify, or 0:
         the last holder if a permit may have been granted; at a barrier, the last lease that passed or must confirm.
         """
-        line = self._lines.setdefault(name, _Line(permits))
-        has_more = permits > line.permits
-        line.permits = permits
-        line.places.append(lease_id)
-        self._leases[lease_id].line = name
+        wait_queue = self._wait_queues.setdefault(name, _WaitQueue(permits))
+        has_more = permits > wait_queue.permits
+        wait_queue.permits = permits
+        wait_queue.contenders.append(lease_id)
+        self._leases[lease_id].wait_queue = name
         if not name.startswith(BARRIER):
-            return self.last_in(name) if has_more or len(line.places) <= permits else 0
+            return self.last_in(name) if has_more or len(wait_queue.contenders) <= permits else 0
         self._barriers.add(name)
-        line.confirmed = {lease_id}
-        return self.confirm(lease_id) or (lease_id if len(line.places) >= permits else 0)
+        wait_queue.confirmed = {lease_id}
+        return self.confirm(lease_id) or (lease_id if len(wait_queue.contenders) >= permits else 0)
 
     def confirm(self, lease_id: int) -> int:
         """Marks this place at a barrier as present. Returns the newest lease that passes as a result; 0: none."""
         lease = self._leases.get(lease_id)
-        if lease is None or not lease.line.startswith(BARRIER):
+        if lease is None or not lease.wait_queue.startswith(BARRIER):
             return 0
-        name, line = lease.line, self._lines[lease.line]
-        line.confirmed.add(lease_id)
-        if len(line.confirmed) < line.permits:
+        name, wait_queue = lease.wait_queue, self._wait_queues[lease.wait_queue]
+        wait_queue.confirmed.add(lease_id)
+        if len(wait_queue.confirmed) < wait_queue.permits:
             return 0
-        together, line.confirmed = sorted(line.confirmed), set()
+        together, wait_queue.confirmed = sorted(wait_queue.confirmed), set()
         for rank, each in enumerate(together):
-            self._leases[each].line, self._leases[each].passed = b"", Passed(rank, line.permits, together[-1])
-        line.places = [each for each in line.places if self._leases[each].line]
-        if not line.places:
-            del self._lines[name]
+            self._leases[each].wait_queue, self._leases[each].passed = (
+                b"",
+                Passed(rank, wait_queue.permits, together[-1]),
+            )
+        wait_queue.contenders = [each for each in wait_queue.contenders if self._leases[each].wait_queue]
+        if not wait_queue.contenders:
+            del self._wait_queues[name]
             self._barriers.discard(name)
         return together[-1]
 
-    def standing(self, lease_id: int) -> tuple[int, int, int]:
+    def position(self, lease_id: int) -> tuple[int, int, int]:
         """Returns the number of places ahead, the line's permits (0 at a barrier), and 0; or `Passed` once the lease
         has passed a barrier. Raises `LeaseEnded`, also for a lease that is in no line."""
         lease = self._leases.get(lease_id)
         if lease is not None and lease.passed is not None:
             return lease.passed
-        if lease is None or not lease.line:
+        if lease is None or not lease.wait_queue:
             raise LeaseEnded.of()
-        line = self._lines[lease.line]
-        return bisect_left(line.places, lease_id), 0 if lease.line.startswith(BARRIER) else line.permits, 0
+        wait_queue = self._wait_queues[lease.wait_queue]
+        return (
+            bisect_left(wait_queue.contenders, lease_id),
+            0 if lease.wait_queue.startswith(BARRIER) else wait_queue.permits,
+            0,
+        )
 
-    def line(self, lease_id: int) -> bytes:
+    def wait_queue(self, lease_id: int) -> bytes:
         """Returns the name of the lease's line; empty: none."""
         lease = self._leases.get(lease_id)
-        return b"" if lease is None else lease.line
+        return b"" if lease is None else lease.wait_queue
 
     def last_in(self, name: bytes) -> int:
         """The newest lease that has a permit of this line; 0: none has one."""
-        line = self._lines.get(name)
-        if line is None or name.startswith(BARRIER):
+        wait_queue = self._wait_queues.get(name)
+        if wait_queue is None or name.startswith(BARRIER):
             return 0
-        return line.places[min(line.permits, len(line.places)) - 1]
+        return wait_queue.contenders[min(wait_queue.permits, len(wait_queue.contenders)) - 1]
 
-    def is_in(self, lease_id: int) -> bool:
+    def holds(self, lease_id: int) -> bool:
         """Whether the lease holds a permit, has passed a barrier, or claims a queue item."""
         lease = self._leases.get(lease_id)
-        if lease is None or not (lease.line or lease.passed):
+        if lease is None or not (lease.wait_queue or lease.passed):
             return self.item(lease_id) is not None
-        before_count, permits, _ = self.standing(lease_id)
+        before_count, permits, _ = self.position(lease_id)
         return before_count < permits
 
-    def places(self, prefix: bytes, now_ms: int, count_max: int) -> list[Contender]:
+    def contenders(self, prefix: bytes, now_ms: int, count_max: int) -> list[Contender]:
         """Lists the places in the lines with this prefix, in order. An empty prefix adds leases in no line, last."""
-        found = [(lease.line, lease_id) for lease_id, lease in self._leases.items() if lease.line.startswith(prefix)]
-        places = []
+        found = [
+            (lease.wait_queue, lease_id)
+            for lease_id, lease in self._leases.items()
+            if lease.wait_queue.startswith(prefix)
+        ]
+        contenders = []
         for name, lease_id in heapq.nsmallest(count_max, found, key=lambda each: (not each[0], *each)):
-            before_count, permits, _ = self.standing(lease_id) if name else (0, 0, 0)
-            places.append(Contender(name, permits, before_count, lease_id, *self.holder(lease_id, now_ms)))
-        return places
+            before_count, permits, _ = self.position(lease_id) if name else (0, 0, 0)
+            contenders.append(Contender(name, permits, before_count, lease_id, *self.holder(lease_id, now_ms)))
+        return contenders
 
     # -- keys ---------------------------------------------------------------------------------------------------------
 

@@ -44,7 +44,7 @@ from raft_actors.kv.protocol.encoded import (
     int_in,
     int_value,
 )
-from raft_actors.kv.protocol.leases import PLACES_MAX
+from raft_actors.kv.protocol.leases import CONTENDERS_MAX
 from raft_actors.kv.protocol.queues import CLAIM_VALUE_BYTES_MAX, DROP_DEAD, RETRY_DEAD, TIDIED_MAX
 from raft_actors.kv.protocol.watch import Kind
 from raft_actors.kv.server.change_log import Watched
@@ -334,8 +334,8 @@ class KVMachine:
 
         A claimed item returns to its queue, unless `is_done`."""
         number = self._keys.next_number()
-        if ended.line:
-            self._keys.notify(ended.line, self._leases.last_in(ended.line))
+        if ended.wait_queue:
+            self._keys.notify(ended.wait_queue, self._leases.last_in(ended.wait_queue))
         for key in ended.keys:
             if not key.startswith(ITEM):
                 self._keys.remove(key, kind)
@@ -348,34 +348,34 @@ class KVMachine:
     # -- locks, semaphores and barriers -------------------------------------------------------------------------------
 
     def _enter(self, command: bytes) -> bytes:
-        line, ttl_ms, permits, resize, holder = lease_commands.decode_enter(command)
+        wait_queue, ttl_ms, permits, resize, holder = lease_commands.decode_enter(command)
         self._limits.check_ttl(ttl_ms)
         if not resize:
-            self._leases.check_permits(line, permits)
+            self._leases.check_permits(wait_queue, permits)
         lease_id = self._keys.write_count + 1
         self._leases.grant(lease_id, ttl_ms, holder, self.now_ms)
-        last_in = self._leases.stand(lease_id, line, permits)
+        last_in = self._leases.stand(lease_id, wait_queue, permits)
         self._keys.next_number()
         if last_in:
-            self._keys.notify(line, last_in)
-        return results.encode_standing(lease_id, *self._leases.standing(lease_id))
+            self._keys.notify(wait_queue, last_in)
+        return results.encode_position(lease_id, *self._leases.position(lease_id))
 
     def _confirm(self, command: bytes) -> bytes:
-        """Like `_standing`, but at a barrier also marks the caller as present."""
+        """Like `_position`, but at a barrier also marks the caller as present."""
         lease_id = lease_commands.decode_for_lease(command)
-        line = self._leases.line(lease_id)
+        wait_queue = self._leases.wait_queue(lease_id)
         if last_in := self._leases.confirm(lease_id):
             self._keys.next_number()
-            self._keys.notify(line, last_in)
-        return results.encode_standing(lease_id, *self._leases.standing(lease_id))
+            self._keys.notify(wait_queue, last_in)
+        return results.encode_position(lease_id, *self._leases.position(lease_id))
 
-    def _standing(self, query: bytes) -> bytes:
+    def _position(self, query: bytes) -> bytes:
         lease_id = lease_commands.decode_for_lease(query)
-        return results.encode_standing(lease_id, *self._leases.standing(lease_id))
+        return results.encode_position(lease_id, *self._leases.position(lease_id))
 
-    def _places(self, query: bytes) -> bytes:
-        places = self._leases.places(query[1:], self.now_ms, PLACES_MAX + 1)
-        return results.encode_fields(chain.from_iterable(places))
+    def _contenders(self, query: bytes) -> bytes:
+        contenders = self._leases.contenders(query[1:], self.now_ms, CONTENDERS_MAX + 1)
+        return results.encode_fields(chain.from_iterable(contenders))
 
     # -- fences -------------------------------------------------------------------------------------------------------
 
@@ -387,7 +387,7 @@ class KVMachine:
 
     def _within_fence(self, command: bytes) -> bytes:
         lease_id, fenced = lease_commands.decode_fenced(command)
-        if not self._leases.is_in(lease_id):
+        if not self._leases.holds(lease_id):
             raise NotHeld.of()
         return fenced
 
@@ -519,8 +519,8 @@ _DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
     Opcode.RENEW: (KVMachine._renew, _refuse),
     Opcode.END_LEASE: (KVMachine._end_lease, _refuse),
     Opcode.ENTER: (KVMachine._enter, _refuse),
-    Opcode.STANDING: (KVMachine._confirm, KVMachine._standing),
-    Opcode.PLACES: (_refuse, KVMachine._places),
+    Opcode.STANDING: (KVMachine._confirm, KVMachine._position),
+    Opcode.PLACES: (_refuse, KVMachine._contenders),
     Opcode.FENCED: (KVMachine._fenced, KVMachine._fenced_query),
     Opcode.ENQUEUE: (KVMachine._enqueue, _refuse),
     Opcode.CLAIM: (KVMachine._claim, _refuse),

@@ -69,7 +69,7 @@ def _read_lease(reader: FieldReader, write_count: int) -> LeaseRow:
         *(reader.read(bytes), reader.read_count(PERMITS_MAX)),
         *(reader.read_count(PERMITS_MAX), reader.read_count(write_count)),
     )
-    has_permits = bool(lease.line) != bool(lease.cohort)
+    has_permits = bool(lease.wait_queue) != bool(lease.cohort)
     if not lease.lease_id or lease.ttl_ms < 1 or lease.deadline_ms < 0 or has_permits != bool(lease.permits):
         raise Malformed("a lease is invalid")
     return lease

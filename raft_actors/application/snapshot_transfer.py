@@ -43,7 +43,7 @@ RESTORE_SLICE_BYTES: Final = 8 * 1024 * 1024
 def read_snapshot(peer: Any, restore: Restore) -> Iterator[memoryview]:
     """Yields the state in a peer's snapshot, in pieces of at most 4 MiB. Blocks, so do not call it on an event loop.
 
-    Raises `SnapshotGone`, or `SnapshotFailed` if nothing arrives for PATIENCE_S.
+    Raises `SnapshotGone`, or `SnapshotFailed` if nothing arrives for `STALL_TIMEOUT_S`.
     """
     asker = DirectoryId(os.urandom(16))
     offset, ends, way = 0, False, SliceTransferMode()

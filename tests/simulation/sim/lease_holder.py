@@ -17,7 +17,7 @@ from raft_actors.kv.protocol.commands import Opcode, encode_put
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.leases import encode_enter, encode_fenced, encode_for_lease, encode_grant, encode_renew
 from raft_actors.kv.protocol.requests import RENEWED_PER_TTL
-from raft_actors.kv.protocol.results import decode_ended, decode_standing, decode_version
+from raft_actors.kv.protocol.results import decode_ended, decode_position, decode_version
 from tests.simulation.sim.checks import Violation
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class LeaseHolder:
         if isinstance(answer, OperationError):
             self._later(*PAUSE_US)
             return
-        self._lease_id = decode_standing(answer).lease_id if stands else decode_version(answer)
+        self._lease_id = decode_position(answer).lease_id if stands else decode_version(answer)
         self._until_ms = sent_ms + TTL_MS
         self._world.checks.leases.held(self._lease_id, self)
         if stands:
@@ -117,7 +117,7 @@ class LeaseHolder:
         if isinstance(answer, OperationError) or lease_id != self._lease_id:
             return
         try:
-            self.is_in = decode_standing(answer).holds
+            self.is_in = decode_position(answer).holds
         except LeaseEnded:
             return
         if self.is_in and self.is_sure:

@@ -15,7 +15,7 @@ from raft_actors import kv
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
 from raft_actors.kv.protocol.encoded import pack
-from raft_actors.kv.protocol.leases import PLACES_MAX, encode_enter
+from raft_actors.kv.protocol.leases import CONTENDERS_MAX, encode_enter
 from raft_actors.kv.protocol.requests import Requests
 from raft_actors.kv.protocol.results import Contender
 from raft_actors.kv.protocol.values import decode
@@ -242,7 +242,7 @@ class TestLocks:
 
     def test_come_before_any_number_of_leases(self, store: Client) -> None:
         """A registry of a thousand workers would hide them all."""
-        for _ in range(PLACES_MAX):
+        for _ in range(CONTENDERS_MAX):
             store.grant()
         store.enter("weights", pack("host", 1, "trainer", 10**15))
         shown = done("locks")
@@ -250,9 +250,9 @@ class TestLocks:
         assert "the first 1,000 are shown" in shown.stderr
 
     def test_a_line_too_long_to_list_loses_its_holder_and_is_not_reported_as_free(self, store: Client) -> None:
-        for process in range(PLACES_MAX + 2):
+        for process in range(CONTENDERS_MAX + 2):
             store.enter("weights", pack("host", process, "trainer", 10**15))
-        last_id = store.contenders("weights", limit=1)[0].lease_id + PLACES_MAX + 1
+        last_id = store.contenders("weights", limit=1)[0].lease_id + CONTENDERS_MAX + 1
         unlisted = run("unlock", "weights", "--id", str(last_id))
         assert (unlisted.exit_code, "only the first 1,000 places" in unlisted.stderr) == (2, True)
         assert "process 0 on host" in done("unlock", "weights").stderr

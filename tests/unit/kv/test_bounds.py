@@ -15,7 +15,7 @@ from raft_actors import kv
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, encode_put_many
-from raft_actors.kv.protocol.leases import PLACES_MAX
+from raft_actors.kv.protocol.leases import CONTENDERS_MAX
 from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, encode_enqueue
 from raft_actors.kv.protocol.results import decode_version
 from tests.support.kv.store import GENEROUS, Store, to_encoded
@@ -118,8 +118,8 @@ class TestAResultIsCompleteOrRaises:
             assert list(t.scan("k", limit=3).values()) == [1, 2, 4]
 
     def test_places(self, store: kv.Client) -> None:
-        held = [store.lease() for _ in range(PLACES_MAX)]
-        assert len(store.contenders()) == PLACES_MAX
+        held = [store.lease() for _ in range(CONTENDERS_MAX)]
+        assert len(store.contenders()) == CONTENDERS_MAX
         held.append(store.lease())
         with pytest.raises(kv.ResultTooLarge):
             store.contenders()

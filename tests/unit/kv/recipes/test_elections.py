@@ -200,7 +200,7 @@ class TestABarrier:
             waiting = threads.submit(store.barrier("x", parties=3).wait)
             until(lambda: standing(store) == 2)
             store._calls.wait(store._requests.enter("x", 15, 3, b"", is_barrier=True), None)
-            until(lambda: len(machine._leases._lines[b"\xffx"].confirmed) == 2)
+            until(lambda: len(machine._leases._wait_queues[b"\xffx"].confirmed) == 2)
             servers.silence(*servers.group.members)
             passed = store._calls.wait(store._requests.confirm(other.lease_id), None)
             assert passed.holds

@@ -14,8 +14,8 @@ from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import LeaseEnded, LeaseFull, LeaseTtlInvalid, TooManyLeases
 from raft_actors.kv.protocol.commands import Opcode
 from raft_actors.kv.protocol.leases import BARRIER, encode_enter, encode_for_lease, encode_grant
-from raft_actors.kv.protocol.results import decode_standing, decode_version
-from raft_actors.kv.protocol.watch import LINE
+from raft_actors.kv.protocol.results import decode_position, decode_version
+from raft_actors.kv.protocol.watch import WAIT_QUEUE
 from raft_actors.kv.server import leases as lease_table
 from raft_actors.kv.server.leases import LeaseTable
 from raft_actors.kv.server.machine import KVMachine
@@ -234,7 +234,7 @@ def test_against_a_dumb_twin(steps: list[tuple[str, int, str]]) -> None:
             model.renew(granted[-1])
         elif what == "enter":
             command = encode_enter(key, TTL_MS, number + 1, b"", resize=True, limits=GENEROUS)
-            granted.append(decode_standing(store.apply(command)).lease_id)
+            granted.append(decode_position(store.apply(command)).lease_id)
             model.renew(granted[-1])
             model.lines[key].append(granted[-1])
             model.permits[key] = number + 1
@@ -265,11 +265,11 @@ def test_against_a_dumb_twin(steps: list[tuple[str, int, str]]) -> None:
             store.machine.begin_entry(store.index, model.now_ms)
         assert set(store.scan()) == model.owners.keys()
         assert store.machine.next_due_ms == min(model.ends_ms.values(), default=None)
-        assert {lease for lease in granted if store.machine._leases.is_in(lease)} == model.has_permit()
+        assert {lease for lease in granted if store.machine._leases.holds(lease)} == model.has_permit()
         told = {
             change.key[1:].decode(): change.before
             for change in store.machine.watched().changes.after(count_before)
-            if change.key[:1] == LINE
+            if change.key[:1] == WAIT_QUEUE
         }
         for name, line in model.lines.items():  # who waited, and has a permit now, is told
             for lease in model.has_permit() & was_there & set(line) - had_permit:

@@ -18,7 +18,7 @@ from raft_actors.kv.errors import SnapshotMalformed
 from raft_actors.kv.protocol.commands import Opcode
 from raft_actors.kv.protocol.encoded import pack_many
 from raft_actors.kv.protocol.leases import encode_enter, encode_for_lease
-from raft_actors.kv.protocol.results import WaitPosition, decode_standing
+from raft_actors.kv.protocol.results import WaitPosition, decode_position
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT
 from tests.support.kv.store import Store
@@ -55,7 +55,7 @@ class TestRoundTrip:
     def test_a_barrier_goes_on_before_and_after_it_opens(self) -> None:
         def enter() -> WaitPosition:
             command = encode_enter("x", 10_000, 2, b"me", is_barrier=True, limits=Limits())
-            return decode_standing(store.apply(command))
+            return decode_position(store.apply(command))
 
         store = Store()
         first = enter()
@@ -63,7 +63,7 @@ class TestRoundTrip:
         second = enter()
         store.machine = restored(store.snapshot())
         store.end(second.lease_id)  # who has heard goes first
-        told = decode_standing(store.machine.query(encode_for_lease(Opcode.STANDING, first.lease_id)))
+        told = decode_position(store.machine.query(encode_for_lease(Opcode.STANDING, first.lease_id)))
         assert (told.before_count, second.before_count, told.cohort) == (0, 1, second.cohort)
         assert enter().cohort == 0
 
