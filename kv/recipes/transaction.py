@@ -33,6 +33,7 @@ from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.kv.protocol.requests import LeaseToken, check_count, each_once
 from raft_actors.kv.protocol.results import Page, range_of
 from raft_actors.kv.protocol.values import plain
+from raft_actors.retry import Backoff
 
 T = TypeVar("T")
 
@@ -49,7 +50,7 @@ class _Attempts:
     def __init__(self, until_s: float) -> None:
         self.until_s = until_s
         """The deadline for all attempts together."""
-        self._pause_s = PAUSE_S
+        self._backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
         self._conflicts = 0
         self._began_s = time.monotonic()
         """When the current attempt began."""
@@ -63,8 +64,7 @@ class _Attempts:
             raise failure
         self._conflicts += 1
         took_s = time.monotonic() - self._began_s
-        pause_s = random.Random().uniform(0, self._pause_s)
-        self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
+        pause_s = random.Random().uniform(0, self._backoff.next_pause())
         if time.monotonic() + pause_s + took_s >= self.until_s:  # a retry cut short might end as unknown
             raise self._given_up() from failure
         self._began_s = time.monotonic() + pause_s

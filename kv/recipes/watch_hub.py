@@ -20,6 +20,7 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed
 from raft_actors.kv.protocol.watch import HOLD_MS, WAIT_QUEUE, News, Refusal, WatchCall, decode_answer, encode_call
+from raft_actors.retry import Backoff
 
 log = logging.getLogger(__name__)
 
@@ -129,7 +130,7 @@ class Hub:
         """The members that have not answered their last reminder."""
         self._gone_count = 0
         """How many members in a row have answered `GONE`."""
-        self._pause_s = PAUSE_S[0]
+        self._backoff = Backoff(*PAUSE_S)
         self._not_before_s = 0.0
         self._answered_s = self._polled_s = time.monotonic()
         """When a server answered last, and when this thread read the clock."""
@@ -248,8 +249,7 @@ class Hub:
         """Ask another member, after a pause."""
         self._call = None
         self._member_place += 1
-        self._not_before_s = time.monotonic() + self._pause_s
-        self._pause_s = min(2 * self._pause_s, PAUSE_S[1])
+        self._not_before_s = time.monotonic() + self._backoff.next_pause()
 
     def _answered(self, number: int, data: bytes | None) -> None:
         call = self._call
@@ -268,7 +268,8 @@ class Hub:
             self._member_place += 1
             return
         self._gone_count = 0
-        self._call, self._pause_s, self._answered_s = None, PAUSE_S[0], time.monotonic()
+        self._call, self._answered_s = None, time.monotonic()
+        self._backoff.reset()
         for inbox, asked in call.included.items():
             if inbox not in self._inboxes:
                 continue

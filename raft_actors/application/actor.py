@@ -58,6 +58,7 @@ from raft_actors.protocol.client_messages import (
 )
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import IpcKind
+from raft_actors.retry import Backoff
 
 LOG: Final = logging.getLogger("raft_actors.application")
 
@@ -160,7 +161,7 @@ class ApplicationActor:
         self._peer_has_failed = False
         """Whether the peer has failed. This state may be the cause, and receives no more entries."""
         self._snapshots = SnapshotTransfer(group, member_id)
-        self._restore_wait_s = RESTORE_RETRY_S[0]
+        self._restore_backoff = Backoff(*RESTORE_RETRY_S)
         self._stalls = StallGauge()
         self._times = {"submit": RequestTimes(), "query": RequestTimes()}
         self._clients = ClientListener(self.client_methods())
@@ -214,24 +215,23 @@ class ApplicationActor:
             await asyncio.sleep(RUN_AGAIN_S)
 
     async def _attach_for_ever(self) -> None:
-        wait_s = ATTACH_RETRY_S[0]
+        backoff = Backoff(*ATTACH_RETRY_S)
         while True:
             try:
                 link = await PeerLink.connect(self._listener_address, self)
                 self._failures.clear(CONNECTING)
                 if await self._attach(link):
-                    wait_s = ATTACH_RETRY_S[0]
+                    backoff.reset()
                     await link.gone.wait()
             except OSError as refusal:  # at first the peer is only starting
                 self._failures.record(CONNECTING, refusal, grace_s=SUCCESSOR_S)
             except Exception as bug:  # else the member would lose its application without a trace
                 self._record(ATTACHING, bug)
-            await asyncio.sleep(wait_s)
-            wait_s = min(wait_s * 2, ATTACH_RETRY_S[1])
+            await asyncio.sleep(backoff.next_pause())
 
     async def _attach(self, link: PeerLink) -> bool:
         """Retry attaching until the peer is ready. Returns False if the peer is gone or silent."""
-        wait_s = ATTACH_RETRY_S[0]
+        backoff = Backoff(*ATTACH_RETRY_S)
         while not link.gone.is_set():
             self._epoch = Epoch(os.urandom(16))
             self._link = link
@@ -259,8 +259,7 @@ class ApplicationActor:
             else:
                 self._error = answer.why
                 self._peer_has_failed = self._peer_has_failed or answer.has_failed
-            await asyncio.sleep(wait_s)
-            wait_s = min(wait_s * 2, ATTACH_RETRY_S[1])
+            await asyncio.sleep(backoff.next_pause())
         link.close()
         return False
 
@@ -278,10 +277,9 @@ class ApplicationActor:
         except Exception as failure:  # the file is gone, damaged or unreadable: the peer will name another
             self._record(RESTORING, failure)
             took_s = time.monotonic() - began_s  # each attempt may read the whole state
-            await asyncio.sleep(max(self._restore_wait_s, min(took_s, FORGET_S / 2)))
-            self._restore_wait_s = min(2 * self._restore_wait_s, RESTORE_RETRY_S[1])
+            await asyncio.sleep(max(self._restore_backoff.next_pause(), min(took_s, FORGET_S / 2)))
             return False
-        self._restore_wait_s = RESTORE_RETRY_S[0]
+        self._restore_backoff.reset()
         self._failures.clear(RESTORING)
         self._host, self._cluster_id, self._error, self._peer_has_failed = host, restore.cluster_id, None, False
         LOG.info("group=%s member=%s resumes from index %s", self._group, self._member_id, restore.index)

@@ -30,6 +30,7 @@ from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.protocol.peer_messages import PeerEnded, encode_ended
 from raft_actors.protocol.slices import Slice
+from raft_actors.retry import Backoff
 
 
 class Application(Protocol):
@@ -199,13 +200,12 @@ class PeerEnd:
             self._wakeup.clear()
 
     async def _notify_when_ended(self, pid: int, closed: asyncio.Event, ended: bytes) -> None:
-        pause_s = POLL_S[0]
+        backoff = Backoff(*POLL_S)
         try:
             process = psutil.Process(pid)
             await closed.wait()
             while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, POLL_S[1])
+                await asyncio.sleep(backoff.next_pause())
         except psutil.NoSuchProcess:
             pass
         except psutil.AccessDenied:

@@ -12,9 +12,9 @@ from typing import Final
 
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind, PendingBatch, ServerCall
-from raft_actors.client.route import Backoff
 from raft_actors.core.types import MemberId
 from raft_actors.network.slots import Slots
+from raft_actors.retry import RetryTimer
 
 SPREAD_MS: Final = 1_000
 SPREAD_SHARE: Final = 10
@@ -26,7 +26,7 @@ class PendingOperations:
 
     def __init__(self, kind: OperationKind, limits: ClientLimits, rng: random.Random) -> None:
         self.kind = kind
-        self.backoff = Backoff(limits, rng)
+        self.backoff = RetryTimer(limits.backoff_ms_min, limits.backoff_ms_max, rng)
         self.slots: defaultdict[MemberId, Slots[ServerCall]] = defaultdict(
             lambda: Slots(
                 open_max=limits.calls_in_flight_max, pending_max=limits.calls_overdue_max, probe_ms=limits.probe_ms

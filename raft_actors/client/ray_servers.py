@@ -42,6 +42,7 @@ from raft_actors.network.lookups import REFRESH_S, Lookups
 from raft_actors.network.names import check_group, server_name
 from raft_actors.protocol.frames import PAYLOAD_BYTES_MAX, IpcKind
 from raft_actors.recording.calls import CallRecords
+from raft_actors.retry import Backoff
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +73,7 @@ class _Server:
         """When to next ask the server for its socket address."""
         self._rng = rng
         self._asked_s = 0.0
-        self._pause_s = RETRY_S_MIN
+        self._backoff = Backoff(RETRY_S_MIN, REFRESH_S)
 
     def call(self, method: str, data: bytes) -> Future[Any]:
         """Call by socket if possible, else through Ray. A wire with faults may delay this. Raises `_ConnectionOver`."""
@@ -87,14 +88,13 @@ class _Server:
     def note_asked(self, now_s: float) -> None:
         """Note an address request, and schedule the next regardless of the answer: Ray sometimes loses a call."""
         if now_s - self._asked_s >= REFRESH_S:
-            self._pause_s = RETRY_S_MIN
+            self._backoff.reset()
         self._asked_s, self.ask_at_s = now_s, now_s + REFRESH_S
 
     def ask_again(self) -> None:
         """Schedule a retry after the address request failed or the socket closed: the server is restarting or full. The
         pause has jitter, because all clients lose the server at the same moment."""
-        self.ask_at_s = time.monotonic() + self._rng.uniform(0.5, 1.5) * self._pause_s
-        self._pause_s = min(2 * self._pause_s, REFRESH_S)
+        self.ask_at_s = time.monotonic() + self._rng.uniform(0.5, 1.5) * self._backoff.next_pause()
 
     def listens_at(self, address: str) -> ServerLink | None:
         """Connect to `address` unless already connected; returns the link only if it is new. If connecting fails, as it

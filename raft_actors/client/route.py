@@ -23,31 +23,6 @@ from raft_actors.client.limits import ClientLimits
 from raft_actors.core.types import MemberId
 
 
-class Backoff:
-    """Exponential backoff with jitter, so that clients do not all retry at once."""
-
-    def __init__(self, limits: ClientLimits, rng: random.Random) -> None:
-        self._limits = limits
-        self._rng = rng
-        self._pause_ms = limits.backoff_ms_min
-        self.until_ms = 0
-        """Nothing is sent before this time."""
-
-    def grow(self, now_ms: int, least_ms: int = 0) -> None:
-        """Pause for 50 to 100% of the current length, or of `least_ms` if that is longer; then double the length."""
-        self.until_ms = now_ms + max(1, round(max(self._pause_ms, least_ms) * self._rng.uniform(0.5, 1.0)))
-        self._pause_ms = min(2 * self._pause_ms, self._limits.backoff_ms_max)
-
-    def shorten(self, until_ms: int) -> None:
-        """End the current pause by `until_ms` at the latest."""
-        self.until_ms = min(self.until_ms, until_ms)
-
-    def reset(self) -> None:
-        """End the pause and return to the shortest length, after a success."""
-        self._pause_ms = self._limits.backoff_ms_min
-        self.until_ms = 0
-
-
 class Route:
     """What is known of the servers."""
 

@@ -17,6 +17,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from raft_actors.retry import Backoff
+
 log = logging.getLogger(__name__)
 
 REFRESH_S: Final = 60.0
@@ -71,10 +73,11 @@ class Lookups:
 
     def _run(self) -> None:
         shortest_s, longest_s = self._pauses_s
-        refreshed_s, pause_s, has_all = -math.inf, shortest_s, False
+        backoff = Backoff(shortest_s, longest_s)
+        refreshed_s, has_all = -math.inf, False
         while not self._is_closed:
             now_s = time.monotonic()
-            due_s = refreshed_s + (shortest_s if self._is_requested else REFRESH_S if has_all else pause_s)
+            due_s = refreshed_s + (shortest_s if self._is_requested else REFRESH_S if has_all else backoff.pause)
             if now_s < due_s:
                 with contextlib.suppress(queue.Empty):
                     self._wakeup.get(timeout=max(0.0, min(due_s, self._meanwhile(now_s)) - now_s))
@@ -86,4 +89,7 @@ class Lookups:
                 log.debug("%s failed: %s", self._thread.name, failure)
                 has_all = False
             refreshed_s = time.monotonic()
-            pause_s = shortest_s if has_all else min(2 * pause_s, longest_s)
+            if has_all:
+                backoff.reset()
+            else:
+                backoff.next_pause()

@@ -61,6 +61,7 @@ from raft_actors.protocol import application_messages
 from raft_actors.protocol.entries import CodecError, decode_genesis
 from raft_actors.protocol.peer_messages import Hello, decode_join, encode_hello
 from raft_actors.protocol.slices import Slice
+from raft_actors.retry import Backoff
 from raft_actors.storage.interface import Storage
 
 LOCK_RETRY_S: Final = (0.05, 0.3)
@@ -110,7 +111,7 @@ class Peer:
     # -- bring-up -----------------------------------------------------------------------------------------------------
 
     def _bring_up_run(self) -> None:
-        lock_wait_s, io_wait_s = LOCK_RETRY_S[0], IO_RETRY_S[0]
+        lock_backoff, io_backoff = Backoff(*LOCK_RETRY_S), Backoff(*IO_RETRY_S)
         while not self._leave.is_set():
             try:
                 self._open()
@@ -118,15 +119,15 @@ class Peer:
             except DirectoryLocked as refusal:
                 self._say(str(refusal))
                 self._status.retried.record(OPENING, refusal, grace_s=SUCCESSOR_S)
-                wait_s, lock_wait_s = lock_wait_s, min(lock_wait_s * 2, LOCK_RETRY_S[1])
+                wait_s = lock_backoff.next_pause()
             except NoDirectory as refusal:
                 self._refuse(refusal)
                 return
             except (StorageFailed, DirectoryNotWritable, OSError) as failure:
                 # Mounted late, or read-only after an error. Retry: the operator who fixes that may not restart us.
-                self._say(f"cannot read or write the data directory, tried again in {io_wait_s:.0f} s: {failure}")
+                wait_s = io_backoff.next_pause()
+                self._say(f"cannot read or write the data directory, tried again in {wait_s:.0f} s: {failure}")
                 self._status.retried.record(OPENING, failure)
-                wait_s, io_wait_s = io_wait_s, min(io_wait_s * 2, IO_RETRY_S[1])
             except StorageError as refusal:
                 self._refuse(refusal)
                 return

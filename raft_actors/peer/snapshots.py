@@ -45,6 +45,7 @@ from raft_actors.peer.snapshot_files import (
 )
 from raft_actors.protocol.application_messages import AskSlice, Provenance
 from raft_actors.protocol.slices import Slice, SliceRequest, SliceTransferMode
+from raft_actors.retry import RetryTimer
 
 RETRY_MS: Final = (1_000, 60_000)
 """First and longest wait after a snapshot that failed."""
@@ -76,18 +77,6 @@ class Job:
     naming: bool = False
     over: bool = False
     """Whether the job was abandoned; it remains until its file is reported ended."""
-
-
-@dataclass(slots=True)
-class BackOff:
-    """Exponential backoff between failed snapshot jobs."""
-
-    not_before_ms: int = 0
-    failures: int = 0
-
-    def failed(self, now_ms: int) -> None:
-        self.not_before_ms = now_ms + min(RETRY_MS[0] << min(self.failures, 16), RETRY_MS[1])
-        self.failures += 1
 
 
 STALL_TIMEOUT_MS: Final = 10_000
@@ -173,7 +162,7 @@ class SnapshotManager:
         self._job: Job | None = None
         self._jobs = state.incarnation.start_count << 32
         """The last job number. Unique across restarts, so late slices meant for an earlier process are ignored."""
-        self._taking, self._fetching = BackOff(), BackOff()
+        self._taking, self._fetching = RetryTimer(*RETRY_MS), RetryTimer(*RETRY_MS)
         """Separate backoffs: failures to snapshot the application must not delay a fetch that this member needs."""
         self._fetching_from: MemberId | None = None
         self._lacking_ms: int | None = None
@@ -206,10 +195,10 @@ class SnapshotManager:
             return self.stored
         self._lacking_ms = now_ms
         if offer.source != self._fetching_from:
-            self._fetching_from, self._fetching = offer.source, BackOff()  # a new source starts without backoff
+            self._fetching_from, self._fetching = offer.source, RetryTimer(*RETRY_MS)  # a new source has no backoff
         if self._job is not None and self._is_in_the_way(self._job, offer.source, now_ms):
             self._give_up(self._job, "", now_ms)  # else the job could delay a needed member for STALL_TIMEOUT_MS
-        if self._job is None and now_ms >= self._fetching.not_before_ms:
+        if self._job is None and now_ms >= self._fetching.until_ms:
             job = self._begin(offer.source, now_ms)
             job.meta, job.after = offer.snapshot, offer.after
             self._ask(job, now_ms)
@@ -228,7 +217,7 @@ class SnapshotManager:
             self._ports.save_ended(number, Saved(index=self._stored_index))
         else:
             self._wanted[number] = index
-            self._taking.not_before_ms = 0  # a manual request suggests that the last failure's cause is fixed
+            self._taking.shorten(0)  # a manual request suggests that the last failure's cause is fixed
 
     def poll(self, now_ms: int, *, applied_index: LogIndex | None, log_bytes: int) -> None:
         """Advance or start a job; called on every tick. `applied_index` is None if no application may be asked."""
@@ -251,7 +240,7 @@ class SnapshotManager:
         return self._lacking_ms is not None and now_ms - self._lacking_ms < apart_ms
 
     def _is_due(self, applied_index: LogIndex, log_bytes: int, now_ms: int) -> bool:
-        if now_ms < self._taking.not_before_ms or not self._stored_index < applied_index <= self._state.commit_index:
+        if now_ms < self._taking.until_ms or not self._stored_index < applied_index <= self._state.commit_index:
             return False
         is_wanted = any(index <= applied_index for index in self._wanted.values())
         has_grown = self.behind(log_bytes) >= self._target_bytes() // 2
@@ -417,7 +406,7 @@ class SnapshotManager:
     def _finish(self, job: Job, log_bytes: int, now_ms: int) -> SnapshotMeta:
         assert job.meta is not None, "a snapshot without a place in the log has got a name"
         self.stored, self._lacking_ms, self.error = job.meta, None, None
-        self._taking, self._fetching = BackOff(), BackOff()
+        self._taking, self._fetching = RetryTimer(*RETRY_MS), RetryTimer(*RETRY_MS)
         self._state_bytes = job.received
         self._covered_bytes = log_bytes if job.source is not None else job.log_bytes
         index = job.meta.last.index
@@ -446,7 +435,7 @@ class SnapshotManager:
 
     def _failed(self, job: Job, why: str, now_ms: int) -> None:
         self.error = why
-        (self._taking if job.source is None else self._fetching).failed(now_ms)
+        (self._taking if job.source is None else self._fetching).grow(now_ms)
         self._ports.note("snapshot_failed", {"why": why, "source": job.source})
         if job.source is None:
             self._not_saved(why)

@@ -27,6 +27,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         "raft_actors.exit_codes",
         "raft_actors.failures",
         "raft_actors.process",
+        "raft_actors.retry",
         "raft_actors.system",
     ),
     ("raft_actors.protocol.*",),

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from raft_actors.client.limits import ClientLimits
-from raft_actors.client.route import Backoff, Route
+from raft_actors.client.route import Route
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError
 
@@ -98,25 +98,6 @@ class TestLeader:
         given.leads(M2)
         given.know((M0, M1))
         assert given.leader is None
-
-
-class TestBackoff:
-    def test_doubles_up_to_its_longest_and_begins_anew(self) -> None:
-        backoff = Backoff(ClientLimits(backoff_ms_min=100, backoff_ms_max=400), random.Random(1))
-        pauses = []
-        for _ in range(4):
-            backoff.grow(0)
-            pauses.append(backoff.until_ms)
-        assert all(low <= pause <= 2 * low for pause, low in zip(pauses, (50, 100, 200, 200), strict=True)), pauses
-        backoff.reset()
-        assert backoff.until_ms == 0
-        backoff.grow(0)
-        assert backoff.until_ms <= 100
-
-    def test_is_no_shorter_than_its_caller_wants(self) -> None:
-        backoff = Backoff(ClientLimits(), random.Random(1))
-        backoff.grow(0, least_ms=1_000)
-        assert 500 <= backoff.until_ms <= 1_000
 
 
 class TestLimits:
