@@ -375,7 +375,12 @@ class TestEverythingStandsWhereItHappened:
 
 
 class TestARunOrItsFrame:
-    TAKE_NO_RUN: Final = frozenset({"Run", "RunVerdict", "__version__", "load_run", "close_run", "frame_from_rows"})
+    TAKE_NO_RUN: Final = frozenset(
+        {
+            *("Call", "Judgement", "Op", "OrderVerdict", "Outcome", "Run", "RunVerdict", "Spent", "Verdict"),
+            *("__version__", "load_run", "close_run", "frame_from_rows"),
+        }
+    )
     FRAMES_OF: Final = {
         **dict.fromkeys(("summary", "rate", "percentiles", "ecdf"), ("ops",)),
         **dict.fromkeys(("rpc_latency", "batch_sizes"), ("rpcs",)),

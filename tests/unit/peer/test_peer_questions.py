@@ -38,7 +38,7 @@ from tests.unit.peer.node import (
 
 DESCRIBED = {
     *("group", "member_id", "state", "error", "directory_id", "start_count", "genesis"),
-    *("configuration", "configuration_index", "for_good", "uptime_s"),
+    *("configuration", "configuration_index", "for_good", "uptime_s", "failure", "failure_count"),
 }
 
 
