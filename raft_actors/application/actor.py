@@ -58,6 +58,7 @@ from raft_actors.protocol.client_messages import (
 )
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import IpcKind
+from raft_actors.retry import Backoff
 
 LOG: Final = logging.getLogger("raft_actors.application")
 
@@ -75,8 +76,8 @@ RESTORE_RETRY_S: Final = (0.1, 4.0)
 EXPIRE_S: Final = 0.05
 """How late the deadline of a caller may be noticed."""
 IDLE_S: Final = 0.5
-"""Seconds between two periodic checks (`_look`) while no caller waits."""
-FREED_LOOK_S: Final = 1.0
+"""Seconds between two periodic checks (`_check`) while no caller waits."""
+FREED_POLL_S: Final = 1.0
 """Seconds between two checks of how much memory was freed."""
 LEADER_TRIMS_AFTER_S: Final = 10.0
 """The leader returns freed memory this much later than its followers, so that they do not all stall at once."""
@@ -153,14 +154,14 @@ class ApplicationActor:
         self._failures = Failures(f"group={group} member={member_id}")
         self._malformed_count = 0
         self._running = False
-        self._look_timer: asyncio.TimerHandle | None = None
-        self._spoilt = False
+        self._check_timer: asyncio.TimerHandle | None = None
+        self._apply_failed = False
         """Whether applying failed, leaving the state unknown. The peer runs again only after the machine is fixed; this
         process then exits, and its successor starts without state and with the new code."""
-        self._is_disowned = False
+        self._peer_has_failed = False
         """Whether the peer has failed. This state may be the cause, and receives no more entries."""
         self._snapshots = SnapshotTransfer(group, member_id)
-        self._restore_wait_s = RESTORE_RETRY_S[0]
+        self._restore_backoff = Backoff(*RESTORE_RETRY_S)
         self._stalls = StallGauge()
         self._times = {"submit": RequestTimes(), "query": RequestTimes()}
         self._clients = ClientListener(self.client_methods())
@@ -198,7 +199,7 @@ class ApplicationActor:
         if not self._running:
             self._running = True
             asyncio.get_running_loop().set_exception_handler(self._callback_failed)
-            self._look_in(IDLE_S)
+            self._schedule_check(IDLE_S)
             self._spawn(self._keep_running(self._clients.listen_for_ever))
             self._spawn(self._keep_running(self._give_memory_back_for_ever))
             self._spawn(self._snapshots.meet_peer())
@@ -214,24 +215,23 @@ class ApplicationActor:
             await asyncio.sleep(RUN_AGAIN_S)
 
     async def _attach_for_ever(self) -> None:
-        wait_s = ATTACH_RETRY_S[0]
+        backoff = Backoff(*ATTACH_RETRY_S)
         while True:
             try:
                 link = await PeerLink.connect(self._listener_address, self)
                 self._failures.clear(CONNECTING)
                 if await self._attach(link):
-                    wait_s = ATTACH_RETRY_S[0]
+                    backoff.reset()
                     await link.gone.wait()
             except OSError as refusal:  # at first the peer is only starting
                 self._failures.record(CONNECTING, refusal, grace_s=SUCCESSOR_S)
             except Exception as bug:  # else the member would lose its application without a trace
                 self._record(ATTACHING, bug)
-            await asyncio.sleep(wait_s)
-            wait_s = min(wait_s * 2, ATTACH_RETRY_S[1])
+            await asyncio.sleep(backoff.next_pause())
 
     async def _attach(self, link: PeerLink) -> bool:
         """Retry attaching until the peer is ready. Returns False if the peer is gone or silent."""
-        wait_s = ATTACH_RETRY_S[0]
+        backoff = Backoff(*ATTACH_RETRY_S)
         while not link.gone.is_set():
             self._epoch = Epoch(os.urandom(16))
             self._link = link
@@ -258,9 +258,8 @@ class ApplicationActor:
                     continue
             else:
                 self._error = answer.why
-                self._is_disowned = self._is_disowned or answer.has_failed
-            await asyncio.sleep(wait_s)
-            wait_s = min(wait_s * 2, ATTACH_RETRY_S[1])
+                self._peer_has_failed = self._peer_has_failed or answer.has_failed
+            await asyncio.sleep(backoff.next_pause())
         link.close()
         return False
 
@@ -278,12 +277,11 @@ class ApplicationActor:
         except Exception as failure:  # the file is gone, damaged or unreadable: the peer will name another
             self._record(RESTORING, failure)
             took_s = time.monotonic() - began_s  # each attempt may read the whole state
-            await asyncio.sleep(max(self._restore_wait_s, min(took_s, FORGET_S / 2)))
-            self._restore_wait_s = min(2 * self._restore_wait_s, RESTORE_RETRY_S[1])
+            await asyncio.sleep(max(self._restore_backoff.next_pause(), min(took_s, FORGET_S / 2)))
             return False
-        self._restore_wait_s = RESTORE_RETRY_S[0]
+        self._restore_backoff.reset()
         self._failures.clear(RESTORING)
-        self._host, self._cluster_id, self._error, self._is_disowned = host, restore.cluster_id, None, False
+        self._host, self._cluster_id, self._error, self._peer_has_failed = host, restore.cluster_id, None, False
         LOG.info("group=%s member=%s resumes from index %s", self._group, self._member_id, restore.index)
         return True
 
@@ -292,21 +290,21 @@ class ApplicationActor:
         machine = create_machine(self._machine, decoded.machine)
         return ApplicationHost(machine, decoded.sessions, self._host_limits, self._ended)
 
-    def _look_in(self, wait_s: float) -> None:
-        """Schedule `_look` in `wait_s` seconds, unless it is already due sooner."""
+    def _schedule_check(self, wait_s: float) -> None:
+        """Schedule `_check` in `wait_s` seconds, unless it is already due sooner."""
         loop = asyncio.get_running_loop()
-        if self._look_timer is not None:
-            if self._look_timer.when() <= loop.time() + wait_s:
+        if self._check_timer is not None:
+            if self._check_timer.when() <= loop.time() + wait_s:
                 return
-            self._look_timer.cancel()
+            self._check_timer.cancel()
         due_s = loop.time() + wait_s
-        self._look_timer = loop.call_at(due_s, self._look, due_s)
+        self._check_timer = loop.call_at(due_s, self._check, due_s)
 
-    def _look(self, due_s: float) -> None:
+    def _check(self, due_s: float) -> None:
         """Run the periodic checks, above all for callers' deadlines."""
-        self._look_timer = None
-        self._look_in(EXPIRE_S if self._waits else IDLE_S)
-        self._stalls.look(due_s)
+        self._check_timer = None
+        self._schedule_check(EXPIRE_S if self._waits else IDLE_S)
+        self._stalls.check(due_s)
         freeze_what_lasts()
         self._snapshots.expire()
         if self._host is not None:
@@ -317,7 +315,7 @@ class ApplicationActor:
         """Return freed memory to the system. All members free it at the same entries, so the leader waits."""
         freed = FreedMemory()
         while True:
-            await asyncio.sleep(FREED_LOOK_S)
+            await asyncio.sleep(FREED_POLL_S)
             if self._host is not None and freed.is_due(self._host.state_bytes, is_kept=self._snapshots.holds_state):
                 if await self._leads():
                     await asyncio.sleep(LEADER_TRIMS_AFTER_S)
@@ -332,7 +330,7 @@ class ApplicationActor:
 
     def peer_attached(self, answer: application_messages.AttachAnswer) -> None:
         """Adopt the new epoch at once: entries may directly follow this answer."""
-        if self._spoilt and not isinstance(answer, application_messages.NotReady):
+        if self._apply_failed and not isinstance(answer, application_messages.NotReady):
             end_process()
         if isinstance(answer, Attached):
             try:
@@ -353,7 +351,7 @@ class ApplicationActor:
                 self._deliver()
             self._host = self._new_host(attached.settings)
         self._host.attach(self._epoch)
-        self._is_disowned = False
+        self._peer_has_failed = False
         self._cluster_id = attached.cluster_id
         self._error = None
         self._failures.clear(ATTACHING)
@@ -367,11 +365,11 @@ class ApplicationActor:
         try:
             return host.apply(request)
         except ApplicationStopped as stopped:
-            self._error, self._spoilt = str(stopped), True
+            self._error, self._apply_failed = str(stopped), True
             LOG.error("group=%s member=%s %s", self._group, self._member_id, stopped)
             return host.stopped or application_messages.Stopped(index=LogIndex(0), why="unknown")
         except Exception as bug:  # our bug, not the machine's: the state is unknown, so this member stops too
-            self._error, self._spoilt = f"{type(bug).__name__}: {bug}", True
+            self._error, self._apply_failed = f"{type(bug).__name__}: {bug}", True
             LOG.exception("group=%s member=%s cannot apply", self._group, self._member_id)
             return application_messages.Stopped(index=request.first_index, why=type(bug).__name__)
         finally:
@@ -466,7 +464,7 @@ class ApplicationActor:
             index = verdict.index
         ticket, future = self._ticket()
         try:
-            if self._host is None or self._is_disowned or self._spoilt:
+            if self._host is None or self._peer_has_failed or self._apply_failed:
                 self._waits.end(ticket, NO_STATE)
             else:
                 self._host.read(ticket, request.requests, index, deadline_ms)
@@ -518,7 +516,7 @@ class ApplicationActor:
     def _ticket(self) -> tuple[Ticket, asyncio.Future[Any]]:
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         ticket = Ticket(self._waits.begin(partial(settle, future)))
-        self._look_in(EXPIRE_S)
+        self._schedule_check(EXPIRE_S)
         return ticket, future
 
     def _deliver(self) -> None:

@@ -15,9 +15,9 @@ The argument.
   which its entries were committed. For an offered snapshot, the core names the write to wait for.
 - Late and duplicate messages change nothing: only the requested slice of the current job is accepted, and reports of
   finished jobs are ignored.
-- Every job ends. A job that receives nothing for PATIENCE_MS is abandoned, whatever the application or the other peer
-  does (only the disk has no timeout). Retries back off after each failure, and no job starts before the previous job's
-  file is reported ended. An offered snapshot takes priority over a local snapshot.
+- Every job ends. A job that receives nothing for STALL_TIMEOUT_MS is abandoned, whatever the application or the other
+  peer does (only the disk has no timeout). Retries back off after each failure, and no job starts before the previous
+  job's file is reported ended. An offered snapshot takes priority over a local snapshot.
 - An idle log shrinks to its target size. A burst of writes beside a slow snapshot leaves it larger, and no further
   growth comes to trigger the next snapshot. So that snapshot is taken anyway. If the newest snapshot covers the whole
   log, there is no next one to take, and the log is compacted up to the newest.
@@ -45,6 +45,7 @@ from raft_actors.peer.snapshot_files import (
 )
 from raft_actors.protocol.application_messages import AskSlice, Provenance
 from raft_actors.protocol.slices import Slice, SliceRequest, SliceTransferMode
+from raft_actors.retry import RetryTimer
 
 RETRY_MS: Final = (1_000, 60_000)
 """First and longest wait after a snapshot that failed."""
@@ -78,19 +79,7 @@ class Job:
     """Whether the job was abandoned; it remains until its file is reported ended."""
 
 
-@dataclass(slots=True)
-class BackOff:
-    """Exponential backoff between failed snapshot jobs."""
-
-    not_before_ms: int = 0
-    failures: int = 0
-
-    def failed(self, now_ms: int) -> None:
-        self.not_before_ms = now_ms + min(RETRY_MS[0] << min(self.failures, 16), RETRY_MS[1])
-        self.failures += 1
-
-
-PATIENCE_MS: Final = 10_000
+STALL_TIMEOUT_MS: Final = 10_000
 """How long a snapshot may make no progress."""
 ASK_AGAIN_MS: Final = 200
 """Delay before a lost slice is requested again."""
@@ -167,13 +156,13 @@ class SnapshotManager:
         self._state_bytes = 0
         """Size of the newest snapshot that this process wrote; 0 before the first."""
         self._written: tuple[WriteSeq, int] | None = None
-        """The newest write to the log, and when `look` first saw it."""
+        """The newest write to the log, and when `poll` first saw it."""
         self._compactions = 0
         """Compactions that the disk has not finished; until then the log's size says nothing."""
         self._job: Job | None = None
         self._jobs = state.incarnation.start_count << 32
         """The last job number. Unique across restarts, so late slices meant for an earlier process are ignored."""
-        self._taking, self._fetching = BackOff(), BackOff()
+        self._taking, self._fetching = RetryTimer(*RETRY_MS), RetryTimer(*RETRY_MS)
         """Separate backoffs: failures to snapshot the application must not delay a fetch that this member needs."""
         self._fetching_from: MemberId | None = None
         self._lacking_ms: int | None = None
@@ -206,10 +195,10 @@ class SnapshotManager:
             return self.stored
         self._lacking_ms = now_ms
         if offer.source != self._fetching_from:
-            self._fetching_from, self._fetching = offer.source, BackOff()  # a new source starts without backoff
+            self._fetching_from, self._fetching = offer.source, RetryTimer(*RETRY_MS)  # a new source has no backoff
         if self._job is not None and self._is_in_the_way(self._job, offer.source, now_ms):
-            self._give_up(self._job, "", now_ms)  # else the job could delay a needed member for PATIENCE_MS
-        if self._job is None and now_ms >= self._fetching.not_before_ms:
+            self._give_up(self._job, "", now_ms)  # else the job could delay a needed member for STALL_TIMEOUT_MS
+        if self._job is None and now_ms >= self._fetching.until_ms:
             job = self._begin(offer.source, now_ms)
             job.meta, job.after = offer.snapshot, offer.after
             self._ask(job, now_ms)
@@ -228,15 +217,15 @@ class SnapshotManager:
             self._ports.save_ended(number, Saved(index=self._stored_index))
         else:
             self._wanted[number] = index
-            self._taking.not_before_ms = 0  # a manual request suggests that the last failure's cause is fixed
+            self._taking.shorten(0)  # a manual request suggests that the last failure's cause is fixed
 
-    def look(self, now_ms: int, *, applied_index: LogIndex | None, log_bytes: int) -> None:
+    def poll(self, now_ms: int, *, applied_index: LogIndex | None, log_bytes: int) -> None:
         """Advance or start a job; called on every tick. `applied_index` is None if no application may be asked."""
         if self._written is None or self._written[0] != self._state.write_seq:
             self._written = self._state.write_seq, now_ms
         job = self._job
         if job is not None:
-            self._look_after(job, now_ms)
+            self._supervise(job, now_ms)
         elif applied_index is None:
             if self._wanted:
                 self._not_saved("this member's application is away, or states are being compared; ask again")
@@ -251,7 +240,7 @@ class SnapshotManager:
         return self._lacking_ms is not None and now_ms - self._lacking_ms < apart_ms
 
     def _is_due(self, applied_index: LogIndex, log_bytes: int, now_ms: int) -> bool:
-        if now_ms < self._taking.not_before_ms or not self._stored_index < applied_index <= self._state.commit_index:
+        if now_ms < self._taking.until_ms or not self._stored_index < applied_index <= self._state.commit_index:
             return False
         is_wanted = any(index <= applied_index for index in self._wanted.values())
         has_grown = self.behind(log_bytes) >= self._target_bytes() // 2
@@ -358,13 +347,13 @@ class SnapshotManager:
             )
             self._ports.ask_peer(job.source, job.number, request)
 
-    def _look_after(self, job: Job, now_ms: int) -> None:
+    def _supervise(self, job: Job, now_ms: int) -> None:
         if job.over or job.complete or job.in_hand >= SLICES_AHEAD_MAX:
             return  # waiting for the disk, which has no timeout
         if job.source is not None and job.meta is not None and job.meta.last.index <= self._state.commit_index:
             self._give_up(job, "", now_ms)  # log replication caught up first
-        elif now_ms - job.progress_ms >= PATIENCE_MS:
-            self._give_up(job, f"nothing came for {PATIENCE_MS // 1000} s", now_ms)
+        elif now_ms - job.progress_ms >= STALL_TIMEOUT_MS:
+            self._give_up(job, f"nothing came for {STALL_TIMEOUT_MS // 1000} s", now_ms)
         elif job.lost_ms is not None and now_ms - job.lost_ms >= ASK_AGAIN_MS:
             self._ask(job, now_ms)
         elif job.asked_ms is not None and now_ms - job.asked_ms >= 2 * self._config.rpc_deadline_ms:
@@ -417,7 +406,7 @@ class SnapshotManager:
     def _finish(self, job: Job, log_bytes: int, now_ms: int) -> SnapshotMeta:
         assert job.meta is not None, "a snapshot without a place in the log has got a name"
         self.stored, self._lacking_ms, self.error = job.meta, None, None
-        self._taking, self._fetching = BackOff(), BackOff()
+        self._taking, self._fetching = RetryTimer(*RETRY_MS), RetryTimer(*RETRY_MS)
         self._state_bytes = job.received
         self._covered_bytes = log_bytes if job.source is not None else job.log_bytes
         index = job.meta.last.index
@@ -446,7 +435,7 @@ class SnapshotManager:
 
     def _failed(self, job: Job, why: str, now_ms: int) -> None:
         self.error = why
-        (self._taking if job.source is None else self._fetching).failed(now_ms)
+        (self._taking if job.source is None else self._fetching).grow(now_ms)
         self._ports.note("snapshot_failed", {"why": why, "source": job.source})
         if job.source is None:
             self._not_saved(why)
