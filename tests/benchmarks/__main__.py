@@ -133,7 +133,7 @@ def against(base: str, turns: int, seconds: float) -> None:
 @main.command(cls=Question)
 @click.argument("commit")
 def suite(commit: str) -> None:
-    """CPU time of `make test` at COMMIT, by part, summed over all processes."""
+    """CPU time of `make test-all` at COMMIT, by part, summed over all processes."""
     click.echo(rows_text(run_suite(commit, _say), "table", COLUMNS_OF_SUITE))
 
 

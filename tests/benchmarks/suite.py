@@ -1,4 +1,4 @@
-"""CPU time of `make test` at one commit, by part, summed over all processes.
+"""CPU time of `make test-all` at one commit, by part, summed over all processes.
 
 Each part runs in a control group of its own. Times that parents collect from their children would not do: Ray's workers
 and daemons outlive their parents, or end without being waited for.

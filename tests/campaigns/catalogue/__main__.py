@@ -23,7 +23,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.catalogue", description=(__doc__ or "").splitlines()[0]
     )
-    parser.add_argument("--rows", choices=sorted(MARKED), default="all", help="real-time: those of `make test` alone")
+    parser.add_argument("--rows", choices=sorted(MARKED), default="all", help="real-time: those of make test-all")
     parser.add_argument("--repeat", type=int, default=1, metavar="N", help="how often each (default 1)")
     Options.add_to(parser)
     parsed = parser.parse_args()

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 def kind(row: Row) -> tuple[bool, int, int, bool]:
-    """Rows that can share a group stand together, behind one that wants it new; those of `make test` come first."""
+    """Rows that can share a group stand together, behind one that wants it new; those of `make test-all` come first."""
     return not row.real_time, row.size, row.snapshot_log_bytes or 0, not row.from_the_start
 
 

@@ -1,4 +1,4 @@
-"""The test catalogue of Ruaft and of MIT's labs, in worlds: each row on two hundred groups; on ten, if `make test`
+"""The test catalogue of Ruaft and of MIT's labs, in worlds: each row on two hundred groups; on ten, if `make test-all`
 plays it on real actors, too.
 
 A row that fails says its seed and how it is played again. How the rows read, and what they mean:
@@ -22,7 +22,7 @@ from tests.simulation.sim.collector import each_seed
 SEEDS: Final = 200
 REAL_TIME_SEEDS: Final = 10
 SEEDS_PER_TEST: Final = 50
-"""A test has its time limit, and workers share them. The first of a row's tests are for `make test`."""
+"""A test has its time limit, and workers share them. The first of a row's tests are for `make test-all`."""
 SERVICE_SEEDS: Final = 2
 """Of each row of the key-value store, with each limit of snapshots."""
 PARTS: Final = [

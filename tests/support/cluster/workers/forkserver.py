@@ -1,4 +1,4 @@
-"""Ray's workers in tests, five hundred in `make test`, are forks of a process that has loaded everything.
+"""Ray's workers in tests, five hundred in `make test-all`, are forks of a process that has loaded everything.
 
 To load Ray and our own modules takes a second of a processor and more, and was most of what those tests did.
 `sitecustomize.py` runs first in whatever Ray starts; there a worker asks for a fork that does its work, and waits until
