@@ -62,7 +62,7 @@ clean: ## what was built and cached; the virtual environment too
 ##@ test
 
 test: $(STAMP) ## the quick tests: every public call, on a real Ray cluster too
-	$(MAKE) --no-print-directory --jobs=2 WHICH=quick test-without-ray test-on-ray
+	$(MAKE) --no-print-directory --jobs=2 WHICH=quick SPREAD='-n 2' test-without-ray test-on-ray
 
 test-rest: $(STAMP) ## all that make test leaves out
 	$(MAKE) --no-print-directory --jobs=3 WHICH='not quick' test-without-ray test-on-ray test-worlds
@@ -75,7 +75,7 @@ test-all: $(STAMP) ## both
 WHICH := quick or not quick
 
 test-without-ray: $(STAMP)
-	$(BIN)/python -m pytest -m 'not cluster and ($(WHICH))' --ignore=tests/integration/cluster --ignore=tests/simulation/sim
+	$(BIN)/python -m pytest $(SPREAD) -m 'not cluster and ($(WHICH))' --ignore=tests/integration/cluster --ignore=tests/simulation/sim
 
 test-worlds: $(STAMP)
 	nice -n 19 $(BIN)/python -m tests.simulation.sim run --first 101 --seeds 120 --workers 2 --anew --no-record

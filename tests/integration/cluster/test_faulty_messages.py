@@ -16,6 +16,7 @@ from raft_actors import kv
 from raft_actors.cluster.group import MemberStatus
 from raft_actors.core.messages import AppendEntries, Envelope, Message, PreVote, PreVoteReply, RequestVote
 from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Term
+from raft_actors.kv.protocol.results import decode_version
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from raft_actors.protocol.application_messages import ATTACH, READ, Read, listener_address
 from raft_actors.protocol.batches import Unreadable, raw_batch
@@ -227,7 +228,7 @@ class TestServers:
         assert isinstance(answer, Done)
         (result,) = split_pieces(answer.results)
         with pytest.raises(kv.CommandMalformed):
-            kv.results.decode_version(result)
+            decode_version(result)
 
     def test_the_codecs_refuse_noise_with_the_same_error(self) -> None:
         for codec in (ATTACH, READ, ANSWER, QUERY_ANSWER):

@@ -21,6 +21,7 @@ from raft_actors.application.settings import CHECKPOINT_INTERVAL
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed
 from raft_actors.faults import Faults
+from raft_actors.kv.protocol.requests import Requests
 from raft_actors.network.fault_rules import Part
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
@@ -86,9 +87,7 @@ def far(injector: Faults) -> Iterator[kv.Client]:
 def read_at(member: int, key: str) -> Any:
     """Begin a linearizable read at this member's server, for two seconds; it waits for its round when this returns."""
     server = ray.get_actor(server_name(NAME, MemberId(member)), namespace=NAMESPACE)
-    request = kv.requests.Requests(group="default", allow_pickle=False, limits=kv.Limits()).get(
-        key, None, "linearizable"
-    )
+    request = Requests(group="default", allow_pickle=False, limits=kv.Limits()).get(key, None, "linearizable")
     ref = server.query.remote(encode_query(Query(requests=[request.data], linearizable=True, timeout_ms=2000)))
     peer = ray.get_actor(peer_name(NAME, MemberId(member)), namespace=NAMESPACE)
     eventually(lambda: ray.get(peer.status.remote(), timeout=PATIENT_S)["reads_waiting"] > 0)
