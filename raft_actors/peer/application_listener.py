@@ -73,15 +73,22 @@ class ApplicationListener:
                     listener.listen(CONNECTIONS_MAX)
                     listener.settimeout(ACCEPT_WAIT_S)
                     self._accept_until_closed(listener)
-            except Exception as failure:  # a predecessor holds the address, or descriptors or threads have run out
-                self._retried.record(LISTENING, failure, grace_s=SUCCESSOR_S)
-                self._closed.wait(RETRY_S)
+            except Exception as failure:  # a predecessor that is ending may still hold the address
+                self._pause_after(failure)
 
     def _accept_until_closed(self, listener: socket.socket) -> None:
         while not self._closed.is_set():
-            with contextlib.suppress(TimeoutError):
+            try:
                 self._accept(listener.accept()[0])
                 self._retried.clear(LISTENING)
+            except TimeoutError:
+                continue
+            except Exception as failure:  # descriptors or threads have run out; connections that wait must not be lost
+                self._pause_after(failure)
+
+    def _pause_after(self, failure: Exception) -> None:
+        self._retried.record(LISTENING, failure, grace_s=SUCCESSOR_S)
+        self._closed.wait(RETRY_S)
 
     def _accept(self, connection: socket.socket) -> None:
         self._connections = [each for each in self._connections if not each.closed]
