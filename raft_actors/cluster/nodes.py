@@ -15,7 +15,7 @@ import ray.util
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
-from raft_actors.errors import RaftActorsError
+from raft_actors.errors import RaftActorsError, StorageFailed
 from raft_actors.failures import last_line
 from raft_actors.network.actors import answers_of, inherited_environment, wait_for_all, with_variables
 from raft_actors.network.head import ask_head
@@ -260,6 +260,8 @@ def _preflight(place: tuple[str | None, str, bool] | None) -> str | None:
         if place is not None:
             data_dir, group, allow_unsafe = place
             try_place(_place(data_dir, group), allow_unsafe_data_dir=allow_unsafe, files=Files())
+    except StorageFailed as failure:  # its own text is for a member, which would try again
+        return f"{failure.path} cannot be written ({failure.__cause__}): check the disk, or give another data_dir"
     except RaftActorsError as refusal:
         return str(refusal)
     return None

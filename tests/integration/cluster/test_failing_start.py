@@ -123,6 +123,9 @@ class TestARefusalStartsNothing:
             sentence = self.refused(lambda root=root: kv.start(group_name, data_dir=root), StartFailed, group_name)
             assert (sentence.count(root), reason in sentence) == (1, True), sentence
         assert not Path("/dev/shm/raft-actors").exists()
+        assert "tries again" not in self.refused(
+            lambda: kv.start(group_name, data_dir="/proc/x"), StartFailed, group_name
+        )
         with ThreadPoolExecutor(1) as other:
             refused = other.submit(kv.start, group_name, data_dir="/dev/shm/raft-actors")
             eventually(lambda: actors_of(group_name) or refused.done())
