@@ -158,11 +158,11 @@ class TestFailuresThatRepeat:
 
     @staticmethod
     def reported(sentence: str) -> None:
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             await until(lambda: sentence in str(pair.actor._failures.repeated()))
             assert sentence in str((await pair.actor.status())["failure"])
 
-        story(told)
+        story(scenario)
 
     @staticmethod
     def planted(*_: object) -> None:

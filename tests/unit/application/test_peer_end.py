@@ -146,7 +146,7 @@ def test_a_peer_whose_socket_is_open_is_not_polled(
     polls: list[object] = []
     monkeypatch.setattr("psutil.Process.is_running", lambda process: not polls.append(process))
 
-    async def told(end: PeerEnd) -> None:
+    async def scenario(end: PeerEnd) -> None:
         socket_closed = asyncio.Event()
         end.watch(process.pid, attached(), socket_closed)
         await asyncio.sleep(QUIET_S)
@@ -154,4 +154,4 @@ def test_a_peer_whose_socket_is_open_is_not_polled(
         socket_closed.set()
         await until(lambda: bool(polls))
 
-    story(told)
+    story(scenario)
