@@ -27,7 +27,7 @@ from raft_actors.errors import BackupForeign, BackupNewer, CannotRecover, Config
 from raft_actors.kv.admin import A_STORE, connect, store_options
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, Limits, decode_settings
-from raft_actors.kv.protocol.encoded import ITEM, Encoded, Versioned
+from raft_actors.kv.protocol.encoded import INTERNAL, ITEM, Encoded, Versioned
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.server.queues import parsed
 from raft_actors.kv.server.snapshot import read_snapshot
@@ -352,7 +352,7 @@ class SavedStore:
                 value = stored.parts[0]
                 if key.startswith(ITEM):
                     yield QueueName(parsed(key)[0].decode("utf-8")), Versioned(Encoded(value[:-2]), stored.version)
-                elif not stored.lease_id:
+                elif key < INTERNAL and not stored.lease_id:
                     yield key.decode("utf-8"), Versioned(Encoded(value), stored.version)
 
     @contextmanager

@@ -22,11 +22,11 @@ from raft_actors.protocol.codec import require_whole
 # -- what a store allows ----------------------------------------------------------------------------------------------
 
 
-MACHINE_VERSION: Final = 5
+MACHINE_VERSION: Final = 6
 """Version of commands, results and `apply`. Another meaning of the same bytes needs another number.
 
 2: a delete says its number. 3: commands and results begin with one byte that says what follows. 4: commits.
-5: leases, queues, counters and rate limiters."""
+5: leases, queues, counters and rate limiters. 6: settings, wait queues and expiry in the store; a quota."""
 
 BATCH_BYTES_LARGEST: Final = 64 * MIB
 """The most that a leader holds uncommitted. A larger batch could never be proposed."""

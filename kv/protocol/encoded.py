@@ -48,9 +48,13 @@ APPENDABLE: Final = frozenset({ValueKind.STR, ValueKind.BYTES, ValueKind.LIST})
 _KINDS: Final = tuple(ValueKind)
 """The kinds by number: much quicker than `ValueKind(number)`."""
 KIND_BYTES: Final = frozenset(map(int, _KINDS))
+INTERNAL: Final = b"\xf8"
+"""The keys from this one upwards are the store's own. They are invalid UTF-8, so no client can name, scan or watch
+them; snapshots hold them like any other key."""
+SETTINGS: Final = b"\xfe"
+"""First byte of the keys that hold the settings of a name (kv/server/names.py)."""
 ITEM: Final = b"\xff"
-"""First byte of the keys that hold queue items (kv/server/queues.py). It is invalid UTF-8, so no client can name
-them."""
+"""First byte of the keys that hold queue items (kv/server/queues.py)."""
 
 
 INT64_MIN: Final = -(2**63)

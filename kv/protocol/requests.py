@@ -62,6 +62,8 @@ class StoreRequest(Request[T]):
     known: tuple[Any, ...] = ()
     measure: Callable[[bytes], Row] = lambda _: {}
     is_urgent: bool = False
+    is_exempt: bool = False
+    count: int = 1
     found: Callable[[bytes], dict[str, Encoded]] | None = None
     """Extracts the encoded values of a multi-key read, by key, so that they can be decoded one at a time."""
 

@@ -10,7 +10,7 @@ from typing import Final
 from weakref import ReferenceType, ref
 
 from raft_actors.application.frozen import Frozen, SortedKeys
-from raft_actors.kv.protocol.encoded import ITEM, Rope
+from raft_actors.kv.protocol.encoded import INTERNAL, Rope
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, Kind
 from raft_actors.kv.server.change_log import Changed, ChangeLog, Watched
 from raft_actors.kv.server.leases import LeaseTable
@@ -68,7 +68,7 @@ class Keyspace:
         if lease_id or (before is not None and before.lease_id):
             self._leases.move(key, 0 if before is None else before.lease_id, lease_id)
         self.values[key] = stored = Rope(version, body_bytes, (value,), lease_id)
-        if self._changes is not None and not key.startswith(ITEM):
+        if self._changes is not None and key < INTERNAL:
             version_before = 0 if before is None else before.version
             self._changes.add(Changed(version, key, version_before, Kind.PUT, stored, len(key) + len(value)))
         return version
@@ -101,7 +101,7 @@ class Keyspace:
         self.order.remove(key)
         if stored.lease_id:
             self._leases.move(key, stored.lease_id, 0)
-        if self._changes is not None and not key.startswith(ITEM):
+        if self._changes is not None and key < INTERNAL:
             self._changes.add(Changed(self.write_count, key, stored.version, kind, None, len(key)))
         return self.write_count
 
@@ -151,9 +151,9 @@ class Keyspace:
         return joined
 
     def walk(self, prefix: bytes, after: bytes | None) -> Iterator[bytes]:
-        """Yields the keys with this prefix that sort after `after`, ascending. An empty prefix skips queue items."""
+        """Yields the keys with this prefix that sort after `after`, ascending. An empty prefix skips internal keys."""
         for key in self.order.walk_from(prefix if after is None else max(prefix, after)):
-            if not key.startswith(prefix) or (not prefix and key.startswith(ITEM)):
+            if not key.startswith(prefix) or (not prefix and key >= INTERNAL):
                 return
             if key != after:
                 yield key

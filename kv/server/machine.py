@@ -37,6 +37,7 @@ from raft_actors.kv.protocol.encoded import (
     APPENDABLE,
     INT64_MAX,
     INT64_MIN,
+    INTERNAL,
     ITEM,
     Field,
     Rope,
@@ -267,7 +268,7 @@ class KVMachine:
         return results.encode_number(self._keys.skip(*commands.decode_skip(command)))
 
     def _check(self, key: bytes, value: bytes) -> None:
-        if key not in self._keys.values or key >= ITEM:  # only items sort there; other keys were checked when new
+        if key not in self._keys.values or key >= INTERNAL:  # a stored key of a client was checked when it was new
             self._limits.check_key(key)
         self._limits.check_value(len(value) - 1)
 

@@ -18,7 +18,7 @@ from raft_actors.kv.server.queues import is_item
 from raft_actors.kv.server.rate_limits import LIMITERS_MAX
 from raft_actors.protocol.codec import FieldReader, Malformed
 
-SNAPSHOT_FORMAT: Final = "raft-actors kv 2"
+SNAPSHOT_FORMAT: Final = "raft-actors kv 3"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -159,6 +159,10 @@ class Request(Generic[T]):
     """The consistency of a read; None for a write."""
     is_urgent = False
     """Whether a write goes ahead of others (`OperationKind.URGENT`)."""
+    is_exempt = False
+    """Whether a write is accepted when the log or the disk is full, because it is a way to make room."""
+    count = 1
+    """The most keys or items that it touches."""
 
     decode: Callable[[bytes], T]
     """Turns the result into the call's return value, or raises the refusal that it holds. The decoder lives until the
