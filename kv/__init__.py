@@ -101,6 +101,7 @@ __all__ = [
     "Empty",
     "Encoded",
     "Full",
+    "GrantsPaused",
     "HeadUnreachable",
     "Holder",
     "KVError",

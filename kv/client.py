@@ -583,9 +583,13 @@ class Client:
         return handles
 
     def close(self) -> None:
-        """Closes this client and ends its leases, permits and claims, also those it has only requested; waits at most a
-        second for that. Operations in flight fail with `ClientClosed` if no other client of the store remains in this
-        process."""
+        """Closes this client and ends its leases, permits and claims, also those it has only requested.
+
+        One that a `with` block holds, or that another thread or task acquired which is still running, is not released:
+        it reports `alive` as False, and expires unless its holder can still release it. The call waits at most a second
+        for the other releases. Operations in flight fail with `ClientClosed` if no other client of the store remains in
+        this process.
+        """
         self._leases.end_all()
         self._calls.close()
 

@@ -13,7 +13,7 @@ import inspect
 import queue
 from typing import ClassVar, Final, Self
 
-from raft_actors.errors import OperationError, Outcome, StorageError
+from raft_actors.errors import OperationError, Outcome, StorageError, Timeout
 
 KVError = OperationError
 
@@ -132,6 +132,14 @@ class PermitsDiffer(StoreRefusal):
     )
     permits: int
     given: int
+
+
+class GrantsPaused(StoreRefusal, Timeout):
+    """The store was restored or recovered a moment ago. It grants no permit and no claim until the holders from before
+    have had time to notice. A call that may wait long enough waits this out."""
+
+    sentence = "the store was restored or recovered, and grants no permit or claim for {wait_s} s more: try again then"
+    wait_ms: int
 
 
 class TooManyLeases(StoreRefusal):

@@ -41,6 +41,8 @@ CLOCK_US_MAX: Final = 2**52
 """A time in the year 2112. A later clock reading is wrong, and must not push write numbers close to their limit."""
 LEAP: Final = 2**40
 """More than the number of writes in any one life of a store: 12.7 days in microseconds."""
+PAUSE_MS: Final = 15_000
+"""Log time for which a restored or recovered store grants no permit and no claim: three renewals of any holder."""
 
 
 class Opcode(IntEnum):
@@ -121,8 +123,8 @@ _APPEND: Final = Struct("<BQI")
 """Op, lease, length of the key; then the key and the value."""
 _DELETE: Final = Struct("<Bq")
 """Op, version as for a put; then the key."""
-_SKIP: Final = Struct("<BQQ")
-"""Op, `beyond`, `leap`: see `decode_skip`."""
+_SKIP: Final = Struct("<BQQI")
+"""Op, `beyond`, `leap`, `pause_ms`: see `decode_skip`."""
 _ADD: Final = Struct("<Bq")
 """Op, what is added; then the key."""
 _TAKE: Final = Struct("<BIQII")
@@ -239,13 +241,15 @@ def encode_take(name: str, count: int, interval_ns: int, burst: int, wait_ms_max
     return _TAKE.pack(Opcode.TAKE, count, interval_ns, burst, min(wait_ms_max, WAIT_MS_MAX)) + encode_name(name)
 
 
-def encode_skip(now_us: int, *, from_a_state: bool) -> bytes:
+def encode_skip(now_us: int, *, from_a_state: bool, pause_ms: int = PAUSE_MS) -> bytes:
     """The first command of a store's life: write numbers continue from the clock, in microseconds since 1970.
 
     `from_a_state`: the store starts from an earlier life's state, whose numbers may exceed the clock if a clock is or
-    was wrong. They then leap by a distance that depends on the time, so that two restores of one state differ.
+    was wrong. They then leap by a distance that depends on the time, so that two restores of one state differ. The
+    state's leases end, and nothing is granted for `pause_ms`; 0 is safe only if no earlier holder can still be running.
     """
-    return _SKIP.pack(Opcode.SKIP, min(now_us, CLOCK_US_MAX), LEAP + now_us % LEAP if from_a_state else 0)
+    life = (LEAP + now_us % LEAP, pause_ms) if from_a_state else (0, 0)
+    return _SKIP.pack(Opcode.SKIP, min(now_us, CLOCK_US_MAX), *life)
 
 
 def encode_get(key: str, *, limits: Limits) -> bytes:
@@ -420,16 +424,16 @@ def decode_take(command: bytes) -> tuple[bytes, int, int, int, int]:
     return name, count, interval_ns, burst, wait_ms_max
 
 
-def decode_skip(command: bytes) -> tuple[int, int]:
+def decode_skip(command: bytes) -> tuple[int, int, int]:
     """Returns which write numbers to skip, so that a new life of the store reuses none of an earlier life (ADR 16).
 
     `beyond`: the next write gets a higher number. `leap`: how many numbers to skip if the store has already reached
-    `beyond`.
+    `beyond`; 0 in a new store. `pause_ms`: see `encode_skip`.
     """
     if len(command) != _SKIP.size:
         raise CommandMalformed.of()
-    _, beyond, leap = _SKIP.unpack(command)
-    return beyond, leap
+    _, beyond, leap, pause_ms = _SKIP.unpack(command)
+    return beyond, leap, pause_ms
 
 
 def decode_get(query: bytes) -> bytes:

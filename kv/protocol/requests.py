@@ -15,7 +15,15 @@ from typing import Any, Final, TypeVar
 
 from raft_actors.client.operation import Consistency, Request
 from raft_actors.kv.config import Limits
-from raft_actors.kv.errors import ArgumentInvalid, NotANumber, ResultTooLarge, TooManyKeys, ValueUnreadable
+from raft_actors.kv.errors import (
+    ArgumentInvalid,
+    LeaseEnded,
+    NotANumber,
+    NotHeld,
+    ResultTooLarge,
+    TooManyKeys,
+    ValueUnreadable,
+)
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.protocol import history_rows as rows
 from raft_actors.kv.protocol import leases as lease_commands
@@ -44,7 +52,7 @@ FAR_S: Final = 2**53
 LEASE_TTL_S: Final = 15.0
 """The default TTL of a lease, in seconds."""
 RENEWED_PER_TTL: Final = 3
-"""How many times per TTL a holder renews its lease."""
+"""How many times per TTL a holder renews its lease, at least."""
 NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})
 """No changes."""
 
@@ -91,6 +99,9 @@ class LeaseToken:
 
     def _require_alive(self) -> None:
         """Raises `LeaseEnded` if this process knows that the lease has ended. A mere token cannot know."""
+
+    def _note_refusal(self, refusal: LeaseEnded | NotHeld) -> None:
+        """The store has refused a write that names this lease. A mere token has no use for that."""
 
     def __repr__(self) -> str:
         return f"<kv.{type(self).__name__} {self.id} of group {self.group!r}>"
@@ -155,14 +166,16 @@ class Requests:
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_put(key, encoded, if_version=if_version, lease_id=lease_id, limits=self.limits)
         known = key, encoded, if_version, lease_id
-        return StoreRequest("put", data, results.decode_version, None, rows.written, known, rows.version_columns)
+        decode = _noting(lease, LeaseEnded, results.decode_version)
+        return StoreRequest("put", data, decode, None, rows.written, known, rows.version_columns)
 
     def append(self, key: str, value: Any, lease: LeaseToken | None = None) -> StoreRequest[int]:
         key, encoded = plain(key), self.encode(value)
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_append(key, encoded, lease_id=lease_id, limits=self.limits)
         known = key, encoded, None, lease_id
-        return StoreRequest("append", data, results.decode_version, None, rows.written, known, rows.version_columns)
+        decode = _noting(lease, LeaseEnded, results.decode_version)
+        return StoreRequest("append", data, decode, None, rows.written, known, rows.version_columns)
 
     def delete(self, key: str, if_version: int | None) -> StoreRequest[bool]:
         key, if_version = plain(key), plain(if_version)
@@ -176,7 +189,9 @@ class Requests:
         data = commands.encode_put_many(encoded, lease_id=lease_id, limits=self.limits)
         decode = partial(results.decode_versions, keys=tuple(encoded))
         record = rows.BatchRecord(encoded, bool(lease_id), decode)
-        return StoreRequest("put_many", data, decode, row=record.asked, measure=record.answered)
+        return StoreRequest(
+            "put_many", data, _noting(lease, LeaseEnded, decode), row=record.asked, measure=record.answered
+        )
 
     def commit(
         self,
@@ -191,7 +206,9 @@ class Requests:
         changes = self._encode_changes(then), self._encode_changes(otherwise)
         check_count(len(each_once([*(key for _, key, _ in conditions), *changes[0], *changes[1]])), "keys")
         leases = {} if lease is None else dict.fromkeys({**changes[0], **changes[1]}, self.lease_id(lease))
-        return self.commit_encoded(conditions, *changes, {}, leases)
+        request = self.commit_encoded(conditions, *changes, {}, leases)
+        request.decode = _noting(lease, LeaseEnded, request.decode)
+        return request
 
     def commit_encoded(
         self,
@@ -294,6 +311,7 @@ class Requests:
         """Makes the request conditional on `fence` still being held, if a fence is given."""
         if fence is not None:
             request.data = lease_commands.encode_fenced(self.lease_id(fence), request.data)
+            request.decode = _noting(fence, NotHeld, request.decode)
         return request
 
     def end_lease(self, lease_id: int) -> StoreRequest[bool]:
@@ -425,6 +443,24 @@ class Requests:
         if value is MISSING:  # otherwise the marker would be pickled and stored
             raise ArgumentInvalid("kv.MISSING is not a value, only a marker for `commit`: use delete(key)")
         return encode(value, allow_pickle=self.allow_pickle, value_bytes_max=self.limits.value_bytes_max)
+
+
+def _noting(
+    lease: LeaseToken | None, kind: type[LeaseEnded | NotHeld], decode: Callable[[bytes], T]
+) -> Callable[[bytes], T]:
+    """Wraps `decode` so that the lease learns of a refusal of this kind before the caller does."""
+    if lease is None:
+        return decode
+
+    def noted(result: bytes) -> T:
+        try:
+            return decode(result)
+        except (LeaseEnded, NotHeld) as refusal:
+            if type(refusal) is kind:
+                lease._note_refusal(refusal)
+            raise
+
+    return noted
 
 
 def each_once(keys: Iterable[Any]) -> tuple[Any, ...]:

@@ -23,6 +23,7 @@ class BaseClaim(BaseLease):
     """What `Claim` and `AsyncClaim` have in common."""
 
     _held: HeldClaim
+    _is_fence = True
 
     @property
     def value(self) -> Any:

@@ -14,6 +14,9 @@ Every lease, permit and claim has one `HeldLease`, which goes through these phas
 
 ENDED is final, and is this process's view: the store may have the lease a little longer. A lease that ends without
 RELEASING is lost. `Lease`, `Permit` and `Claim` show a user only what a user may do with it.
+
+A client that closes ends all its leases here, but releases only those under which no work can be running
+(hazards.md#running-work). The others go when their holders release them, or expire.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ import enum
 import math
 import os
 import socket
+import threading
 import time
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
@@ -33,7 +37,7 @@ from weakref import ReferenceType, ref
 
 from raft_actors.client.operation import OperationKind, Request
 from raft_actors.client.records import client_name
-from raft_actors.client.sender import TIMEOUT_S_MAX
+from raft_actors.client.sender import TIMEOUT_S_MAX, GroupClient
 from raft_actors.errors import (
     ClientClosed,
     ForkedProcess,
@@ -43,9 +47,9 @@ from raft_actors.errors import (
     TooManyCallbacks,
 )
 from raft_actors.kv.calls import Calls, LoopWaiter, ThreadWaiter, Waiter, left_s, run
-from raft_actors.kv.errors import KVError, LeaseEnded, UseAio
+from raft_actors.kv.errors import KVError, LeaseEnded, NotHeld, UseAio
 from raft_actors.kv.protocol.encoded import pack
-from raft_actors.kv.protocol.requests import RENEWED_PER_TTL, LeaseToken
+from raft_actors.kv.protocol.requests import LeaseToken
 from raft_actors.kv.protocol.values import plain
 from raft_actors.kv.recipes import renewal
 from raft_actors.kv.recipes.renewal import clock_s
@@ -70,10 +74,15 @@ lock, because a signal handler may be waiting for the sender thread that changes
 class BaseLease(LeaseToken):
     """What leases, permits and claims have in common."""
 
+    _is_fence = False
+    """Whether the store accepts it as `fence=` for as long as it lasts, so that `NotHeld` means that it has ended."""
+
     def __init__(self, held: HeldLease) -> None:
-        """Only the store's client makes one."""
+        """Only the store's client makes one, in the thread or task that gets it."""
         super().__init__(held.leases.group, held.id)
         self._held = held
+        if held.id:
+            held.hand_over()
 
     @property
     def ttl_s(self) -> float:
@@ -92,6 +101,11 @@ class BaseLease(LeaseToken):
 
     def _require_alive(self) -> None:
         self._held.require_alive()
+
+    def _note_refusal(self, refusal: LeaseEnded | NotHeld) -> None:
+        if self._is_fence or isinstance(refusal, LeaseEnded):
+            self._held.mark_ended()
+            renewal.hasten()  # after a restore the other leases have ended, too
 
 
 class Lease(BaseLease):
@@ -114,10 +128,12 @@ class Lease(BaseLease):
         run(self._held.release(ThreadWaiter(self._held.leases.calls), timeout_s))
 
     def __enter__(self) -> Self:
+        self._held.begin_block()
         return self
 
     def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
         """Releases it. Raises `LeaseEnded` if it was lost before the block ended."""
+        self._held.is_in_block = False
         loss = self._held.loss()
         self.end()
         _report_loss(loss or self._held.loss(), failure)
@@ -142,6 +158,7 @@ class AsyncLease(BaseLease):
         if not self.id:  # already granted if it was awaited before `async with`
             await self._held.acquire(LoopWaiter(self._held.leases.calls), self._timeout_s)
             self.id = self._held.id
+            self._held.hand_over()
         return self
 
     async def end(self, *, timeout_s: float | None = None) -> None:
@@ -152,6 +169,7 @@ class AsyncLease(BaseLease):
         await self
         if self._held.loss() is not None:  # a cancellation would arrive at the next `await`, perhaps after the block
             raise self._held.ended_error()
+        self._held.begin_block()
         self._body = asyncio.current_task()
         assert self._body is not None, "a coroutine without a task"
         self._cancelled_before = self._body.cancelling()
@@ -178,6 +196,7 @@ class AsyncLease(BaseLease):
 
     async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
         body, self._body, self._held.on_end = self._body, None, None
+        self._held.is_in_block = False
         if self._timer is not None:
             self._timer.cancel()
         loss = self._held.loss()
@@ -227,6 +246,11 @@ class HeldLease:
         """Notifies the coroutine whose block depends on this lease. Any thread may call it."""
         self.granting: Future[Any] | None = None
         """The operation that `request` has started."""
+        self.is_in_block = False
+        self._owner: tuple[threading.Thread, ReferenceType[asyncio.Task[Any]] | None] | None = None
+        """The thread and the task that acquired it; None: no user has it."""
+        self._last_client: GroupClient | None = None
+        """Sends the release after this lease's client was closed, if other clients of the process keep it open."""
         self.renew_at_s = 0.0
         self._sent_s = 0.0
         """When the request was sent that granted or last renewed the lease."""
@@ -258,7 +282,7 @@ class HeldLease:
         try:
             self._mark_unsettled()  # first: `end_all` either finds the lease, or has set `is_ending` in time
             if self.leases.is_ending:
-                raise ClientClosed("the store's client is being closed, and takes nothing any more", outcome="not_done")
+                raise _closing()
             self._sent_s = clock_s()
             self.granting = self.leases.calls.submit(request, min(left_s(until_s) + self.ttl_s, TIMEOUT_S_MAX))
         except BaseException:
@@ -291,7 +315,7 @@ class HeldLease:
         """Records the grant, and starts renewing. From now on a closing client releases the lease."""
         self.id = lease_id  # first: a closing client needs it
         self._mark_unsettled()
-        self.renew_at_s = self._sent_s + self.ttl_s / RENEWED_PER_TTL
+        self.renew_at_s = self._sent_s + renewal.interval_s(self.ttl_s)
         self._reached.add(Phase.GRANTED)
         renewal.start(self)
 
@@ -332,6 +356,41 @@ class HeldLease:
     def is_overdue(self) -> bool:
         """Whether the lease has expired by the local clock, but is not known to have ended."""
         return self.should_renew() and clock_s() >= self.until_s
+
+    # -- in use -------------------------------------------------------------------------------------------------------
+
+    def hand_over(self) -> None:
+        """Records that the current thread or task works under the lease from now on. Raises `ClientClosed`."""
+        task = _current_task()
+        self._owner = threading.current_thread(), None if task is None else ref(task)
+        if self.leases.is_ending:  # read second: `_end` either sees the owner, or has set this in time
+            self._owner = None
+            self.abandon()
+            raise _closing()
+
+    def begin_block(self) -> None:
+        """Records that a `with` block works under the lease. Raises `LeaseEnded` if its client is closing."""
+        self.is_in_block = True
+        if self.leases.is_ending:  # read second, as in `hand_over`
+            self.is_in_block = False
+            raise self.ended_error()
+
+    def is_in_use(self) -> bool:
+        """Whether work may be running under the lease: in a block, or in a living owner other than the caller."""
+        if self.is_released or (owner := self._owner) is None:
+            return False
+        thread, task = owner[0], None if owner[1] is None else owner[1]()
+        if self.is_in_block:
+            return True
+        if thread is not threading.current_thread():
+            return thread.is_alive()
+        return task is not None and not task.done() and task is not _current_task()
+
+    def leave_to_holder(self) -> None:
+        """Exempts the lease from what a closing client releases."""
+        with contextlib.suppress(RaftActorsError):
+            self._last_client = self.shared.get()
+        self.mark_settled()
 
     # -- releasing ----------------------------------------------------------------------------------------------------
 
@@ -388,7 +447,7 @@ class HeldLease:
 
     def _send_end(self, command: bytes) -> None:
         try:
-            self.shared.get().begin(
+            (self._last_client or self.shared.get()).begin(
                 OperationKind.URGENT, command, self.ttl_s, bytes, observe=lambda *_: self.mark_settled()
             )
         except RaftActorsError:  # the lease then expires
@@ -418,6 +477,17 @@ class HeldLease:
         return self.loss_class(sentence + why, outcome=outcome, stalled_s=stalled_s)
 
 
+def _closing() -> ClientClosed:
+    return ClientClosed("the store's client is being closed, and takes nothing any more", outcome="not_done")
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # no event loop runs in this thread
+        return None
+
+
 # -- all leases of a client, and of the process -----------------------------------------------------------------------
 
 
@@ -440,7 +510,7 @@ class Leases:
         return pack(socket.gethostname(), os.getpid(), self._label or client_name(), time.time_ns() // 1000)
 
     def end_all(self) -> None:
-        """Releases all leases of this client. Waits at most `EXIT_S`."""
+        """Ends all leases of this client, and releases those that are not in use. Waits at most `EXIT_S`."""
         self.is_ending = True
         _end([lease for lease in _unsettled_leases() if lease.leases is self])
 
@@ -450,7 +520,7 @@ def _unsettled_leases() -> list[HeldLease]:
 
 
 def _end(leases: list[HeldLease]) -> None:
-    """Releases these leases, each as soon as it is granted, and waits at most `EXIT_S` for the store.
+    """Ends these leases, and releases those not in use, each as soon as it is granted. Waits at most `EXIT_S`.
 
     It polls, because this call may block the thread or the loop of a caller, or the thread of the callbacks.
     """
@@ -458,7 +528,11 @@ def _end(leases: list[HeldLease]) -> None:
     requested = []
     for lease in leases:
         lease.leases.is_ending = True  # set first, or a waiter for a lock would rejoin its wait queue
+        if is_in_use := lease.is_in_use():
+            lease.leave_to_holder()
         lease.mark_ended()
+        if is_in_use:
+            continue
         if lease.id:
             lease.end_in_background()
         else:

@@ -33,6 +33,11 @@ log = logging.getLogger(__name__)
 
 POLL_S: Final = 0.5
 """Seconds between two checks by the renewal thread. A late check also reveals that this process stalled."""
+INTERVAL_S_MAX: Final = 5.0 - POLL_S
+"""A renewal is due after this many seconds whatever the TTL, so that one leaves at least every 5 s: renewals are how a
+holder learns of a revocation or a restore (hazards.md#holder-of-another-life)."""
+TIMEOUT_S_MAX: Final = 30.0
+"""The longest timeout of a renewal, so that only a few are in flight during an outage."""
 STALL_S: Final = 1.0
 """A check that is this many seconds late counts as a stall, which the error for a lost lease mentions."""
 
@@ -79,6 +84,16 @@ def stop(lease: Renewable) -> None:
     _renewer.drop(lease)
 
 
+def hasten() -> None:
+    """Renews all leases at the next check, because the store may have ended them."""
+    _renewer.is_hastened = True
+
+
+def interval_s(ttl_s: float) -> float:
+    """Returns the seconds after which a lease with this TTL is due for renewal."""
+    return min(ttl_s / RENEWED_PER_TTL, INTERVAL_S_MAX)
+
+
 def stalled_s(since_s: float) -> float:
     """Returns the length in seconds of this process's latest stall after `since_s`; 0: none worth reporting."""
     return _renewer.stalled_s(since_s)
@@ -93,6 +108,7 @@ class _Renewer:
         self._held: dict[ReferenceType[Renewable], Renewable | None] = {}
         """The leases to renew. The value is a strong reference if the lease `is_kept`."""
         self._thread: threading.Thread | None = None
+        self.is_hastened = False
         self._polled_s = 0.0
         self._stall_s, self._stalled_until_s = 0.0, 0.0
         """Duration and end time of this process's latest stall."""
@@ -142,16 +158,17 @@ class _Renewer:
         if now_s - self._polled_s > POLL_S + STALL_S:
             self._stall_s, self._stalled_until_s = now_s - self._polled_s - POLL_S, now_s
         self._polled_s = now_s
+        is_hastened, self.is_hastened = self.is_hastened, False
         for client, leases in _by_client(self.held()).items():
-            if any(lease.renew_at_s <= now_s for lease in leases):
+            if is_hastened or any(lease.renew_at_s <= now_s for lease in leases):
                 self._renew(client, leases)
 
     def _renew(self, client: GroupClient, leases: list[Renewable]) -> None:
-        """Renews these leases with one request, which times out when the next renewal is due."""
+        """Renews these leases with one request."""
         sent_s = clock_s()
         for lease in leases:
-            lease.renew_at_s = sent_s + lease.ttl_s / RENEWED_PER_TTL
-        timeout_s = min(lease.ttl_s for lease in leases) / RENEWED_PER_TTL
+            lease.renew_at_s = sent_s + interval_s(lease.ttl_s)
+        timeout_s = min(min(lease.ttl_s for lease in leases) / RENEWED_PER_TTL, TIMEOUT_S_MAX)
         observe = partial(self._answered, leases, sent_s)
         client.begin(
             OperationKind.URGENT, encode_renew([lease.id for lease in leases]), timeout_s, bytes, observe=observe

@@ -8,6 +8,9 @@ A holder must know that its lease has expired before another process may act on 
 sent the request that granted or renewed the lease; the store counts 3 % more, from the entry that carries the request.
 So the store never expires a lease first if the clocks of holder and leader drift by at most 1 %.
 
+A restore or a recovery makes all leases void at once, and pauses grants (hazards.md#holder-of-another-life). The keys
+of void leases go in bounded steps, like those of expired ones.
+
 The first `permits` places of a line hold its permits. A barrier is a line that releases that many places at once, which
 then leave it. Only places confirmed since the newest arrival count: otherwise a process that crashed and restarted
 would count twice until its old place expired.
@@ -21,7 +24,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raft_actors.kv.errors import LeaseEnded, LeaseFull, PermitsDiffer, TooManyLeases
+from raft_actors.kv.errors import GrantsPaused, LeaseEnded, LeaseFull, PermitsDiffer, TooManyLeases
 from raft_actors.kv.protocol.encoded import ITEM
 from raft_actors.kv.protocol.leases import BARRIER
 from raft_actors.kv.protocol.results import Contender
@@ -37,6 +40,7 @@ class LeaseRow(NamedTuple):
 
     lease_id: int
     ttl_ms: int
+    """0: the lease is void."""
     deadline_ms: int
     """Log time."""
     holder: bytes
@@ -87,15 +91,24 @@ class EndedLease(NamedTuple):
     wait_queue: bytes
     keys: list[bytes]
     """Ascending."""
+    is_void: bool = False
+    """Whether a restore or a recovery has ended it, through no fault of its holder."""
 
 
 class LeaseTable:
     """All leases and lines of a store. Used by one thread at a time."""
 
-    def __init__(self, rows: Iterable[LeaseRow] = ()) -> None:
+    def __init__(self, rows: Iterable[LeaseRow] = (), paused_until_ms: int = 0) -> None:
+        self.paused_until_ms = paused_until_ms
+        """Log time until which no permit and no claim is granted; 0: there is no pause."""
+        self._void: dict[int, _Lease] = {}
+        """Leases of an earlier life of the store whose keys are still there, ascending."""
         self._wait_queues: dict[bytes, _WaitQueue] = {}
         self._leases: dict[int, _Lease] = {}
         for row in rows:
+            if not row.ttl_ms:
+                self._void[row.lease_id] = _Lease(0, 0, row.holder)
+                continue
             passed = Passed(row.rank, row.permits, row.cohort) if row.cohort else None
             self._leases[row.lease_id] = _Lease(row.ttl_ms, row.deadline_ms, row.holder, row.wait_queue, passed)
             if row.wait_queue:
@@ -116,7 +129,7 @@ class LeaseTable:
         return len(self._wait_queues) - len(self._barriers)
 
     def rows(self) -> list[LeaseRow]:
-        rows = []
+        rows = [LeaseRow(lease_id, 0, 0, lease.holder, b"", 0, 0, 0) for lease_id, lease in self._void.items()]
         for lease_id, lease in sorted(self._leases.items()):
             rank, parties, cohort = lease.passed or (0, 0, 0)
             permits = parties
@@ -132,12 +145,15 @@ class LeaseTable:
 
     @property
     def next_due_ms(self) -> int | None:
-        """Log time at which the next lease ends if it is not renewed; None: there is none."""
-        return self._deadlines[0][0] if self._deadlines else None
+        """Log time at which the pause ends, or the next lease if it is not renewed; None: there is neither."""
+        if self._void:
+            return 0
+        due_ms = [self.paused_until_ms] if self.is_paused else []
+        return min(due_ms + [deadline_ms for deadline_ms, _ in self._deadlines[:1]], default=None)
 
     def grant(self, lease_id: int, ttl_ms: int, holder: bytes, now_ms: int) -> None:
         """Begin a lease. Raises `TooManyLeases`."""
-        if len(self._leases) >= LEASES_MAX:
+        if len(self._leases) + len(self._void) >= LEASES_MAX:
             raise TooManyLeases.of(leases_max=LEASES_MAX)
         self._leases[lease_id] = lease = _Lease(ttl_ms, 0, holder)
         self._count_from(lease_id, lease, now_ms)
@@ -174,11 +190,18 @@ class LeaseTable:
         return EndedLease(lease.wait_queue, sorted(lease.keys))
 
     def end_due(self, now_ms: int) -> Iterator[EndedLease]:
-        """Ends the expired leases, the longest overdue first.
+        """Yields the void leases, then ends the expired ones, the longest overdue first.
 
         Stops at about `LEASE_KEYS_MAX` leases and keys in total; the rest wait for the next entry.
         """
         room = LEASE_KEYS_MAX + 1
+        while self._void:
+            lease_id, lease = self._void.popitem()
+            room -= 1 + len(lease.keys)
+            if room < 0:
+                self._void[lease_id] = lease
+                break
+            yield EndedLease(b"", sorted(lease.keys), is_void=True)
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             lease_id = self._deadlines[0][1]
             room -= 1 + len(self._leases[lease_id].keys)
@@ -198,6 +221,29 @@ class LeaseTable:
     def _is_in_force(self, deadline_ms: int, lease_id: int) -> bool:
         lease = self._leases.get(lease_id)
         return lease is not None and lease.deadline_ms == deadline_ms
+
+    # -- another life of the store ------------------------------------------------------------------------------------
+
+    def end_all(self, now_ms: int, pause_ms: int) -> None:
+        """Makes all leases void, and begins the pause. `end_due` yields what they leave behind."""
+        self._void.update(self._leases)
+        self._leases, self._deadlines, self._wait_queues, self._barriers = {}, [], {}, set()
+        self.paused_until_ms = now_ms + pause_ms if pause_ms else 0
+
+    @property
+    def is_paused(self) -> bool:
+        return self.paused_until_ms > 0
+
+    def require_no_pause(self, now_ms: int) -> None:
+        """Raises `GrantsPaused`."""
+        if self.is_paused:
+            raise GrantsPaused.of(wait_ms=self.paused_until_ms - now_ms)
+
+    def end_pause(self, now_ms: int) -> bool:
+        """Ends the pause if it is due. Returns whether it did."""
+        if is_due := 0 < self.paused_until_ms <= now_ms:
+            self.paused_until_ms = 0
+        return is_due
 
     # -- lines --------------------------------------------------------------------------------------------------------
 
@@ -308,12 +354,12 @@ class LeaseTable:
 
     def holder(self, lease_id: int, now_ms: int) -> tuple[int, bytes]:
         """Returns the lease's remaining milliseconds and its holder's description."""
-        lease = self._leases[lease_id]
-        return max(0, lease.deadline_ms - now_ms), lease.holder
+        lease = self._leases.get(lease_id) or self._void[lease_id]
+        return 0 if lease_id in self._void else max(0, lease.deadline_ms - now_ms), lease.holder
 
     def move(self, key: bytes, before: int, after: int) -> None:
         """Moves the key from the lease `before`, which may have ended, to the lease `after`; 0: no lease."""
-        if (lease := self._leases.get(before)) is not None:
+        if (lease := self._leases.get(before) or self._void.get(before)) is not None:
             lease.keys.discard(key)
         if after:
-            self._leases[after].keys.add(key)
+            (self._leases.get(after) or self._void[after]).keys.add(key)

@@ -130,8 +130,9 @@ class KVMachine:
     def begin_entry(self, index: int, stamp_ms: int) -> None:
         """Starts the entry at `index`. Leases that are due by its stamp expire before its commands run."""
         self.now_ms = stamp_ms
-        for ended in self._leases.end_due(stamp_ms):
-            self._clear(ended, Kind.EXPIRED)
+        self._expire()
+        if self._leases.end_pause(stamp_ms):
+            self._resume()
 
     def apply(self, index: int, command: bytes) -> bytes:
         """Result of the next command (kv/protocol/results.py). Never raises on what a client can send.
@@ -265,7 +266,12 @@ class KVMachine:
         return results.encode_added(version, 0 if stored is None else stored.version, before + amount)
 
     def _skip(self, command: bytes) -> bytes:
-        return results.encode_number(self._keys.skip(*commands.decode_skip(command)))
+        beyond, leap, pause_ms = commands.decode_skip(command)
+        number = self._keys.skip(beyond, leap)
+        if leap:
+            self._leases.end_all(self.now_ms, pause_ms)
+            self._expire()
+        return results.encode_number(number)
 
     def _check(self, key: bytes, value: bytes) -> None:
         if key not in self._keys.values or key >= INTERNAL:  # a stored key of a client was checked when it was new
@@ -330,6 +336,14 @@ class KVMachine:
         ended = self._leases.end(lease_commands.decode_for_lease(command))
         return results.encode_number(0 if ended is None else self._clear(ended, Kind.DELETED))
 
+    def _expire(self) -> None:
+        for ended in self._leases.end_due(self.now_ms):
+            self._clear(ended, Kind.EXPIRED)
+
+    def _resume(self) -> None:
+        """Serves those who have waited through the pause after a restore."""
+        self._keys.next_number()
+
     def _clear(self, ended: EndedLease, kind: Kind, *, is_done: bool = False) -> int:
         """Cleans up after an ended lease: notifies its line and removes its keys. Returns the write number of its end.
 
@@ -343,6 +357,8 @@ class KVMachine:
             elif is_done:
                 self._queues.done(key)
             else:
+                if ended.is_void:
+                    self._queues.uncount(key, 0)
                 self._queues.put_back(key)
         return number
 
@@ -469,7 +485,7 @@ class KVMachine:
         """
         frozen = self._keys.freeze()
         leases, rates = self._leases.rows(), self._rates.rows(self.now_ms)
-        counts = len(leases), len(rates), len(self._keys.values)
+        counts = self._leases.paused_until_ms, len(leases), len(rates), len(self._keys.values)
         header: list[Any] = [SNAPSHOT_FORMAT, encode_settings(self._limits), self._keys.write_count, *counts]
         keys = ((key, stored.version, stored.lease_id, stored.join().parts[0]) for key, stored in frozen.items())
         return pack_fields(chain.from_iterable(chain((header,), leases, rates, keys)))
@@ -487,7 +503,8 @@ class KVMachine:
                 f"these bytes are not a snapshot of the store ({broken}): restore another one"
             ) from broken
         # Snapshots in progress keep reading the old keyspace, which no longer changes.
-        self._hold(state.limits, LeaseTable(state.leases), RateTable(state.rates), state.write_count, values)
+        leases = LeaseTable(state.leases, state.paused_until_ms)
+        self._hold(state.limits, leases, RateTable(state.rates), state.write_count, values)
 
 
 def _refuse(machine: KVMachine, request: bytes) -> bytes:

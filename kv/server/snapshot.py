@@ -11,7 +11,7 @@ from typing import Final
 
 from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv.config import Limits, decode_settings
-from raft_actors.kv.protocol.encoded import ITEM, Rope, is_encoded
+from raft_actors.kv.protocol.encoded import INT64_MAX, ITEM, Rope, is_encoded
 from raft_actors.kv.protocol.leases import PERMITS_MAX
 from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
 from raft_actors.kv.server.queues import is_item
@@ -27,6 +27,7 @@ class SnapshotContent:
 
     limits: Limits
     write_count: int
+    paused_until_ms: int
     leases: list[LeaseRow]
     rates: list[tuple[bytes, int]]
     """Rows of `RateTable`."""
@@ -49,13 +50,14 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
         limits = decode_settings(reader.read(bytes))
     except ConfigError as broken:
         raise Malformed("the limits are invalid") from broken
-    write_count = reader.read(int)
+    write_count, paused_until_ms = reader.read(int), reader.read_count(INT64_MAX)
     lease_count, rate_count = reader.read_count(LEASES_MAX), reader.read_count(LIMITERS_MAX)
     key_count = reader.read_count(write_count)  # every key took at least one write
     leases = [_read_lease(reader, write_count) for _ in range(lease_count)]
     return SnapshotContent(
         limits=limits,
         write_count=write_count,
+        paused_until_ms=paused_until_ms,
         leases=leases,
         rates=[(reader.read(bytes), reader.read(int)) for _ in range(rate_count)],
         items=_read_items(reader, write_count, {lease.lease_id for lease in leases}, key_count),
@@ -70,7 +72,7 @@ def _read_lease(reader: FieldReader, write_count: int) -> LeaseRow:
         *(reader.read_count(PERMITS_MAX), reader.read_count(write_count)),
     )
     has_permits = bool(lease.wait_queue) != bool(lease.cohort)
-    if not lease.lease_id or lease.ttl_ms < 1 or lease.deadline_ms < 0 or has_permits != bool(lease.permits):
+    if not lease.lease_id or lease.ttl_ms < 0 or lease.deadline_ms < 0 or has_permits != bool(lease.permits):
         raise Malformed("a lease is invalid")
     return lease
 

@@ -173,7 +173,7 @@ class TestCommandsKeepTheirBytes:
                 encode_skip(7, from_a_state=True),
                 b"\x05" + b"\x07\0\0\0\0\0\0\0" + b"\x07\0\0\0\0\x01\0\0",
                 decode_skip,
-                (7, LEAP + 7),
+                (7, LEAP + 7, 15_000),
             ),
         ],
     )

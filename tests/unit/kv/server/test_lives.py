@@ -100,7 +100,7 @@ class TestAClockThatIsWrong:
     def test_numbers_never_fall_and_end_where_floats_do(self) -> None:
         store = Store()
         for _ in range(3):
-            store.apply(b"\x05" + b"\xff" * 16)  # what no client sends
+            store.apply(b"\x05" + b"\xff" * 20)  # what no client sends
         assert store.machine.write_count == NUMBER_MAX
         assert store.put("a", 1) == 2**53
 

@@ -71,7 +71,7 @@ class TestRoundTrip:
         limits = Limits(key_bytes_max=1, value_bytes_max=2, batch_bytes_max=99)
         store = Store(limits)
         store.put("k", "v")
-        header = pack_many([SNAPSHOT_FORMAT, encode_settings(limits), 1, 0, 0, 1])
+        header = pack_many([SNAPSHOT_FORMAT, encode_settings(limits), 1, 0, 0, 0, 1])
         assert b"".join(store.snapshot()) == header + b"\xc4\x01k\x01\x00\xc4\x02\x01v"
 
     def test_how_a_value_was_built_does_not_show(self) -> None:
@@ -100,7 +100,7 @@ class TestRoundTrip:
 
 
 GOOD = [
-    *(SNAPSHOT_FORMAT, encode_settings(Limits()), 3, 1, 1, 2),
+    *(SNAPSHOT_FORMAT, encode_settings(Limits()), 3, 0, 1, 1, 2),
     *(1, 5_000, 9, b"me", b"line", 1, 0, 0),
     *(b"limiter", 7),
     *(b"a", 2, 1, b"\x00\xc0"),
@@ -127,34 +127,35 @@ class TestDamageChangesNothing:
             with_field(1, "settings"),
             with_field(2, "2"),
             with_field(2, 2),
-            with_field(3, 0),
-            with_field(3, 100_001),
-            with_field(5, 4),
-            with_field(6, 0),
+            with_field(3, -1),
+            with_field(4, 0),
+            with_field(4, 100_001),
             with_field(6, 4),
             with_field(7, 0),
+            with_field(7, 4),
             with_field(8, -1),
-            with_field(9, "me"),
-            with_field(10, b""),
-            with_field(11, 0),
-            with_field(12, -1),
-            with_field(13, 4),
-            with_field(13, 2),
-            with_field(14, "x"),
-            with_field(15, None),
-            with_field(16, "a"),
-            with_field(16, b"b"),
-            with_field(17, 0),
-            with_field(18, 2),
-            with_field(18, None),
-            with_field(19, b""),
-            with_field(19, b"\x09"),
-            with_field(20, b"0"),
-            with_field(20, b"\xffqueue"),
-            with_field(20, b"\xff" + bytes(10)),
-            with_field(21, None),
-            with_field(23, [1]),
-            with_field(23, b"\x01x") + b"\x01",
+            with_field(9, -1),
+            with_field(10, "me"),
+            with_field(11, b""),
+            with_field(12, 0),
+            with_field(13, -1),
+            with_field(14, 4),
+            with_field(14, 2),
+            with_field(15, "x"),
+            with_field(16, None),
+            with_field(17, "a"),
+            with_field(17, b"b"),
+            with_field(18, 0),
+            with_field(19, 2),
+            with_field(19, None),
+            with_field(20, b""),
+            with_field(20, b"\x09"),
+            with_field(21, b"0"),
+            with_field(21, b"\xffqueue"),
+            with_field(21, b"\xff" + bytes(10)),
+            with_field(22, None),
+            with_field(24, [1]),
+            with_field(24, b"\x01x") + b"\x01",
         ],
     )
     def test_each_field(self, snapshot: bytes) -> None:

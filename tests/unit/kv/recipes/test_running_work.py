@@ -1,0 +1,109 @@
+"""A client that closes, or a process that exits, gives up nothing under which work is running (schedule 39)."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.client.sender import GroupClient
+from raft_actors.kv.recipes import lease as leases
+from raft_actors.kv.recipes import renewal
+from tests.support.kv.waiters import LONG_S, standing, until
+from tests.support.kv.watched import WatchedServers
+
+ACQUIRE: dict[str, Callable[[Any], Any]] = {
+    "lock": lambda store: store.lock("x").acquire(),
+    "semaphore": lambda store: store.semaphore("x", permits=2).acquire(),
+    "election": lambda store: store.election("x").lead().acquire(),
+    "lease": lambda store: store.lease(),
+    "claim": lambda store: store.queue("jobs").claim(),
+}
+pytestmark = pytest.mark.parametrize("acquire", ACQUIRE.values(), ids=list(ACQUIRE))
+
+
+@pytest.fixture
+def other(store: kv.Client, servers: WatchedServers) -> Iterator[kv.Client]:
+    """A second client of the process, which keeps their sender open."""
+    with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as given:
+        given.queue("jobs").put("job")
+        yield given
+
+
+@pytest.fixture(params=["close", "exit"])
+def end(request: pytest.FixtureRequest, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    monkeypatch.setattr(leases, "leave_ray", lambda: None)
+    return store.close if request.param == "close" else leases._end_all
+
+
+def test_a_block_keeps_it_until_it_ends(store: kv.Client, other: kv.Client, acquire: Any, end: Any) -> None:
+    def work() -> None:
+        with acquire(store) as held:
+            end()
+            assert (held.alive, renewal._renewer.held(), standing(other)) == (False, [], 1)
+
+    with pytest.raises(kv.LeaseEnded):
+        work()
+    until(lambda: standing(other) == 0)
+
+
+def test_a_living_thread_keeps_it(store: kv.Client, other: kv.Client, acquire: Any, end: Any) -> None:
+    with ThreadPoolExecutor(1) as threads:
+        held = threads.submit(acquire, store).result(LONG_S)
+        end()
+        assert (held.alive, standing(other)) == (False, 1)
+        with pytest.raises(kv.LeaseEnded), held:
+            pytest.fail("no block begins any more")
+        threads.submit(held.end).result(LONG_S)
+    until(lambda: standing(other) == 0)
+
+
+@pytest.mark.parametrize("is_in_block", [False, True])
+def test_a_living_task_keeps_it(store: kv.Client, other: kv.Client, acquire: Any, is_in_block: bool) -> None:
+    async def work(began: asyncio.Event, closed: asyncio.Event) -> None:
+        held = await acquire(store.aio)
+        began.set()
+        if is_in_block:
+            with pytest.raises(kv.LeaseEnded):
+                async with held:
+                    await asyncio.Event().wait()
+        else:
+            await closed.wait()
+            await held.end()
+
+    async def main() -> None:
+        began, closed = asyncio.Event(), asyncio.Event()
+        working = asyncio.create_task(work(began, closed))
+        await began.wait()
+        store.close()
+        assert other._calls.submit(other._requests.contenders("", None), None).result(LONG_S)  # the task has not run
+        closed.set()
+        await asyncio.wait_for(working, LONG_S)
+
+    asyncio.run(main())
+    until(lambda: standing(other) == 0)
+
+
+@pytest.mark.parametrize("owner", ["the closing thread", "an ended thread", "an ended task"])
+def test_it_is_released_if_no_work_can_run(store: kv.Client, other: kv.Client, acquire: Any, owner: str) -> None:
+    held = []
+
+    async def in_a_task() -> None:
+        held.append(await acquire(store.aio))
+
+    if owner == "an ended task":
+        asyncio.run(in_a_task())
+    elif owner == "an ended thread":
+        thread = threading.Thread(target=lambda: held.append(acquire(store)))
+        thread.start()
+        thread.join(LONG_S)
+    else:
+        held.append(acquire(store))
+    assert standing(other) == 1
+    store.close()
+    until(lambda: standing(other) == 0)
