@@ -247,7 +247,7 @@ class HeldLease:
         self.granting: Future[Any] | None = None
         """The operation that `request` has started."""
         self.is_in_block = False
-        self._owner: tuple[threading.Thread, ReferenceType[asyncio.Task[Any]] | None] | None = None
+        self._owner: tuple[ReferenceType[threading.Thread], ReferenceType[asyncio.Task[Any]] | None] | None = None
         """The thread and the task that acquired it; None: no user has it."""
         self._last_client: GroupClient | None = None
         """Sends the release after this lease's client was closed, if other clients of the process keep it open."""
@@ -362,7 +362,7 @@ class HeldLease:
     def hand_over(self) -> None:
         """Records that the current thread or task works under the lease from now on. Raises `ClientClosed`."""
         task = _current_task()
-        self._owner = threading.current_thread(), None if task is None else ref(task)
+        self._owner = ref(threading.current_thread()), None if task is None else ref(task)
         if self.leases.is_ending:  # read second: `_end` either sees the owner, or has set this in time
             self._owner = None
             self.abandon()
@@ -379,11 +379,11 @@ class HeldLease:
         """Whether work may be running under the lease: in a block, or in a living owner other than the caller."""
         if self.is_released or (owner := self._owner) is None:
             return False
-        thread, task = owner[0], None if owner[1] is None else owner[1]()
+        thread, task = owner[0](), None if owner[1] is None else owner[1]()
         if self.is_in_block:
             return True
         if thread is not threading.current_thread():
-            return thread.is_alive()
+            return thread is not None and thread.is_alive()
         return task is not None and not task.done() and task is not _current_task()
 
     def leave_to_holder(self) -> None:

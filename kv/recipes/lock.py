@@ -217,6 +217,8 @@ class Permit(Lease):
     This process renews the permit until `release()`, the end of its block, or process exit.
     """
 
+    _is_fence = True
+
     def release(self) -> None:
         """Releases the permit to the next waiter."""
         self.end()
@@ -224,6 +226,8 @@ class Permit(Lease):
 
 class AsyncPermit(AsyncLease):
     """A `Permit` for a coroutine. If it is lost, the body of the block is cancelled, which raises `LeaseEnded`."""
+
+    _is_fence = True
 
     async def release(self) -> None:
         """Releases the permit to the next waiter."""

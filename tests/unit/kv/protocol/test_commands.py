@@ -171,7 +171,7 @@ class TestCommandsKeepTheirBytes:
             (encode_for_lease(Opcode.END_LEASE, 7), b"\x09\x07\0\0\0\0\0\0\0", decode_for_lease, 7),
             (
                 encode_skip(7, from_a_state=True),
-                b"\x05" + b"\x07\0\0\0\0\0\0\0" + b"\x07\0\0\0\0\x01\0\0",
+                b"\x05" + b"\x07\0\0\0\0\0\0\0" + b"\x07\0\0\0\0\x01\0\0" + b"\x98\x3a\x00\x00",
                 decode_skip,
                 (7, LEAP + 7, 15_000),
             ),
