@@ -184,9 +184,12 @@ class ArgumentInvalid(KVError, ValueError):
     """An argument other than key or value makes no sense; nothing was sent."""
 
 
-class TooManyKeys(ArgumentInvalid):
+class TooManyKeys(StoreRefusal, ArgumentInvalid):
     """A call or a transaction has more keys or items than one call may have; nothing was done. `count_max` is the
     bound."""
+
+    sentence = "one call takes at most {count_max:,} keys or items, and nothing was done: split them over several"
+    count_max: int
 
 
 class ResultTooLarge(KVError, ValueError):

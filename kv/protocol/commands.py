@@ -18,11 +18,13 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.kv.config import Limits
-from raft_actors.kv.errors import HALF_CHARACTER, ArgumentInvalid, CommandMalformed, KeyInvalid
+from raft_actors.kv.errors import HALF_CHARACTER, ArgumentInvalid, CommandMalformed, KeyInvalid, TooManyKeys
 from raft_actors.kv.protocol.encoded import KIND_BYTES, Encoded, is_encoded, pack, pack_many, unpack, unpack_many
 
 CALL_KEYS_MAX: Final = 10_000
-"""Keys or items in one call, for reads and writes alike. Only clients check it: a log may hold larger commands."""
+"""Keys or items in one call, for reads and writes alike. The client checks it, and so does the store."""
+FIELDS_MAX: Final = 16 * CALL_KEYS_MAX
+"""More fields than any call with that many keys has. Decoding stops here: a command of 8 MiB could hold millions."""
 SCAN_LIMIT_DEFAULT: Final = 1000
 """Keys in one page of a reader that goes through all pages."""
 SCAN_LIMIT_MAX: Final = 10_000
@@ -348,6 +350,7 @@ def decode_put_many(command: bytes) -> tuple[list[tuple[bytes, bytes]], int]:
         or not all(map(is_encoded, values))
     ):
         raise CommandMalformed.of()
+    require_count(len(keys))
     return list(zip(keys, values, strict=True)), lease_id
 
 
@@ -360,6 +363,7 @@ def decode_commit(command: bytes) -> tuple[list[EncodedCondition], list[Change],
     asked, changed = fields[:changes_at], fields[changes_at:]
     if len(asked) != changes_at or len(changed) % 3 or 3 * then_count > len(changed):
         raise CommandMalformed.of()
+    require_count(max(condition_count - asked[::3].count(ConditionKind.RANGE_IS), len(set(changed[::3]))))
     conditions = [_condition(*each) for each in zip(asked[::3], asked[1::3], asked[2::3], strict=True)]
     if sum(operand.key_count for _, _, operand in conditions if isinstance(operand, Scanned)) > SCAN_LIMIT_MAX:
         raise CommandMalformed.of()
@@ -440,6 +444,7 @@ def decode_get_many(query: bytes) -> list[bytes]:
     keys = fields_of(query)
     if not all(type(key) is bytes for key in keys):
         raise CommandMalformed.of()
+    require_count(len(keys))
     return keys
 
 
@@ -463,11 +468,19 @@ def head_of(form: Struct, command: bytes) -> tuple[Any, ...]:
 
 
 def fields_of(command: bytes, *, least: int = 0) -> list[Any]:
-    """All fields of a command without a fixed part. Raises `CommandMalformed`."""
+    """All fields of a command without a fixed part. Raises `CommandMalformed` and `TooManyKeys`."""
     try:
-        fields = unpack_many(command[1:])
+        fields = unpack_many(command[1:], FIELDS_MAX)
     except ValueError:
         raise CommandMalformed.of() from None
     if len(fields) < least:
         raise CommandMalformed.of()
+    if len(fields) == FIELDS_MAX:
+        raise TooManyKeys.of(count_max=CALL_KEYS_MAX)
     return fields
+
+
+def require_count(count: int) -> None:
+    """Raises `TooManyKeys` if a command or query names more keys or items than one call may (hazards.md#large-call)."""
+    if count > CALL_KEYS_MAX:
+        raise TooManyKeys.of(count_max=CALL_KEYS_MAX)

@@ -17,6 +17,7 @@ field of a short row, because only the short form has a fast reader.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
@@ -199,8 +200,8 @@ def pack_many(fields: Iterable[Field]) -> bytes:
     return bytes(packer.bytes())
 
 
-def unpack_many(row: bytes) -> list[Any]:
-    """The reverse of `pack_many`; anything that is no such row is a ValueError."""
+def unpack_many(row: bytes, count_max: int = sys.maxsize) -> list[Any]:
+    """The reverse of `pack_many`, up to `count_max` fields; anything that is no such row is a ValueError."""
     if not row:
         return []
     unpacker = msgpack.Unpacker(max_buffer_size=len(row), max_array_len=0, max_map_len=0, max_ext_len=0)
@@ -208,7 +209,9 @@ def unpack_many(row: bytes) -> list[Any]:
     fields = []
     try:
         # Not list(unpacker), which silently drops a truncated last field.
-        while unpacker.tell() < len(row):
+        for _ in range(count_max):
+            if unpacker.tell() == len(row):
+                break
             fields.append(unpacker.unpack())
     except (ValueError, msgpack.UnpackException) as broken:
         raise ValueError("not a row of fields") from broken

@@ -21,6 +21,7 @@ from raft_actors.kv.protocol.commands import (
     fields_of,
     head_of,
     is_count,
+    require_count,
 )
 from raft_actors.kv.protocol.encoded import pack_many
 
@@ -118,4 +119,5 @@ def decode_renew(command: bytes) -> list[int]:
     lease_ids = fields_of(command)
     if not all(map(is_count, lease_ids)):
         raise CommandMalformed.of()
+    require_count(len(lease_ids))
     return lease_ids

@@ -15,7 +15,15 @@ from typing import Final, NamedTuple
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import ArgumentInvalid, CommandMalformed
 from raft_actors.kv.protocol import results
-from raft_actors.kv.protocol.commands import HOLDER_BYTES_MAX, NAME_BYTES_MAX, Opcode, encode_name, fields_of, head_of
+from raft_actors.kv.protocol.commands import (
+    HOLDER_BYTES_MAX,
+    NAME_BYTES_MAX,
+    Opcode,
+    encode_name,
+    fields_of,
+    head_of,
+    require_count,
+)
 from raft_actors.kv.protocol.encoded import Encoded, Field, is_encoded, pack_many
 from raft_actors.kv.protocol.results import OK, Contender, malformed, refusal_in
 
@@ -171,6 +179,7 @@ def decode_enqueue(command: bytes) -> tuple[bytes, int, list[bytes]]:
         raise CommandMalformed.of()
     if not all(map(is_encoded, values)):
         raise CommandMalformed.of()
+    require_count(len(values))
     return name, count_max, values
 
 

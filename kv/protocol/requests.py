@@ -176,7 +176,7 @@ class Requests:
         data = commands.encode_put_many(encoded, lease_id=lease_id, limits=self.limits)
         decode = partial(results.decode_versions, keys=tuple(encoded))
         record = rows.BatchRecord(encoded, bool(lease_id), decode)
-        return StoreRequest("put_many", data, decode, row=record.asked, measure=record.answered)
+        return StoreRequest("put_many", data, decode, row=record.asked, measure=record.answered, count=len(encoded))
 
     def commit(
         self,
@@ -207,9 +207,11 @@ class Requests:
         versions = {key: version for kind, key, version in conditions if kind is ConditionKind.VERSION_IS}
         decode = partial(results.decode_committed, then=tuple(then), otherwise=tuple(otherwise))
         record = rows.CommitRecord({**found, **versions}, then, otherwise, bool(leases), decode)
+        count = len(conditions) + len(then) + len(otherwise)
+        count += sum(operand.key_count for _, _, operand in conditions if isinstance(operand, commands.Scanned))
         if then or otherwise:
-            return StoreRequest("commit", data, decode, row=record.asked, measure=record.answered)
-        return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.answered)
+            return StoreRequest("commit", data, decode, row=record.asked, measure=record.answered, count=count)
+        return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.answered, count=count)
 
     def count(self, key: str) -> StoreRequest[int]:
         """A counter's value. Raises `NotANumber`."""
@@ -356,7 +358,13 @@ class Requests:
 
         data, measure = commands.encode_get_many(keys, limits=self.limits), partial(rows.found_columns, decode)
         return StoreRequest(
-            "get_many", data, decode, consistency, partial(dict, consistency=consistency), measure=measure
+            "get_many",
+            data,
+            decode,
+            consistency,
+            partial(dict, consistency=consistency),
+            measure=measure,
+            count=len(keys),
         )
 
     def get_many(self, keys: Iterable[str], consistency: Consistency) -> StoreRequest[dict[str, Any]]:
@@ -368,10 +376,17 @@ class Requests:
     ) -> StoreRequest[Page]:
         """One page of a scan as it came, its values not decoded."""
         prefix, start_after, consistency = plain(prefix), plain(start_after), _checked(consistency)
-        data = commands.encode_scan(prefix, start_after=start_after, limit=plain(limit), limits=self.limits)
+        limit = plain(limit)
+        data = commands.encode_scan(prefix, start_after=start_after, limit=limit, limits=self.limits)
         measure = partial(rows.page_columns, prefix, start_after)
         return StoreRequest(
-            "scan", data, results.decode_page, consistency, partial(dict, consistency=consistency), measure=measure
+            "scan",
+            data,
+            results.decode_page,
+            consistency,
+            partial(dict, consistency=consistency),
+            measure=measure,
+            count=limit,
         )
 
     def scan(
@@ -402,7 +417,9 @@ class Requests:
         def opened(result: bytes) -> dict[str, Any]:
             return {key: self.decode_one_of(key, value) for key, value in found(result).items()}
 
-        return StoreRequest(ask.op, ask.data, opened, ask.read, ask.row, ask.known, ask.measure, found=found)
+        return StoreRequest(
+            ask.op, ask.data, opened, ask.read, ask.row, ask.known, ask.measure, count=ask.count, found=found
+        )
 
     def _encode_condition(self, condition: object) -> tuple[ConditionKind, str, Any]:
         if not isinstance(condition, Condition):

@@ -25,6 +25,7 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.errors import KVError
+from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.leases import encode_renew
 from raft_actors.kv.protocol.requests import RENEWED_PER_TTL
 from raft_actors.kv.protocol.results import decode_ended
@@ -144,7 +145,8 @@ class _Renewer:
         self._polled_s = now_s
         for client, leases in _by_client(self.held()).items():
             if any(lease.renew_at_s <= now_s for lease in leases):
-                self._renew(client, leases)
+                for first in range(0, len(leases), CALL_KEYS_MAX):
+                    self._renew(client, leases[first : first + CALL_KEYS_MAX])
 
     def _renew(self, client: GroupClient, leases: list[Renewable]) -> None:
         """Renews these leases with one request, which times out when the next renewal is due."""
@@ -154,7 +156,12 @@ class _Renewer:
         timeout_s = min(lease.ttl_s for lease in leases) / RENEWED_PER_TTL
         observe = partial(self._answered, leases, sent_s)
         client.begin(
-            OperationKind.URGENT, encode_renew([lease.id for lease in leases]), timeout_s, bytes, observe=observe
+            OperationKind.URGENT,
+            encode_renew([lease.id for lease in leases]),
+            timeout_s,
+            bytes,
+            observe=observe,
+            count=len(leases),
         )
 
     @staticmethod

@@ -91,9 +91,9 @@ class KVServer(ApplicationActor):
     def gauges(self) -> dict[str, int]:
         return {**self._store.gauges(), "watchers": len(self._watchers)}
 
-    def peer_applies(self, request: Apply) -> ApplyAnswer:
+    def peer_applies(self, request: Apply, is_time_up: Callable[[], bool]) -> ApplyAnswer | None:
         """Applies entries, like any application, then notifies the watchers."""
-        answer = super().peer_applies(request)
+        answer = super().peer_applies(request, is_time_up)
         self._watchers.applied()
         return answer
 

@@ -358,12 +358,14 @@ class ApplicationActor:
         self._failures.clear(RESTORING)
         self._deliver()
 
-    def peer_applies(self, request: application_messages.Apply) -> application_messages.ApplyAnswer:
+    def peer_applies(
+        self, request: application_messages.Apply, is_time_up: Callable[[], bool]
+    ) -> application_messages.ApplyAnswer | None:
         host = self._host
         if host is None:
             return application_messages.WrongEpoch()
         try:
-            return host.apply(request)
+            return host.apply(request, is_time_up)
         except ApplicationStopped as stopped:
             self._error, self._apply_failed = str(stopped), True
             LOG.error("group=%s member=%s %s", self._group, self._member_id, stopped)

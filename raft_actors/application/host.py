@@ -17,7 +17,7 @@ import itertools
 import struct
 import traceback
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
 from typing import Final
@@ -187,8 +187,11 @@ class ApplicationHost:
         """The peer is gone: answer all waiting callers, and refuse new attempts until the next `attach`."""
         self._end_epoch(PEER_GONE)
 
-    def apply(self, request: Apply) -> ApplyAnswer:
+    def apply(self, request: Apply, is_time_up: Callable[[], bool] = lambda: False) -> ApplyAnswer | None:
         """Apply the new entries, provided that they leave no gap and belong to the current epoch.
+
+        `is_time_up` is asked after each entry, and after each query call that waited for one. If it says so, the result
+        is None, and a later call with the same request continues from there (hazards.md#large-call).
 
         Raises `ApplicationStopped` if the machine raises, and on every later call: the failed command may be partly
         applied.
@@ -201,7 +204,10 @@ class ApplicationHost:
         known_count = self.applied_index + 1 - request.first_index
         for entry in request.entries[known_count:]:
             self._apply_entry(entry, request.proposals.get(entry.index))
-        self._reads.applied(self.applied_index, self._query)
+            if is_time_up():
+                return None
+        if not self._reads.applied(self.applied_index, self._query, is_time_up):
+            return None
         last_index = LogIndex(request.first_index + len(request.entries) - 1)
         return Applied(
             applied_index=self.applied_index,

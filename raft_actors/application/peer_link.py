@@ -13,6 +13,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import time
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
@@ -33,6 +35,9 @@ from raft_actors.protocol.peer_messages import PeerEnded, encode_ended
 from raft_actors.protocol.slices import Slice
 from raft_actors.retry import Backoff
 
+TURN_S: Final = 0.02
+"""Seconds of applying after which the event loop's other work gets a turn. An entry is never interrupted."""
+
 
 class Application(Protocol):
     """The application's callbacks for the link. All run on the event loop."""
@@ -40,8 +45,10 @@ class Application(Protocol):
     def peer_attached(self, answer: application_messages.AttachAnswer) -> None:
         """The peer's answer to an attach; entries may follow at once."""
 
-    def peer_applies(self, request: application_messages.Apply) -> application_messages.ApplyAnswer:
-        """Apply committed entries."""
+    def peer_applies(
+        self, request: application_messages.Apply, is_time_up: Callable[[], bool]
+    ) -> application_messages.ApplyAnswer | None:
+        """Apply committed entries. None: the time was up, and the same request must be passed again."""
 
     def peer_refuses(self, number: int, refusal: application_messages.ProposeRefusal) -> None:
         """The peer did not append the proposal with this number."""
@@ -64,6 +71,11 @@ class PeerLink(asyncio.Protocol):
         self._application = application
         self.pid = pid
         self._reader = FrameReader()
+        self._frames: deque[IpcFrame] = deque()
+        """Frames that wait behind an unfinished apply call. The peer has at most two such calls in flight."""
+        self._applying: tuple[int, application_messages.Apply] | None = None
+        """Number and request of the unfinished apply call."""
+        self._turn_ends_s = 0.0
         self._transport: asyncio.Transport | None = None
         self._reads: Waits[application_messages.ReadAnswer] = Waits()
         self.gone = asyncio.Event()
@@ -121,14 +133,17 @@ class PeerLink(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         try:
-            for frame in self._reader.feed(data):
-                self._take(frame)
+            self._frames.extend(self._reader.feed(data))
         except Malformed:
             self.close()
+        if self._applying is None:  # else a turn is scheduled
+            self._take_turn()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """asyncio: the peer's process ended, or one side closed."""
         self.gone.set()
+        self._frames.clear()
+        self._applying = None
         self._application.peer_gone()  # first, so that the reads that fail below are not retried on this link
         self._reads.end_all()
 
@@ -138,15 +153,43 @@ class PeerLink(asyncio.Protocol):
         if self._transport is not None:
             self._transport.write(encode_frame(kind, number, payload))
 
+    def _take_turn(self) -> None:
+        """Handle frames in order, until none is left or an apply call has used up `TURN_S`."""
+        self._turn_ends_s = time.monotonic() + TURN_S
+        try:
+            while self._applying is not None or self._frames:
+                if self._applying is None:
+                    self._take(self._frames.popleft())
+                elif self._apply(*self._applying):
+                    self._applying = None
+                else:
+                    asyncio.get_running_loop().call_soon(self._take_turn)
+                    return
+        except Malformed:
+            self.close()
+        except BaseException:
+            self.close()  # no further turn is scheduled, so start over with a new connection
+            raise
+
+    def _is_time_up(self) -> bool:
+        return time.monotonic() >= self._turn_ends_s
+
+    def _apply(self, number: int, request: application_messages.Apply) -> bool:
+        """Continue an apply call. Returns whether it is answered."""
+        answer = self._application.peer_applies(request, self._is_time_up)
+        if answer is None:
+            return False
+        self._write(IpcKind.APPLY_ANSWER, number, application_messages.APPLY_ANSWER.encode(answer))
+        if isinstance(answer, application_messages.WrongEpoch):
+            self.close()  # the two sides disagree on the epoch: reconnect
+        return True
+
     def _take(self, frame: IpcFrame) -> None:
         match frame.kind:
             case IpcKind.ATTACH_ANSWER:
                 self._application.peer_attached(application_messages.ATTACH_ANSWER.decode(frame.payload))
             case IpcKind.APPLY:
-                answer = self._application.peer_applies(application_messages.decode_apply(frame.payload))
-                self._write(IpcKind.APPLY_ANSWER, frame.number, application_messages.APPLY_ANSWER.encode(answer))
-                if isinstance(answer, application_messages.WrongEpoch):
-                    self.close()  # the two sides disagree on the epoch: reconnect
+                self._applying = frame.number, application_messages.decode_apply(frame.payload)
             case IpcKind.TERM_LOST:
                 self._application.peer_lost_term(application_messages.TERM_LOST.decode(frame.payload))
             case IpcKind.ASK_SLICE:

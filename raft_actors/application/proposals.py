@@ -191,11 +191,14 @@ class Proposals:
             self._refuse_above(self._limits.proposal_bytes_max - size_bytes)
             if not self._queue:
                 return None
+        key_count = 0
         for waiting in self._queue.values():
             command_count += waiting.attempt.command_count
+            key_count += waiting.attempt.key_count
             size_bytes += waiting.attempt.size_bytes
             if entry and (
                 command_count > self._limits.proposal_commands_max
+                or key_count > self._limits.proposal_keys_max
                 or size_bytes > self._limits.proposal_bytes_max
                 or waiting.attempt.is_urgent != entry[0].attempt.is_urgent
             ):

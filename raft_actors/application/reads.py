@@ -70,10 +70,14 @@ class Reads:
         else:
             heapq.heappush(self._heap, _Read(index, ticket, requests, deadline_ms))
 
-    def applied(self, applied_index: LogIndex, run: Run) -> None:
+    def applied(self, applied_index: LogIndex, run: Run, is_time_up: Callable[[], bool]) -> bool:
+        """Answer the calls that waited for this index. Returns False if it stopped because the time was up."""
         while self._heap and self._heap[0].index <= applied_index:
             read = heapq.heappop(self._heap)
             self._answers.append((read.ticket, run(read.requests)))
+            if is_time_up():
+                return False
+        return True
 
     def expire(self, now_ms: int) -> None:
         self._end(lambda read: read.deadline_ms <= now_ms, READ_DEADLINE)

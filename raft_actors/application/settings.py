@@ -79,6 +79,8 @@ class HostLimits:
     proposal_commands_max: int = 4_096
     """Commands in one log entry, so that applying one never holds up the event loop for long. A batch that has more by
     itself gets an entry of its own."""
+    proposal_keys_max: int = 10_000
+    """Keys or items that the commands of one log entry may touch, for the same reason and with the same exception."""
     proposals_in_flight_max: int = 4
     """Proposals that are neither applied nor refused. Batches that arrive meanwhile share the next one."""
     attempts_waiting_max: int = 20_000

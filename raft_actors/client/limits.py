@@ -44,6 +44,8 @@ class ClientLimits:
     """Time between such probes."""
     batch_count_max: int = 1_024
     """Commands or queries in one call."""
+    batch_keys_max: int = 10_000
+    """Keys or items that the operations of one call may touch. An operation with more is sent alone."""
     batch_bytes_max: int = MIB
     """Bytes of commands or queries in one call. A larger operation is sent alone."""
     backoff_ms_min: int = 20

@@ -162,7 +162,7 @@ class Request(Generic[T]):
     is_exempt = False
     """Whether a write is accepted when the log or the disk is full, because it is a way to make room."""
     count = 1
-    """The most keys or items that it touches."""
+    """The most keys or items that it touches. Batches and log entries are cut by the sum (hazards.md#large-call)."""
 
     decode: Callable[[bytes], T]
     """Turns the result into the call's return value, or raises the refusal that it holds. The decoder lives until the
@@ -193,6 +193,8 @@ class Operation:
     """The future that receives the outcome. The engine never reads it."""
     observe: Callable[[Result, OperationReport], None] | None = None
     """Records the outcome, before `waiter` receives it."""
+    count: int = 1
+    """The most keys or items that it touches (`Request.count`)."""
     outcome: Result | None = None
     """The outcome given to `waiter`. Written by the sender."""
     number: int = 0

@@ -41,7 +41,10 @@ def encode_call(kind: OperationKind, batch: PendingBatch | None, timeout_ms: int
     """Encode an attempt at `batch`, or the first contact for None. The server may hold the call for `timeout_ms`."""
     if batch is not None and kind.is_command:
         is_urgent = kind is OperationKind.URGENT
-        return encode_submit(batch.data, timeout_ms=timeout_ms, attempt=batch.attempt_number, is_urgent=is_urgent)
+        key_count = sum([operation.count for operation in batch.operations])
+        return encode_submit(
+            batch.data, timeout_ms=timeout_ms, attempt=batch.attempt_number, is_urgent=is_urgent, key_count=key_count
+        )
     requests = [FIRST_CONTACT] if batch is None else [operation.request for operation in batch.operations]
     return encode_query(Query(timeout_ms=timeout_ms, linearizable=kind is not OperationKind.STALE, requests=requests))
 

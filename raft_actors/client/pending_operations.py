@@ -85,10 +85,10 @@ class PendingOperations:
     def cut(self, count_max: int) -> list[Operation]:
         """Dequeue at most `count_max` operations for the next batch. The list is empty if none are waiting.
 
-        Operations whose deadline is too far from the others' keep their place in the queue. An operation larger than
-        `batch_bytes_max` is sent alone.
+        Operations whose deadline is too far from the others' keep their place in the queue. An operation beyond
+        `batch_bytes_max` or `batch_keys_max` is sent alone.
         """
-        waiting, bytes_left = self.waiting, self._limits.batch_bytes_max
+        waiting, bytes_left, keys_left = self.waiting, self._limits.batch_bytes_max, self._limits.batch_keys_max
         taken: list[Operation] = []
         left: list[Operation] = []
         count_max = min(count_max, self._limits.batch_count_max)
@@ -103,7 +103,8 @@ class PendingOperations:
                     left.append(waiting.popleft())
                     continue
             bytes_left -= len(operation.request)
-            if bytes_left < 0 and taken:
+            keys_left -= operation.count
+            if (bytes_left < 0 or keys_left < 0) and taken:
                 break
             taken.append(waiting.popleft())
             if deadline_ms < earliest_ms:

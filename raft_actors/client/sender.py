@@ -225,10 +225,12 @@ class GroupClient:
         decode: Callable[[bytes], T],
         *,
         observe: Observe | None = None,
+        count: int = 1,
     ) -> Future[T]:
-        """Like `submit` and `query`, but `decode` converts the result, in the thread that asks for it."""
+        """Like `submit` and `query`, but `decode` converts the result, in the thread that asks for it. `count`: the
+        most keys or items that the request touches."""
         future = DecodedFuture(decode, self._callbacks)
-        self._start(kind, request, timeout_s, future, observe)
+        self._start(kind, request, timeout_s, future, observe, count)
         self._ring()
         return future
 
@@ -240,6 +242,7 @@ class GroupClient:
         decode: Callable[[bytes], T],
         *,
         observe: Observe | None = None,
+        count: int = 1,
     ) -> T:
         """Like `begin`, for a coroutine, which decodes the result itself.
 
@@ -248,7 +251,7 @@ class GroupClient:
         """
         loop = asyncio.get_running_loop()
         awaited: asyncio.Future[None] = loop.create_future()
-        operation = self._start(kind, request, timeout_s, awaited, observe)
+        operation = self._start(kind, request, timeout_s, awaited, observe, count)
         if loop not in self._turns:
             self._turns.add(loop)
             loop.call_soon(self._turn_ended, loop)
@@ -267,12 +270,18 @@ class GroupClient:
             del outcome, operation  # or the failure's traceback would hold the failure
 
     def _start(
-        self, kind: OperationKind, request: bytes, timeout_s: float, waiter: Waiter, observe: Observe | None = None
+        self,
+        kind: OperationKind,
+        request: bytes,
+        timeout_s: float,
+        waiter: Waiter,
+        observe: Observe | None = None,
+        count: int = 1,
     ) -> Operation:
         """Begin an operation. `waiter` gets the outcome from the sender thread, or a refusal from this thread."""
         check_timeout(timeout_s)
         timeout_ms = int(timeout_s * 1000) or 1
-        operation = Operation(kind, request, timeout_ms, self._clock.now_ms() + timeout_ms, waiter, observe)
+        operation = Operation(kind, request, timeout_ms, self._clock.now_ms() + timeout_ms, waiter, observe, count)
         begun, pool = self._begun, _POOLS[kind]
         with self._lock:
             refusal = self._refusal(pool, len(request))

@@ -130,14 +130,16 @@ class Requester:
         """Send the request; its result is decoded in the thread that asks for it. Raises `ConfigError`, `ClientClosed`,
         and any error from connecting."""
         client, timeout_s, record = self._prepare(request, timeout_s)
-        return client.begin(request.kind, request.data, timeout_s, request.decode, observe=record)
+        return client.begin(request.kind, request.data, timeout_s, request.decode, observe=record, count=request.count)
 
     def perform(
         self, request: Request[T], timeout_s: float | None, decode: Callable[[bytes], Any] | None = None
     ) -> Coroutine[Any, Any, T]:
         """Like `submit`, to be awaited at once; `decode` runs in the coroutine."""
         client, timeout_s, record = self._prepare(request, timeout_s)
-        return client.perform(request.kind, request.data, timeout_s, decode or request.decode, observe=record)
+        return client.perform(
+            request.kind, request.data, timeout_s, decode or request.decode, observe=record, count=request.count
+        )
 
     def close(self) -> None:
         self.shared.close()

@@ -28,9 +28,9 @@ from raft_actors.protocol.batches import (
 from raft_actors.protocol.batches import read_head as read_batch_head
 from raft_actors.protocol.codec import Codec, Malformed, join_pieces, split_pieces
 
-PROTOCOL_VERSION: Final = 3
-_SUBMIT: Final = Struct("<BIQB")
-"""Version, timeout in ms, number of the attempt, 1 if it is urgent. The batch follows."""
+PROTOCOL_VERSION: Final = 4
+_SUBMIT: Final = Struct("<BIQBI")
+"""Version, timeout in ms, number of the attempt, 1 if it is urgent, key count. The batch follows."""
 _QUERY: Final = Struct("<BI?")
 """Version, timeout in ms, linearizable. The requests follow, as pieces."""
 
@@ -49,6 +49,8 @@ class Attempt:
     batch: bytes
     """The commands, encoded by `batches.encode_batch`."""
     command_count: int
+    key_count: int = 0
+    """The most keys or items that the commands touch, as their client counts them (hazards.md#large-call)."""
     is_urgent: bool = False
     """Whether the attempt goes ahead of others and may use reserved capacity (hazards.md#starved-renewal)."""
 
@@ -131,22 +133,24 @@ ANSWER: Final[Codec[Answer]] = Codec(Answer, version=PROTOCOL_VERSION)
 QUERY_ANSWER: Final[Codec[QueryAnswer]] = Codec(QueryAnswer, version=PROTOCOL_VERSION)
 
 
-def encode_submit(batch: bytes, *, timeout_ms: int, attempt: int, is_urgent: bool = False) -> bytes:
+def encode_submit(batch: bytes, *, timeout_ms: int, attempt: int, is_urgent: bool = False, key_count: int = 0) -> bytes:
     """Encode the argument of a server's `submit`. `timeout_ms`: how long the client waits for the answer. `attempt`:
     the attempt number in the `AttemptKey`."""
-    return _SUBMIT.pack(PROTOCOL_VERSION, timeout_ms, attempt, is_urgent) + batch
+    return _SUBMIT.pack(PROTOCOL_VERSION, timeout_ms, attempt, is_urgent, key_count) + batch
 
 
 def decode_submit(data: bytes) -> tuple[Attempt, int]:
     """Returns the attempt and its timeout in ms. Raises `Malformed`, also for a batch with a wrong head or length."""
     _check(data, _SUBMIT)
-    _, timeout_ms, attempt, is_urgent = _SUBMIT.unpack_from(data)
+    _, timeout_ms, attempt, is_urgent, key_count = _SUBMIT.unpack_from(data)
     batch = data[_SUBMIT.size :]
     if is_urgent > 1:
         raise Malformed("the urgent flag of an attempt must be 0 or 1")
     client_id, sequence, command_count = read_batch_head(batch)
     key = client_id, sequence, attempt
-    return Attempt(key=key, batch=batch, command_count=command_count, is_urgent=bool(is_urgent)), timeout_ms
+    return Attempt(
+        key=key, batch=batch, command_count=command_count, key_count=key_count, is_urgent=bool(is_urgent)
+    ), timeout_ms
 
 
 def encode_query(query: Query) -> bytes:

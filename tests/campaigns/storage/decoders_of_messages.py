@@ -112,7 +112,11 @@ APPLICATION: Final = (
         decode=client_messages.decode_submit,
         errors=(Malformed,),
         encode=lambda read: client_messages.encode_submit(
-            read[0].batch, timeout_ms=read[1], attempt=read[0].key[2], is_urgent=read[0].is_urgent
+            read[0].batch,
+            timeout_ms=read[1],
+            attempt=read[0].key[2],
+            is_urgent=read[0].is_urgent,
+            key_count=read[0].key_count,
         ),
         exact=True,
         samples=tuple(client_messages.encode_submit(each, timeout_ms=400, attempt=2) for each in _BATCHES),

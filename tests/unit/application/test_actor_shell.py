@@ -184,6 +184,63 @@ class TestFailuresThatRepeat:
         self.reported("a task of its server fails: PermissionError: planted")
 
 
+class TestALongApplyCall:
+    """The event loop gets its turns meanwhile (hazards.md#large-call)."""
+
+    @pytest.fixture(autouse=True)
+    def every_step_uses_up_a_turn(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("raft_actors.application.peer_link.TURN_S", 0.0)
+
+    def test_between_its_entries_and_later_frames_stay_behind_it(self) -> None:
+        async def scenario(pair: Pair) -> None:
+            peer, request = await pair.attached()
+            calls = [apply_request(first, *[noop()] * 10, epoch=request.epoch) for first in (1, 11)]
+            await peer.send(*((IpcKind.APPLY, number, encoded(call)) for number, call in enumerate(calls)))
+            seen = {0}
+            while max(seen) < 20:
+                seen.add((await pair.actor.status())["applied_index"])
+                await asyncio.sleep(0)
+            assert seen == set(range(21))
+            for number, last in enumerate((10, 20)):
+                frame = await peer.take(IpcKind.APPLY_ANSWER)
+                answer = application_messages.APPLY_ANSWER.decode(frame.payload)
+                assert isinstance(answer, Applied)
+                assert (frame.number, answer.applied_index) == (number, last)
+
+        story(scenario)
+
+    def test_between_the_queries_that_waited_for_it(self) -> None:
+        async def scenario(pair: Pair) -> None:
+            peer, request = await pair.attached()
+            host = pair.actor._host
+            assert host is not None
+            futures = []
+            for _ in range(5):
+                ticket, future = pair.actor._ticket()
+                host.read(ticket, [b"q"], LogIndex(1), 2**62)
+                futures.append(future)
+            await peer.send((IpcKind.APPLY, 1, encoded(apply_request(1, noop(), epoch=request.epoch))))
+            seen = {0}
+            while max(seen) < 5:
+                seen.add(sum(future.done() for future in futures))
+                await asyncio.sleep(0)
+            assert seen == set(range(6))
+            await peer.take(IpcKind.APPLY_ANSWER)
+
+        story(scenario)
+
+    def test_whose_peer_goes_is_left_where_the_next_attachment_begins(self) -> None:
+        async def scenario(pair: Pair) -> None:
+            peer, request = await pair.attached()
+            await peer.send((IpcKind.APPLY, 1, encoded(apply_request(1, *[noop()] * 1_000, epoch=request.epoch))))
+            peer.close()
+            again = await (await pair.listening.accept()).take_attach()
+            await asyncio.sleep(0)
+            assert 0 < again.applied_index == (await pair.actor.status())["applied_index"] < 1_000
+
+        story(scenario)
+
+
 class TestCommands:
     def test_a_batch_is_one_proposal_and_has_one_answer(self) -> None:
         async def told(pair: Pair) -> None:
@@ -343,7 +400,7 @@ class TestBadInput:
             SUBMIT[:-1],
             SUBMIT + b"x",
             b"\x01" + SUBMIT[1:],
-            SUBMIT[:14] + b"\x01" + SUBMIT[15:],
+            SUBMIT[:18] + b"\x01" + SUBMIT[19:],
         ],
         ids=["empty", "foreign", "a cut head", "cut off", "too long", "an older request", "an older batch"],
     )

@@ -34,7 +34,7 @@ class Application:
     def peer_attached(self, answer: application_messages.AttachAnswer) -> None:
         self.told.append(answer)
 
-    def peer_applies(self, request: application_messages.Apply) -> application_messages.ApplyAnswer:
+    def peer_applies(self, request: application_messages.Apply, is_time_up: object) -> application_messages.ApplyAnswer:
         self.told.append(request)
         return self.answer
 

@@ -248,6 +248,12 @@ class TestBatchesAndBounds:
         submit(host, 3, attempt(3))
         assert [sequences_in(propose(host)) for _ in range(3)] == [[1], [2], [3]]
 
+    def test_an_entry_counts_keys_and_a_batch_with_more_goes_alone(self) -> None:
+        host = attached_host()
+        for sequence, key_count in enumerate((6_000, 4_000, 1, 20_000, 1), 1):
+            submit(host, sequence, replace(attempt(sequence), key_count=key_count))
+        assert [sequences_in(propose(host)) for _ in range(4)] == [[1, 2], [3], [4], [5]]
+
     def test_batches_pass_as_they_came(self) -> None:
         host = attached_host()
         given = [attempt(1), attempt(2, b"a", b"b")]

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from raft_actors import kv
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
-from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, encode_put_many
+from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.leases import CONTENDERS_MAX
 from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, encode_enqueue
 from raft_actors.kv.protocol.results import decode_version
@@ -69,11 +69,11 @@ class TestACallHasAtMostTenThousandKeys:
             store.queue("jobs").put_nowait_batch(itertools.islice(items := itertools.count(), 3 * CALL_KEYS_MAX))
         assert next(items) == CALL_KEYS_MAX + 1
 
-    def test_larger_commands_in_a_log_are_applied(self) -> None:
-        store, values = Store(), dict.fromkeys(keys(CALL_KEYS_MAX + 1), to_encoded(1))
-        decode_version(store.apply(encode_put_many(values, limits=GENEROUS)))
-        decode_version(store.apply(encode_enqueue("jobs", values.values(), 0, limits=GENEROUS)))
-        assert len(store.machine) == 2 * len(values)
+    def test_the_store_refuses_more_items_too(self) -> None:
+        store, values = Store(), [to_encoded(1)] * (CALL_KEYS_MAX + 1)
+        with pytest.raises(kv.TooManyKeys):
+            decode_version(store.apply(encode_enqueue("jobs", values, 0, limits=GENEROUS)))
+        assert len(store.machine) == 0
 
 
 SCANS: dict[str, Callable[..., dict[str, Any]]] = {
