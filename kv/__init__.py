@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.protocol.commands import ConditionKind
     from raft_actors.kv.protocol.conditions import MISSING, Condition, value_of, version_of
     from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
+    from raft_actors.kv.protocol.names import Named
     from raft_actors.kv.protocol.queues import QueueItem, QueueState
     from raft_actors.kv.protocol.requests import LeaseToken
     from raft_actors.kv.protocol.results import Committed, Contender, Holder
@@ -82,6 +83,7 @@ __all__ = [
     "Barrier",
     "BarrierResult",
     "BatchTooLarge",
+    "BurstExceeded",
     "Cancelled",
     "Change",
     "Claim",
@@ -115,6 +117,7 @@ __all__ = [
     "Limits",
     "Lock",
     "LogFull",
+    "Named",
     "NoQuorum",
     "NotANumber",
     "NotHeld",
@@ -129,6 +132,8 @@ __all__ = [
     "ResultTooLarge",
     "Semaphore",
     "SessionLost",
+    "SettingMissing",
+    "SettingsDiffer",
     "SnapshotMalformed",
     "Status",
     "StoreRefusal",
@@ -180,6 +185,7 @@ _MODULES: Final = {
     "raft_actors.kv.protocol.conditions": ("Condition", "MISSING", "value_of", "version_of"),
     "raft_actors.kv.config": ("Config", "Limits"),
     "raft_actors.kv.protocol.encoded": ("Encoded", "ValueKind", "Versioned"),
+    "raft_actors.kv.protocol.names": ("Named",),
     "raft_actors.kv.protocol.queues": ("QueueItem", "QueueState"),
     "raft_actors.kv.protocol.requests": ("LeaseToken",),
     "raft_actors.kv.recipes.lease": ("AsyncLease", "Lease"),

@@ -17,16 +17,17 @@ from typing import Any, Self, TypeVar
 
 from raft_actors.client.operation import Consistency
 from raft_actors.client.records import Records
-from raft_actors.client.sender import GroupClient
+from raft_actors.client.sender import TIMEOUT_S_MAX, GroupClient
 from raft_actors.client.shared_client import SharedClient, shared_caller
 from raft_actors.cluster.lifecycle import Began
 from raft_actors.cluster.recorder import find_recorder
 from raft_actors.errors import UnknownGroup
-from raft_actors.kv.calls import Asked, Calls, LoopWaiter, ThreadWaiter, awaited, blocking, submitted
+from raft_actors.kv.calls import Asked, Calls, LoopWaiter, ThreadWaiter, awaited, blocking, left_s, submitted
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT, encode_name
 from raft_actors.kv.protocol.conditions import Condition
 from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.protocol.names import NAMES_MAX, Named, NameKind
 from raft_actors.kv.protocol.requests import LEASE_TTL_S, NOTHING, LeaseToken, Requests
 from raft_actors.kv.protocol.results import Committed, Contender
 from raft_actors.kv.recipes.barrier import AsyncBarrier, Barrier
@@ -547,15 +548,38 @@ class Client:
         """
         return Counter(self, key)
 
-    def rate_limiter(self, name: str, *, per_s: float, burst: int | None = None) -> RateLimiter:
+    def rate_limiter(self, name: str, *, per_s: float | None = None, burst: int | None = None) -> RateLimiter:
         """`store.rate_limiter("llm", per_s=10).take()`: returns when the next call may be made.
 
         Args:
             name: Its name in the store, the same in every process.
-            per_s: Calls a second, for all callers together.
-            burst: How many calls may be made at once after a pause; by default one second's worth.
+            per_s: Calls a second, for all callers together; by default the stored number.
+            burst: How many calls may be made at once after a pause; by default the stored number, or one second's
+                worth.
         """
-        return RateLimiter(self, name, per_s, burst)
+        return RateLimiter(self, name, per_s=per_s, burst=burst)
+
+    @blocking
+    async def names(self, prefix: str = "", *, timeout_s: float | None = None) -> list[Named]:
+        """Lists the store's locks, semaphores, barriers, queues and rate limiters, with their settings.
+
+        A queue is listed until it is deleted. The others are listed while they are in use, or if they were configured.
+        The list is read in pages of 1,000, each at its own point in the history.
+
+        Args:
+            prefix: Only names that begin with it.
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        until_s, found = self._calls.until_s(timeout_s), list[Named]()
+        for kind in NameKind:
+            start_after = ""
+            while True:
+                request = self._requests.names(kind, prefix, start_after, NAMES_MAX)
+                found += (page := await self._waiter.call(request, min(left_s(until_s), TIMEOUT_S_MAX)))
+                if len(page) < NAMES_MAX:
+                    break
+                start_after = page[-1].name
+        return found
 
     # -- the same calls without waiting ---------------------------------------------------------------------------
 
@@ -652,6 +676,7 @@ class AsyncClient:
     commit = awaited(Client.commit)
     wait_for = awaited(Client.wait_for)
     contenders = awaited(Client.contenders)
+    names = awaited(Client.names)
     end_lease = awaited(Client.end_lease)
 
     async def scan_iter(
@@ -737,6 +762,6 @@ class AsyncClient:
         """Like `Client.counter`."""
         return AsyncCounter(self, key)
 
-    def rate_limiter(self, name: str, *, per_s: float, burst: int | None = None) -> AsyncRateLimiter:
+    def rate_limiter(self, name: str, *, per_s: float | None = None, burst: int | None = None) -> AsyncRateLimiter:
         """Like `Client.rate_limiter`."""
-        return AsyncRateLimiter(self, name, per_s, burst)
+        return AsyncRateLimiter(self, name, per_s=per_s, burst=burst)

@@ -161,6 +161,31 @@ class RateExceeded(StoreRefusal, TimeoutError):
     wait_ms: int
 
 
+class BurstExceeded(StoreRefusal, ValueError):
+    sentence = "{count} tokens cannot be taken at once, for the limiter holds {burst}: take fewer, or raise its burst"
+    count: int
+    burst: int
+
+
+class SettingsDiffer(StoreRefusal):
+    """A handle names a setting for which the store has another value. `stored` and `given` are the values as text."""
+
+    sentence = (
+        "this name has {setting}={stored} in the store, not {given}: leave the argument out, or change it for all "
+        "callers with configure({setting}={given})"
+    )
+    setting: str
+    stored: str
+    given: str
+
+
+class SettingMissing(StoreRefusal):
+    """A handle leaves out a setting that has no default, and the store has no value for it."""
+
+    sentence = "the store has no {setting} for this name: give {setting}=, or store it with configure({setting}=)"
+    setting: str
+
+
 class TooManyLimiters(StoreRefusal):
     sentence = "{limiters_max} rate limiters are in use, which is the limit: let several callers share one"
     limiters_max: int

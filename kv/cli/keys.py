@@ -223,6 +223,22 @@ ITEM_COLUMNS: Final = ("item", "state", "tries", "value", *LOCK_COLUMNS[2:-1])
 @click.command(cls=WordsCommand)
 @command_options
 @click.argument("prefix", default="")
+def names(common: Common, prefix: str) -> None:
+    """Locks, semaphores, barriers, queues and rate limiters whose names begin with PREFIX, and their settings.
+
+    A setting that is not shown has its default. A lock is a semaphore with one permit.
+    """
+    with common.store() as store:
+        rows = [named._asdict() for named in store.names(prefix)]
+    if common.format == "table":
+        for row in rows:
+            row["settings"] = " ".join(f"{setting}={value}" for setting, value in row["settings"].items())
+    common.show(rows, ("kind", "name", "settings"))
+
+
+@click.command(cls=WordsCommand)
+@command_options
+@click.argument("prefix", default="")
 def locks(common: Common, prefix: str) -> None:
     """Holders and waiters of the locks and semaphores whose names begin with PREFIX.
 
@@ -326,4 +342,4 @@ def _row(contender: Contender) -> dict[str, Any]:
     return {"name": name or None, "state": state, **_holder_row(contender)}
 
 
-COMMANDS: Final = (append, delete, get, put, scan, watch, locks, unlock, queue)
+COMMANDS: Final = (append, delete, get, put, scan, watch, names, locks, unlock, queue)

@@ -32,10 +32,6 @@ NAME_BYTES_MAX: Final = 1024
 """Limit on the UTF-8 bytes in the name of a lock, semaphore, barrier, queue or rate limiter."""
 HOLDER_BYTES_MAX: Final = 1024
 """Bytes of the description of a lease's holder; more is cut off."""
-BURST_MAX: Final = 1_000_000
-FULL_NS_MAX: Final = 366 * 86_400 * 10**9
-"""The longest time that a rate limiter's bucket may take to fill."""
-WAIT_MS_MAX: Final = 86_400_000
 
 CLOCK_US_MAX: Final = 2**52
 """A time in the year 2112. A later clock reading is wrong, and must not push write numbers close to their limit."""
@@ -73,6 +69,10 @@ class Opcode(IntEnum):
     QUEUE = 23
     CLAIMED = 24
     UNCLAIM = 25
+
+    CONFIGURE = 76
+    FORGET = 77
+    NAMES = 78
 
 
 class ConditionKind(IntEnum):
@@ -125,8 +125,6 @@ _SKIP: Final = Struct("<BQQ")
 """Op, `beyond`, `leap`: see `decode_skip`."""
 _ADD: Final = Struct("<Bq")
 """Op, what is added; then the key."""
-_TAKE: Final = Struct("<BIQII")
-"""Op, token count, ns between two tokens, bucket size, longest wait in ms; then the name."""
 _PUT_OPCODE: Final = Opcode.PUT.value
 _PUT_MANY: Final = bytes((Opcode.PUT_MANY,))
 _COMMIT: Final = bytes((Opcode.COMMIT,))
@@ -226,17 +224,6 @@ def encode_add(key: str, amount: int, *, limits: Limits) -> bytes:
     if type(amount) is not int or not -(2**63) <= amount < 2**63:
         raise ArgumentInvalid(f"{amount!r:.80} cannot be added to a counter: give an int of 64 bits")
     return _ADD.pack(Opcode.ADD, amount) + _key(key, limits)
-
-
-def encode_take(name: str, count: int, interval_ns: int, burst: int, wait_ms_max: int) -> bytes:
-    """Command that takes tokens from a rate limiter; see `RateTable.take`. Raises `ArgumentInvalid`."""
-    if type(burst) is not int or not 1 <= burst <= BURST_MAX or not 1 <= burst * interval_ns <= FULL_NS_MAX:
-        raise ArgumentInvalid(
-            f"burst={burst!r} must be a whole number from 1 to {BURST_MAX}, and must refill within a year"
-        )
-    if type(count) is not int or not 1 <= count <= burst:
-        raise ArgumentInvalid(f"{count!r} tokens cannot be taken at once: take 1 to burst={burst}")
-    return _TAKE.pack(Opcode.TAKE, count, interval_ns, burst, min(wait_ms_max, WAIT_MS_MAX)) + encode_name(name)
 
 
 def encode_skip(now_us: int, *, from_a_state: bool) -> bytes:
@@ -408,16 +395,6 @@ def decode_add(command: bytes) -> tuple[bytes, int]:
     """Key, and what is added."""
     _, amount = head_of(_ADD, command)
     return command[_ADD.size :], amount
-
-
-def decode_take(command: bytes) -> tuple[bytes, int, int, int, int]:
-    """Returns the name, token count, ns between two tokens, bucket size, and longest wait in ms."""
-    _, count, interval_ns, burst, wait_ms_max = head_of(_TAKE, command)
-    name = command[_TAKE.size :]
-    is_rate = 1 <= burst <= BURST_MAX and 1 <= burst * interval_ns <= FULL_NS_MAX and 1 <= count <= burst
-    if not is_rate or wait_ms_max > WAIT_MS_MAX or not 1 <= len(name) <= NAME_BYTES_MAX:
-        raise CommandMalformed.of()
-    return name, count, interval_ns, burst, wait_ms_max
 
 
 def decode_skip(command: bytes) -> tuple[int, int]:

@@ -5,7 +5,6 @@ See also: sending and waiting (raft_actors/client), the bytes themselves (comman
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -16,14 +15,12 @@ from typing import Any, Final, TypeVar
 from raft_actors.client.operation import Consistency, Request
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import ArgumentInvalid, NotANumber, ResultTooLarge, TooManyKeys, ValueUnreadable
-from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.protocol import commands, names, results
 from raft_actors.kv.protocol import history_rows as rows
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import queues as queue_commands
 from raft_actors.kv.protocol.commands import (
-    BURST_MAX,
     CALL_KEYS_MAX,
-    FULL_NS_MAX,
     SCAN_LIMIT_MAX,
     ConditionKind,
     Opcode,
@@ -31,14 +28,15 @@ from raft_actors.kv.protocol.commands import (
 from raft_actors.kv.protocol.conditions import MISSING, Condition, Missing
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
 from raft_actors.kv.protocol.leases import CONTENDERS_MAX
+from raft_actors.kv.protocol.names import Declared, Named, NameKind, Settings
 from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Claimed, QueueState
+from raft_actors.kv.protocol.rate_limits import encode_take
 from raft_actors.kv.protocol.results import Committed, Contender, Page, WaitPosition
 from raft_actors.kv.protocol.values import decode, encode, plain
 from raft_actors.recording.schema import Row
 
 T = TypeVar("T")
 
-NS_PER_S: Final = 10**9
 FAR_S: Final = 2**53
 """Seconds beyond any lease's TTL. Larger numbers may not even fit in a float."""
 LEASE_TTL_S: Final = 15.0
@@ -228,16 +226,20 @@ class Requests:
         data = commands.encode_add(key, amount, limits=self.limits)
         return StoreRequest("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_columns)
 
-    def take(self, name: str, count: int, per_s: float, burst: int | None, wait_s: float) -> StoreRequest[int]:
-        """Request for tokens; its result is the wait in milliseconds. `burst` defaults to one second's worth."""
-        per_s = plain(per_s)
-        if type(per_s) not in (int, float) or not NS_PER_S / FULL_NS_MAX <= per_s <= NS_PER_S:
-            raise ArgumentInvalid(f"per_s={per_s!r} must be a number of tokens a second, and at least one a year")
-        burst = min(max(1, math.ceil(per_s)), BURST_MAX) if burst is None else plain(burst)
-        data = commands.encode_take(
-            plain(name), plain(count), round(NS_PER_S / per_s), burst, math.floor(wait_s * 1000)
-        )
-        return StoreRequest("take", data, results.decode_number)
+    def take(self, name: str, count: int, declared: Declared) -> StoreRequest[int]:
+        """Request for tokens; its result is the number that are left."""
+        return StoreRequest("take", encode_take(name, plain(count), declared), results.decode_number, is_exempt=True)
+
+    def configure(self, kind: NameKind, name: str, changes: Settings) -> StoreRequest[int]:
+        return StoreRequest("configure", names.encode_configure(kind, name, changes), results.decode_number)
+
+    def forget(self, kind: NameKind, name: str) -> StoreRequest[bool]:
+        """Request to remove the settings of a name. Its result says whether there were any."""
+        return StoreRequest("forget", names.encode_forget(kind, name), results.decode_removed, is_exempt=True)
+
+    def names(self, kind: NameKind, prefix: str, start_after: str, limit: int) -> StoreRequest[list[Named]]:
+        query = names.encode_names_query(kind, plain(prefix), start_after, limit)
+        return StoreRequest("names", query, partial(names.decode_names, kind), "linearizable", count=limit)
 
     def grant(self, ttl_s: float, holder: bytes) -> StoreRequest[int]:
         data = lease_commands.encode_grant(self.ttl_ms(ttl_s), holder, limits=self.limits)

@@ -42,6 +42,9 @@ REFUSAL_CODES: Final[dict[int, type[StoreRefusal]]] = {
     17: errors.TooManyLimiters,
     18: errors.NotANumber,
     19: errors.CounterOverflow,
+    50: errors.SettingsDiffer,
+    51: errors.SettingMissing,
+    52: errors.BurstExceeded,
 }
 """First byte of a result that is not OK. The numbers are hashed and stored: never give one another meaning."""
 
@@ -150,7 +153,7 @@ def encode_refusal(refusal: StoreRefusal) -> bytes:
 
 def encode_number(number: int) -> bytes:
     """Encodes a one-number result. Put, append, put_many: the (first) version written. A removal: the number of that
-    write, or 0 if there was nothing to remove. Take: the milliseconds until the tokens are available."""
+    write, or 0 if there was nothing to remove. Take: the tokens that are left."""
     return _VERSION.pack(OK, number)
 
 

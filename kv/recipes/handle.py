@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Protocol
+from typing import Any, ClassVar, Protocol
 
 from raft_actors.kv.calls import Calls, ThreadWaiter, Waiter
+from raft_actors.kv.errors import ArgumentInvalid
+from raft_actors.kv.protocol.commands import encode_name
+from raft_actors.kv.protocol.names import Declared, NameKind, Settings, check_settings
+from raft_actors.kv.protocol.values import plain
 from raft_actors.kv.recipes.lease import Leases
 
 
@@ -26,3 +30,68 @@ class Handle:
         self._leases = store._leases
         self._requests = store._calls.requests
         self._waiter = self._waiter_class(store._calls)
+
+
+class NamedHandle(Handle):
+    """A handle on a name whose settings the store keeps (hazards.md#changed-settings).
+
+    Each of its commands carries `_declared()`. Until `_mark_compared`, the store refuses them if it has other values.
+    After that the handle follows the store, and its own values count only where the store has none.
+    """
+
+    _kind: ClassVar[NameKind]
+
+    def __init__(self, store: Store, name: str, **settings: Any) -> None:
+        """A setting that is None is not named. Raises `ArgumentInvalid`."""
+        super().__init__(store)
+        self._name = plain(name)
+        self._settings = self._checked(settings)
+        self._adopted: Settings = {}
+        self._is_compared = False
+
+    def _checked(self, given: Settings) -> Settings:
+        settings = {
+            setting: tuple(map(plain, value)) if isinstance(value, tuple | list) else plain(value)
+            for setting, value in given.items()
+            if value is not None
+        }
+        check_settings(self._kind, settings)
+        return settings
+
+    def _declared(self) -> Declared:
+        if self._is_compared:
+            return Declared({**self._adopted, **self._settings}, is_first_use=False)
+        return Declared(self._settings, is_first_use=True)
+
+    async def _adopt(self, required: str, timeout_s: float | None) -> None:
+        """Reads the stored settings if the handle lacks one that has no default. It then goes on working when the store
+        forgets them in an idle moment."""
+        if required not in self._settings and required not in self._adopted:
+            stored = self._adopted = await self._stored_settings(timeout_s)
+            if required in stored and all(stored.get(each, value) == value for each, value in self._settings.items()):
+                self._mark_compared()
+
+    def _mark_compared(self) -> None:
+        """Records an answer of the store that it gives only if the settings agree."""
+        self._is_compared = True
+
+    async def _configure(self, timeout_s: float | None, **given: Any) -> None:
+        """Changes the stored settings that are not None, and this handle's too."""
+        changes = self._checked(given)
+        if not changes:
+            raise ArgumentInvalid(f"configure was given nothing to change: name {' or '.join(given)}")
+        await self._waiter.call(self._requests.configure(self._kind, self._name, changes), timeout_s)
+        self._settings = {**self._settings, **changes}
+
+    async def _stored_settings(self, timeout_s: float | None) -> dict[str, Any]:
+        encode_name(self._name)  # as a prefix, an empty name would pass
+        page = await self._waiter.call(self._requests.names(self._kind, self._name, "", 1), timeout_s)
+        return next((named.settings for named in page if named.name == self._name), {})
+
+    def __repr__(self) -> str:
+        settings = "".join(f", {setting}={value!r}" for setting, value in self._settings.items())
+        return f"<kv.{type(self).__name__} {self._name!r} of group {self._leases.group!r}{settings}>"
+
+    def _pickled_state(self) -> dict[str, Any]:
+        """The third element of `__reduce__`: a copy of a handle in use follows the store, too."""
+        return {"_settings": self._settings, "_adopted": self._adopted, "_is_compared": self._is_compared}

@@ -1,30 +1,171 @@
-"""Rate limiters. One command takes the tokens and says how long to wait for them."""
+"""Rate limiters. A caller has its tokens when one command has found and taken them (hazards.md#late-verdict).
+
+See also: the buckets (kv/server/rate_limits.py).
+
+A refusal changes nothing and says how long to wait, so a caller that gives up has used nothing. While tokens are short,
+the callers of a process wait in order, and only the first one asks. Between processes there is no order.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+import contextlib
+import math
+import os
+import threading
+import time
+from collections import OrderedDict
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from raft_actors.client.sender import TIMEOUT_S_MAX
-from raft_actors.kv.calls import LoopWaiter, awaited, blocking
-from raft_actors.kv.recipes.handle import Handle, Store
+from raft_actors.kv.calls import POLL_S, Asked, Late, LoopWaiter, Mailbox, awaited, blocking, left_s
+from raft_actors.kv.errors import KVError, RateExceeded
+from raft_actors.kv.protocol.names import NameKind
+from raft_actors.kv.protocol.values import plain
+from raft_actors.kv.recipes.handle import NamedHandle
+
+ASK_AGAIN_S: Final = 1.0
+"""The longest pause of the first waiter, in seconds, so that it notices a change of the settings."""
 
 
-class _RateLimiter(Handle):
+@dataclass(slots=True, eq=False)
+class _Taker:
+    """One call of `take`."""
+
+    count: int
+    until_s: float
+    mailbox: Mailbox[None]
+    may_ask: bool = False
+    has_waited: bool = False
+    asking: Future[int] | None = None
+    """The command in flight of a taker that has waited; at first, that of a predecessor which has left."""
+
+
+class _Takers:
+    """The calls of this process that want tokens of one limiter, in order of arrival. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._takers: OrderedDict[_Taker, None] = OrderedDict()
+        self.wait_ms = 0
+        """The wait that the last refusal named; 0: the present takers have met none."""
+
+    def join(self, taker: _Taker) -> None:
+        with self._lock:
+            self._takers[taker] = None
+            taker.may_ask = not self.wait_ms or len(self._takers) == 1
+
+    def record_refusal(self, taker: _Taker, wait_ms: int) -> None:
+        with self._lock:
+            self.wait_ms = wait_ms
+            taker.may_ask = taker is next(iter(self._takers))
+
+    def leave(self, taker: _Taker, tokens_left: int = 0) -> None:
+        """Lets the next taker ask, and with it all whom the remaining tokens would serve. May be called again."""
+        with self._lock:
+            self._takers.pop(taker, None)
+            if not self._takers:
+                self.wait_ms = 0
+            for position, successor in enumerate(self._takers):
+                tokens_left -= successor.count
+                if successor.may_ask or (position and tokens_left < 0):
+                    return
+                # The first taker has waited longest, so it is the likeliest to be cancelled while it asks.
+                if successor.count == taker.count:
+                    successor.asking, taker.asking = taker.asking, None
+                with contextlib.suppress(RuntimeError):  # its event loop is closed: the next one may ask
+                    successor.mailbox.put(None)
+                    successor.may_ask = True
+
+
+_takers: Final[WeakValueDictionary[tuple[str, str], _Takers]] = WeakValueDictionary()
+"""By store and limiter."""
+os.register_at_fork(after_in_child=_takers.clear)
+
+
+class _RateLimiter(NamedHandle):
     """Base class of `RateLimiter` and `AsyncRateLimiter`."""
 
-    def __init__(self, store: Store, name: str, per_s: float, burst: int | None) -> None:
-        super().__init__(store)
-        self._name = name
-        self._per_s = per_s
-        self._burst = burst
+    _kind = NameKind.RATE_LIMITER
+
+    async def _take(self, count: int, timeout_s: float | None) -> None:
+        until_s = 0.0 if timeout_s == 0 else self._calls.until_s(math.inf if timeout_s is None else timeout_s)
+        self._requests.take(self._name, count, self._declared())  # bad input is refused before it waits
+        await self._adopt("per_s", self._answer_s(until_s))
+        taker = _Taker(plain(count), until_s, self._waiter.mailbox())
+        takers = _takers.setdefault((self._leases.group, self._name), _Takers())
+        try:
+            takers.join(taker)
+            takers.leave(taker, await self._contend(taker, takers))
+        except BaseException:  # not `finally`: Ctrl-C may come within `leave`
+            takers.leave(taker)
+            raise
+
+    async def _contend(self, taker: _Taker, takers: _Takers) -> int:
+        """Returns once the taker has its tokens, with the number that are left."""
+        while True:
+            await self._wait_for_turn(taker, takers)
+            try:
+                return await self._ask(taker)
+            except RateExceeded as refusal:
+                self._mark_compared()
+                takers.record_refusal(taker, refusal.wait_ms)
+                wait_s = refusal.wait_ms / 1000
+                if time.monotonic() + wait_s > taker.until_s:
+                    raise
+            taker.has_waited = True
+            if taker.may_ask:
+                await self._waiter.sleep(min(wait_s, ASK_AGAIN_S))
+
+    async def _wait_for_turn(self, taker: _Taker, takers: _Takers) -> None:
+        """Raises `RateExceeded` if earlier callers still wait for tokens at the deadline."""
+        while not taker.may_ask:
+            taker.has_waited = True
+            if time.monotonic() >= taker.until_s:
+                raise RateExceeded.of(wait_ms=takers.wait_ms)
+            with contextlib.suppress(Late):
+                await taker.mailbox.get(min(POLL_S, left_s(taker.until_s)))
+                return
+
+    async def _ask(self, taker: _Taker) -> int:
+        """Sends one command, and returns its result."""
+        answer_s = self._answer_s(taker.until_s)
+        if taker.asking is not None:
+            with contextlib.suppress(KVError, Late):  # the predecessor's failure says nothing about this call
+                return await self._result(taker, taker.asking, time.monotonic() + self._calls.timeout_s)
+        request = self._requests.take(self._name, taker.count, self._declared())
+        if taker.has_waited:
+            tokens_left = await self._result(taker, self._calls.submit(request, answer_s), math.inf)
+        else:  # a cancellation withdraws this command, unless it was sent
+            tokens_left = await self._waiter.call(request, answer_s)
+        self._mark_compared()
+        return tokens_left
+
+    async def _result(self, taker: _Taker, asking: Future[int], until_s: float) -> int:
+        """Waits for a command. Only a cancellation leaves it with the taker, whose successor then gets its tokens."""
+        taker.asking = asking
+        try:
+            tokens_left = await self._waiter.result(asking, until_s)
+        except (KVError, Late):
+            taker.asking = None
+            raise
+        taker.asking = None
+        return tokens_left
+
+    def _answer_s(self, until_s: float) -> float:
+        """Seconds that the store has to answer: what is left of the wait, but at least the client's timeout."""
+        return min(max(self._calls.timeout_s, left_s(until_s)), TIMEOUT_S_MAX)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._store, self._name, self._per_s, self._burst)
+        return type(self), (self._store, self._name), self._pickled_state()
 
 
 class RateLimiter(_RateLimiter):
-    """Limits the rate of calls across all processes. Callers are served in order.
+    """Limits the rate of calls across all processes: at most `burst + per_s * T` in any T seconds.
 
+    The callers of one process are served in order. A caller that gives up while it waits has used no token.
 
     Example:
         store.rate_limiter("llm", per_s=10).take()  # returns when the call may be made
@@ -32,19 +173,53 @@ class RateLimiter(_RateLimiter):
 
     @blocking
     async def take(self, count: int = 1, *, timeout_s: float | None = None) -> None:
-        """Takes tokens, and waits until they are available. A caller that stops waiting has still spent its tokens.
+        """Waits for tokens, and takes them.
 
         Args:
-            count: Number of tokens.
-            timeout_s: Longest acceptable wait in seconds; by default the client's.
+            count: Number of tokens, at most `burst`.
+            timeout_s: Seconds to wait for them. None: as long as it takes. 0: only if they are there.
 
         Raises:
-            RateExceeded: The wait would exceed `timeout_s`. Raised at once, and no token is taken.
+            RateExceeded: The tokens do not come in time, and none was taken. Raised as soon as that is known.
+            BurstExceeded: The limiter never holds `count` tokens.
+            SettingsDiffer: The store has another `per_s` or `burst` than this handle names.
+            SettingMissing: Neither the store nor this handle has a `per_s`.
         """
-        wait_s = 0.0 if timeout_s == 0 else min(self._calls.seconds(timeout_s), TIMEOUT_S_MAX)
-        request = self._requests.take(self._name, count, self._per_s, self._burst, wait_s)
-        if wait_ms := await self._waiter.call(request):
-            await self._waiter.sleep(wait_ms / 1000)
+        await self._take(count, timeout_s)
+
+    @blocking
+    async def configure(
+        self, *, per_s: float | None = None, burst: int | None = None, timeout_s: float | None = None
+    ) -> None:
+        """Changes the limiter for all its callers, until `delete`. The change adds no tokens.
+
+        Args:
+            per_s: The new number of tokens a second.
+            burst: The new number of tokens that it holds at most.
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        await self._configure(timeout_s, per_s=per_s, burst=burst)
+
+    @blocking
+    async def settings(self, *, timeout_s: float | None = None) -> dict[str, Any]:
+        """Returns the settings that the store has for this name; defaults are not among them.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        return await self._stored_settings(timeout_s)
+
+    @blocking
+    def delete(self, *, timeout_s: float | None = None) -> Asked[bool]:
+        """Makes the store forget the limiter. The next `take` begins a full one, with the settings of its handle.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Returns:
+            Whether the store knew it.
+        """
+        return self._requests.forget(self._kind, self._name), timeout_s
 
 
 class AsyncRateLimiter(_RateLimiter):
@@ -52,3 +227,6 @@ class AsyncRateLimiter(_RateLimiter):
 
     _waiter_class = LoopWaiter
     take = awaited(RateLimiter.take)
+    configure = awaited(RateLimiter.configure)
+    settings = awaited(RateLimiter.settings)
+    delete = awaited(RateLimiter.delete)

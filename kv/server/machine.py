@@ -29,7 +29,7 @@ from raft_actors.kv.errors import (
     TypeMismatch,
     VersionMismatch,
 )
-from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.protocol import commands, names, results
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import queues as queue_commands
 from raft_actors.kv.protocol.commands import ConditionKind, EncodedCondition, Opcode, Scanned
@@ -46,14 +46,17 @@ from raft_actors.kv.protocol.encoded import (
     int_value,
 )
 from raft_actors.kv.protocol.leases import CONTENDERS_MAX
+from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.queues import CLAIM_VALUE_BYTES_MAX, DROP_DEAD, RETRY_DEAD, TIDIED_MAX
+from raft_actors.kv.protocol.rate_limits import decode_take
 from raft_actors.kv.protocol.watch import Kind
 from raft_actors.kv.server.change_log import Watched
 from raft_actors.kv.server.keyspace import Keyspace
 from raft_actors.kv.server.leases import EndedLease, LeaseTable
+from raft_actors.kv.server.names import NamedTable, NameTable
 from raft_actors.kv.server.queues import QueueTable, is_dead, keys_of
-from raft_actors.kv.server.rate_limits import RateTable
-from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, read_snapshot
+from raft_actors.kv.server.rate_limits import Bucket, RateTable
+from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, bucket_fields, read_snapshot
 from raft_actors.protocol.codec import Malformed, pack_fields
 
 ITEM_OVERHEAD_BYTES: Final = 32
@@ -72,14 +75,23 @@ class KVMachine:
         check_machine_version(limits.machine_version)
         self.now_ms = 0
         """The stamp of the entry that is applied."""
-        self._hold(limits, LeaseTable(), RateTable(), 0, {})
+        self._hold(limits, LeaseTable(), [], 0, {})
 
     def _hold(
-        self, limits: Limits, leases: LeaseTable, rates: RateTable, write_count: int, values: dict[bytes, Rope]
+        self,
+        limits: Limits,
+        leases: LeaseTable,
+        buckets: list[tuple[bytes, Bucket]],
+        write_count: int,
+        values: dict[bytes, Rope],
     ) -> None:
-        self._limits, self._leases, self._rates = limits, leases, rates
+        self._limits, self._leases = limits, leases
         self._keys = Keyspace(leases, write_count, values)
         self._queues = QueueTable(self._keys)
+        self._rates = RateTable(self._keys, buckets)
+        self._named: dict[NameKind, NamedTable] = {
+            NameKind.RATE_LIMITER: self._rates,
+        }
 
     @classmethod
     def from_settings(cls, settings: bytes) -> KVMachine:
@@ -102,8 +114,9 @@ class KVMachine:
 
     @property
     def next_due_ms(self) -> int | None:
-        """Log time of the next lease expiry, which needs a log entry (raft_actors/application/machine.py)."""
-        return self._leases.next_due_ms
+        """Log time of the next thing that is due, which needs a log entry (raft_actors/application/machine.py)."""
+        times = (self._leases.next_due_ms, self._rates.next_due_ms)
+        return min((due_ms for due_ms in times if due_ms is not None), default=None)
 
     def __len__(self) -> int:
         """Number of keys, and of items in queues."""
@@ -132,6 +145,7 @@ class KVMachine:
         self.now_ms = stamp_ms
         for ended in self._leases.end_due(stamp_ms):
             self._clear(ended, Kind.EXPIRED)
+        self._rates.forget_full(stamp_ms)
 
     def apply(self, index: int, command: bytes) -> bytes:
         """Result of the next command (kv/protocol/results.py). Never raises on what a client can send.
@@ -458,7 +472,31 @@ class KVMachine:
     # -- rate limiters ------------------------------------------------------------------------------------------------
 
     def _take(self, command: bytes) -> bytes:
-        return results.encode_number(self._rates.take(*commands.decode_take(command), self.now_ms))
+        return results.encode_number(self._rates.take(*decode_take(command), self.now_ms))
+
+    # -- settings of named things -------------------------------------------------------------------------------------
+
+    def _configure(self, command: bytes) -> bytes:
+        kind, name, changes = names.decode_configure(command)
+        self._table(kind).configure(name, changes, self.now_ms)
+        return results.encode_number(0)
+
+    def _forget(self, command: bytes) -> bytes:
+        kind, name = names.decode_forget(command)
+        return results.encode_number(self._table(kind).forget(name, self.now_ms))
+
+    def _names(self, query: bytes) -> bytes:
+        kind, prefix, start_after, limit = names.decode_names_query(query)
+        if kind not in self._named:
+            return names.encode_names(())
+        table = self._table(kind)
+        page = NameTable(self._keys, kind).page(table.names_in_use(), prefix, start_after, limit)
+        return names.encode_names((name, table.settings(name)) for name in page)
+
+    def _table(self, kind: NameKind) -> NamedTable:
+        if kind not in self._named:
+            raise CommandMalformed.of()
+        return self._named[kind]
 
     # -- snapshots --------------------------------------------------------------------------------------------------
 
@@ -468,11 +506,11 @@ class KVMachine:
         Nothing is copied here, so it takes no longer with more keys; commands may be applied between two pieces.
         """
         frozen = self._keys.freeze()
-        leases, rates = self._leases.rows(), self._rates.rows(self.now_ms)
+        leases, rates = self._leases.rows(), self._rates.rows()
         counts = len(leases), len(rates), len(self._keys.values)
         header: list[Any] = [SNAPSHOT_FORMAT, encode_settings(self._limits), self._keys.write_count, *counts]
         keys = ((key, stored.version, stored.lease_id, stored.join().parts[0]) for key, stored in frozen.items())
-        return pack_fields(chain.from_iterable(chain((header,), leases, rates, keys)))
+        return pack_fields(chain.from_iterable(chain((header,), leases, map(bucket_fields, rates), keys)))
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
         """Replaces the state, limits included, with a snapshot's. Changes nothing if it raises.
@@ -487,7 +525,7 @@ class KVMachine:
                 f"these bytes are not a snapshot of the store ({broken}): restore another one"
             ) from broken
         # Snapshots in progress keep reading the old keyspace, which no longer changes.
-        self._hold(state.limits, LeaseTable(state.leases), RateTable(state.rates), state.write_count, values)
+        self._hold(state.limits, LeaseTable(state.leases), state.rates, state.write_count, values)
 
 
 def _refuse(machine: KVMachine, request: bytes) -> bytes:
@@ -531,6 +569,9 @@ _DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
     Opcode.QUEUE: (_refuse, KVMachine._queue),
     Opcode.CLAIMED: (_refuse, KVMachine._claimed),
     Opcode.TAKE: (KVMachine._take, _refuse),
+    Opcode.CONFIGURE: (KVMachine._configure, _refuse),
+    Opcode.FORGET: (KVMachine._forget, _refuse),
+    Opcode.NAMES: (_refuse, KVMachine._names),
 }
 """What each opcode does as a command, and as a query."""
 

@@ -1,64 +1,117 @@
-"""Rate limiters in the state machine: token buckets by name.
+"""Rate limiters in the state machine: token buckets that refill in log time (hazards.md#late-verdict).
 
-Never:  clocks: time is the stamp of the entry that is applied (raft_actors/core/log_time.py); waiting for a token.
+A bucket promises nothing ahead. Tokens are taken only by the command that finds them there, and are never given back.
+So in any T seconds of log time a limiter gives at most `burst + per_s * T`, whatever its callers do.
 """
 
 from __future__ import annotations
 
-import heapq
+import math
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
-from raft_actors.kv.errors import RateExceeded, TooManyLimiters
+from raft_actors.kv.errors import BurstExceeded, RateExceeded, TooManyLimiters
+from raft_actors.kv.protocol.names import COUNT_MAX, Declared, NameKind, Settings
+from raft_actors.kv.server.deadlines import Deadlines
+from raft_actors.kv.server.keyspace import Keyspace
+from raft_actors.kv.server.names import NameTable, merged
 
 LIMITERS_MAX: Final = 100_000
-NS_PER_MS: Final = 1_000_000
+FORGOTTEN_MAX: Final = 1_000
+"""The most full buckets that one log entry removes."""
+TOKEN: Final = 10**12
+"""A bucket counts in trillionths of a token, so that its state is whole numbers at any rate."""
+
+
+class Bucket(NamedTuple):
+    """A limiter that is refilling. A full one equals an unused one, and is forgotten."""
+
+    settings: Settings
+    level: int
+    """The content at `at_ms`, in units of 1 / `TOKEN`."""
+    at_ms: int
+
+    @property
+    def burst(self) -> int:
+        """The most tokens that it holds; by default those of one second."""
+        return int(self.settings.get("burst") or min(math.ceil(self.settings["per_s"]), COUNT_MAX))
+
+    @property
+    def gain_per_ms(self) -> int:
+        return int(self.settings["per_s"] * (TOKEN // 1000))
+
+    def due_ms(self, count: int) -> int:
+        """Returns the log time at which it holds `count` tokens."""
+        return self.at_ms - (self.level - count * TOKEN) // self.gain_per_ms
+
+    def settled(self, now_ms: int, settings: Settings) -> Bucket:
+        """Returns the bucket at `now_ms` under new settings: refilled at the old rate, then capped at the new burst."""
+        level = min(self.level + (now_ms - self.at_ms) * self.gain_per_ms, self.burst * TOKEN)
+        changed = Bucket(settings, level, now_ms)
+        return changed._replace(level=min(level, changed.burst * TOKEN))
 
 
 class RateTable:
-    """Token buckets that refill in log time. A bucket's only state is the time at which it is full again.
+    """All rate limiters of a store. Used by one thread at a time."""
 
-    A full bucket equals an unused one, and is dropped. A caller that must wait reserves its tokens at once and learns
-    how long to wait, so callers are served in order and never ask twice. Used by one thread at a time.
-    """
+    def __init__(self, keys: Keyspace, buckets: Iterable[tuple[bytes, Bucket]] = ()) -> None:
+        self._lasting = NameTable(keys, NameKind.RATE_LIMITER)
+        self._buckets = dict(buckets)
+        self._full_at = Deadlines((name, bucket.due_ms(bucket.burst)) for name, bucket in self._buckets.items())
 
-    def __init__(self, rows: Iterable[tuple[bytes, int]] = ()) -> None:
-        self._full_at_ns: dict[bytes, int] = dict(rows)
-        """The log time at which each bucket is full, by name."""
-        self._next = [(full_at_ns, name) for name, full_at_ns in self._full_at_ns.items()]
-        """A heap with one time per bucket. The bucket's actual time may be later by now."""
-        heapq.heapify(self._next)
+    def rows(self) -> list[tuple[bytes, Bucket]]:
+        """Returns the buckets, sorted by name, so that equal states give equal rows."""
+        return sorted(self._buckets.items())
 
-    def rows(self, now_ms: int) -> list[tuple[bytes, int]]:
-        """Returns the buckets that are not full, sorted by name, so that equal states give equal rows."""
-        return sorted((name, at_ns) for name, at_ns in self._full_at_ns.items() if at_ns > now_ms * NS_PER_MS)
+    @property
+    def next_due_ms(self) -> int | None:
+        """When the next bucket is full. Until then log time is written down, or a restart would undo the refill."""
+        return self._full_at.next_due_ms
 
-    def take(self, name: bytes, count: int, interval_ns: int, burst: int, wait_ms_max: int, now_ms: int) -> int:
-        """Takes `count` tokens. Returns the milliseconds until they are available.
+    def forget_full(self, now_ms: int) -> None:
+        for name in self._full_at.pop_due(now_ms, FORGOTTEN_MAX):
+            del self._buckets[name]
 
-        interval_ns: time between two tokens. burst: tokens in a full bucket. Raises `TooManyLimiters`, or
-        `RateExceeded` if the wait would exceed `wait_ms_max`; then nothing is taken.
+    def take(self, name: bytes, count: int, declared: Declared, now_ms: int) -> int:
+        """Takes `count` tokens, and returns how many are left.
+
+        Raises `RateExceeded` if they are not there, `BurstExceeded`, `TooManyLimiters`, and the errors of `merged`.
         """
-        now_ns = now_ms * NS_PER_MS
-        self._forget_full(now_ns)
-        full_at_ns = self._full_at_ns.get(name)
-        if full_at_ns is None and len(self._full_at_ns) >= LIMITERS_MAX:
-            raise TooManyLimiters.of(limiters_max=LIMITERS_MAX)
-        after_ns = max(full_at_ns or 0, now_ns) + count * interval_ns
-        wait_ms = -(min(0, now_ns + burst * interval_ns - after_ns) // NS_PER_MS)
-        if wait_ms > wait_ms_max:
-            raise RateExceeded.of(wait_ms=wait_ms)
-        if full_at_ns is None:
-            heapq.heappush(self._next, (after_ns, name))
-        self._full_at_ns[name] = after_ns
-        return wait_ms
+        settings = merged(self.settings(name), declared, required="per_s")
+        bucket = self._bucket(name, settings).settled(now_ms, settings)
+        if count > bucket.burst:
+            raise BurstExceeded.of(count=count, burst=bucket.burst)
+        if bucket.level < count * TOKEN:
+            raise RateExceeded.of(wait_ms=bucket.due_ms(count) - now_ms)
+        self._keep(name, bucket._replace(level=bucket.level - count * TOKEN))
+        return bucket.level // TOKEN - count
 
-    def _forget_full(self, now_ns: int) -> None:
-        while self._next and self._next[0][0] <= now_ns:
-            name = self._next[0][1]
-            full_at_ns = self._full_at_ns[name]
-            if full_at_ns > now_ns:
-                heapq.heapreplace(self._next, (full_at_ns, name))
-            else:
-                heapq.heappop(self._next)
-                del self._full_at_ns[name]
+    def _bucket(self, name: bytes, settings: Settings) -> Bucket:
+        """Returns the limiter's bucket, or else a full one with these settings."""
+        return self._buckets.get(name) or Bucket(settings, COUNT_MAX * TOKEN, 0)
+
+    def _keep(self, name: bytes, bucket: Bucket) -> None:
+        if name not in self._buckets and len(self._buckets) >= LIMITERS_MAX:
+            raise TooManyLimiters.of(limiters_max=LIMITERS_MAX)
+        self._buckets[name] = bucket
+        self._full_at.set(name, bucket.due_ms(bucket.burst))
+
+    # -- `NamedTable` -------------------------------------------------------------------------------------------------
+
+    def names_in_use(self) -> Iterable[bytes]:
+        return self._buckets
+
+    def settings(self, name: bytes) -> Settings:
+        bucket = self._buckets.get(name)
+        return bucket.settings if bucket else self._lasting.get(name) or {}
+
+    def configure(self, name: bytes, changes: Settings, now_ms: int) -> None:
+        before = self.settings(name)
+        settings = {**before, **changes}
+        if "per_s" in settings:
+            self._keep(name, self._bucket(name, before if "per_s" in before else settings).settled(now_ms, settings))
+        self._lasting.update(name, changes)
+
+    def forget(self, name: bytes, now_ms: int) -> bool:
+        self._full_at.discard(name)
+        return (self._buckets.pop(name, None) is not None) | self._lasting.remove(name)

@@ -6,16 +6,20 @@ See also: when a snapshot is made, and what becomes of one (machine.py); files (
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv.config import Limits, decode_settings
-from raft_actors.kv.protocol.encoded import ITEM, Rope, is_encoded
+from raft_actors.kv.protocol import names
+from raft_actors.kv.protocol.commands import is_count
+from raft_actors.kv.protocol.encoded import ITEM, SETTINGS, Rope, is_encoded, pack, unpack
 from raft_actors.kv.protocol.leases import PERMITS_MAX
 from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
+from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queues import is_item
-from raft_actors.kv.server.rate_limits import LIMITERS_MAX
+from raft_actors.kv.server.rate_limits import LIMITERS_MAX, Bucket
 from raft_actors.protocol.codec import FieldReader, Malformed
 
 SNAPSHOT_FORMAT: Final = "raft-actors kv 3"
@@ -28,7 +32,7 @@ class SnapshotContent:
     limits: Limits
     write_count: int
     leases: list[LeaseRow]
-    rates: list[tuple[bytes, int]]
+    rates: list[tuple[bytes, Bucket]]
     """Rows of `RateTable`."""
     items: Iterator[tuple[bytes, Rope]]
     """Keys and values, ascending, read lazily; iteration may raise `Malformed`."""
@@ -57,7 +61,7 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
         limits=limits,
         write_count=write_count,
         leases=leases,
-        rates=[(reader.read(bytes), reader.read(int)) for _ in range(rate_count)],
+        rates=[_read_bucket(reader) for _ in range(rate_count)],
         items=_read_items(reader, write_count, {lease.lease_id for lease in leases}, key_count),
     )
 
@@ -75,6 +79,21 @@ def _read_lease(reader: FieldReader, write_count: int) -> LeaseRow:
     return lease
 
 
+def bucket_fields(row: tuple[bytes, Bucket]) -> tuple[bytes, bytes]:
+    name, bucket = row
+    return name, pack(names.encode_settings(bucket.settings), bucket.level, bucket.at_ms)
+
+
+def _read_bucket(reader: FieldReader) -> tuple[bytes, Bucket]:
+    name, row = reader.read(bytes), reader.read(bytes)
+    with suppress(ValueError):
+        data, level, at_ms = unpack(row)
+        settings = names.decode_settings(names.NameKind.RATE_LIMITER, data)
+        if "per_s" in settings and is_count(level) and is_count(at_ms):
+            return names.decode_name(name), Bucket(settings, level, at_ms)
+    raise Malformed("a rate limiter is invalid")
+
+
 def _read_items(reader: FieldReader, write_count: int, lease_ids: set[int], count: int) -> Iterator[tuple[bytes, Rope]]:
     before = b""
     for _ in range(count):
@@ -89,6 +108,11 @@ def _read_items(reader: FieldReader, write_count: int, lease_ids: set[int], coun
             raise Malformed("a value is of no known kind")
         if key.startswith(ITEM) and (not is_item(key) or len(value) < 3):
             raise Malformed("an item that is in no queue")
+        if key.startswith(SETTINGS):
+            try:
+                parse_settings(key, value)
+            except ValueError:
+                raise Malformed("the settings of a name are invalid") from None
         yield key, Rope.of(value, version, lease_id)
         before = key
     reader.require_end()

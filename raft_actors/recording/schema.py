@@ -32,6 +32,7 @@ INT64_MAX: Final = 2**63 - 1
 WRITE_OPS: Final = frozenset(
     {
         *("put", "append", "delete", "put_many", "commit", "add", "take", "submit"),
+        *("configure", "forget"),
         *("grant_lease", "end_lease", "enter", "confirm"),
         *("enqueue", "claim", "ack", "tidy_queue"),
     }

@@ -40,12 +40,13 @@ from raft_actors.kv.errors import (
     ValueTooLarge,
     ValueUnreadable,
 )
-from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.protocol import commands, names, rate_limits, results
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import queues as queue_commands
 from raft_actors.kv.protocol import watch as watch_messages
 from raft_actors.kv.protocol.commands import ConditionKind, Scanned
 from raft_actors.kv.protocol.encoded import Encoded, Rope, pack, pack_many, unpack, unpack_many
+from raft_actors.kv.protocol.names import Declared, NameKind
 from raft_actors.kv.protocol.values import decode as decode_value
 from raft_actors.kv.protocol.values import encode as encode_value
 from raft_actors.kv.server import change_log
@@ -256,7 +257,10 @@ def _known_kind(data: bytes) -> bytes:
 _GRANT: Final = lease_commands.encode_grant(15_000, b"me", limits=_LIMITS)
 _ENTER: Final = lease_commands.encode_enter("line", 15_000, 2, b"me", resize=True, limits=_LIMITS)
 _ADD: Final = commands.encode_add("n", -3, limits=_LIMITS)
-_TAKE: Final = commands.encode_take("limiter", 2, 10**8, 5, 900)
+_TAKE: Final = rate_limits.encode_take("limiter", 2, Declared({"per_s": 2.5, "burst": 5}, is_first_use=True))
+_CONFIGURE: Final = names.encode_configure(NameKind.RATE_LIMITER, "limiter", {"per_s": 7})
+_FORGET: Final = names.encode_forget(NameKind.RATE_LIMITER, "limiter")
+_NAMES: Final = names.encode_names_query(NameKind.RATE_LIMITER, "l", "la", 10)
 _ENQUEUE: Final = queue_commands.encode_enqueue("queue", _ENCODED[:3], 9, limits=_LIMITS)
 _CLAIM: Final = queue_commands.encode_claim("queue", 15_000, 5, 0, b"me", limits=_LIMITS)
 _PURGE: Final = queue_commands.encode_purge("queue", queue_commands.DROP_ALL)
@@ -403,11 +407,24 @@ _STORE: Final = (
     ),
     _request_decoder(
         "take",
-        commands.decode_take,
-        lambda name, count, interval_ns, burst, wait_ms: commands.encode_take(
-            name.decode(), count, interval_ns, burst, wait_ms
-        ),
+        rate_limits.decode_take,
+        lambda name, count, declared: rate_limits.encode_take(name.decode(), count, declared),
         _TAKE,
+    ),
+    _request_decoder(
+        "configure",
+        names.decode_configure,
+        lambda kind, name, changes: names.encode_configure(kind, name.decode(), changes),
+        _CONFIGURE,
+    ),
+    _request_decoder(
+        "forget", names.decode_forget, lambda kind, name: names.encode_forget(kind, name.decode()), _FORGET
+    ),
+    _request_decoder(
+        "names",
+        names.decode_names_query,
+        lambda kind, prefix, after, limit: names.encode_names_query(kind, prefix.decode(), after.decode(), limit),
+        _NAMES,
     ),
     _request_decoder(
         "enqueue",

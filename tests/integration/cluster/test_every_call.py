@@ -145,7 +145,12 @@ async def queues(store: Noted) -> None:
     await jobs.shutdown()
     counter = await store.counter("count")
     assert await counter.add(2) == await counter.get() == 2
-    await (await store.rate_limiter("limit", per_s=100)).take()
+    limiter = await store.rate_limiter("limit", per_s=100)
+    await limiter.take()
+    await limiter.configure(per_s=5)
+    assert await limiter.settings() == {"per_s": 5}
+    assert await store.names("limit") == [("rate_limiter", "limit", {"per_s": 5})]
+    assert await limiter.delete()
 
 
 async def futures(store: Noted) -> None:

@@ -41,6 +41,7 @@ NOT_WAITING = {
     "queue",
     "counter",
     "rate_limiter",
+    "names",
     "end_lease",
     "watch",
     "wait_for",

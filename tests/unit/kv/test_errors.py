@@ -80,7 +80,8 @@ class TestEveryError:
 
 class TestRefusalsTravelInResults:
     def test_every_refusal_has_one_code(self) -> None:
-        assert sorted(REFUSAL_CODES) == list(range(1, len(REFUSALS) + 1))
+        assert len(REFUSAL_CODES) == len(REFUSALS)
+        assert REFUSAL_CODES.keys() <= set(range(1, 256))
         assert set(REFUSAL_CODES.values()) == set(REFUSALS)
 
     @pytest.mark.parametrize("cls", REFUSALS, ids=lambda cls: cls.__name__)

@@ -51,7 +51,6 @@ def test_what_cannot_be_served_as_asked_is_a_refusal() -> None:
 
 
 def test_without_a_timeout_a_wait_takes_the_clients(servers: WatchedServers, store: kv.Client) -> None:
-    store.rate_limiter("slow", per_s=0.5).take()
     with (
         store.lock("held"),
         kv.Client("test", timeout_s=0.2, make_client=lambda: GroupClient("test", servers)) as hasty,
@@ -61,8 +60,6 @@ def test_without_a_timeout_a_wait_takes_the_clients(servers: WatchedServers, sto
                 wait()
         with pytest.raises(kv.Timeout):
             hasty.wait_for("never")
-        with pytest.raises(TimeoutError):
-            hasty.rate_limiter("slow", per_s=0.5).take()
 
 
 @pytest.mark.parametrize(

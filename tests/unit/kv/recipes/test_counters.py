@@ -1,10 +1,9 @@
-"""Counters, rate limiters and transactions with a fence, as their users call them."""
+"""Counters and transactions with a fence, as their users call them."""
 
 from __future__ import annotations
 
 import asyncio
 import pickle
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -20,7 +19,7 @@ from tests.support.kv.waiters import LONG_S
 from tests.support.kv.watched import WatchedServers
 
 
-class TestCountersAndLimiters:
+class TestCounters:
     def test_a_counter_loses_no_call(self, store: kv.Client) -> None:
         counter = store.counter("n")
         with ThreadPoolExecutor(8) as threads:
@@ -52,25 +51,6 @@ class TestCountersAndLimiters:
         added = next(row for row in rows.rows if row["op"] == "add")
         broken = [{**row, "if_version": 7} if row["op_id"] == added["op_id"] else row for row in rows.rows]
         assert judge_by_version(calls_of(broken)).judgement is Judgement.ILLEGAL
-
-    def test_a_limiter_lets_a_burst_through_and_then_waits(self, store: kv.Client) -> None:
-        limiter = store.rate_limiter("x", per_s=50, burst=2)
-        began_s = time.monotonic()
-        limiter.take(2)
-        assert time.monotonic() - began_s < 0.5
-        for _ in range(3):
-            limiter.take()  # log time stands still in this test
-        assert time.monotonic() - began_s >= 0.02 + 0.04 + 0.06
-        with pytest.raises(TimeoutError) as exceeded:
-            limiter.take(timeout_s=0)
-        assert isinstance(exceeded.value, kv.RateExceeded)
-        asyncio.run(store.aio.rate_limiter("y", per_s=0.5).take())
-        for bad in ({"per_s": 0}, {"per_s": "1"}, {"per_s": float("nan")}, {"per_s": 1e-300}, {"per_s": 1, "burst": 0}):
-            with pytest.raises(kv.ArgumentInvalid):
-                store.rate_limiter("x", **bad).take()  # type: ignore[arg-type]
-        store.rate_limiter("fast", per_s=2_000_000).take()
-        with pytest.raises(kv.ArgumentInvalid, match="3 tokens"):
-            limiter.take(3)
 
 
 class TestAFencedTransaction:

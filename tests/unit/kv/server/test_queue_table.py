@@ -1,4 +1,4 @@
-"""Queues, counters and rate limiters in the machine (schedule 33)."""
+"""Queues and counters in the machine (schedule 33)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import (
     ClaimLost,
     CounterOverflow,
@@ -17,10 +16,8 @@ from raft_actors.kv.errors import (
     KeyInvalid,
     LeaseEnded,
     NotANumber,
-    RateExceeded,
-    TooManyLimiters,
 )
-from raft_actors.kv.protocol.commands import Opcode, encode_add, encode_get, encode_put, encode_take
+from raft_actors.kv.protocol.commands import Opcode, encode_add, encode_get, encode_put
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.leases import encode_for_lease
 from raft_actors.kv.protocol.queues import (
@@ -38,7 +35,6 @@ from raft_actors.kv.protocol.queues import (
 )
 from raft_actors.kv.protocol.results import Added, decode_added, decode_found, decode_number, decode_version
 from raft_actors.kv.protocol.values import decode
-from raft_actors.kv.server import rate_limits
 from tests.support.kv.store import GENEROUS, Store, to_encoded
 
 TTL_MS = 10_000
@@ -314,57 +310,3 @@ class TestACounter:
         store.end(lease)
         assert store.get("n") == 2
         assert store.machine.query(encode_get("n", limits=GENEROUS))
-
-
-class TestARateLimiter:
-    def take(self, store: Store, count: int = 1, *, wait_ms: int = 0, name: str = "x") -> int:
-        """10 a second, 5 at once."""
-        return decode_number(store.apply(encode_take(name, count, 100_000_000, 5, wait_ms)))
-
-    def test_gives_a_burst_and_then_as_many_as_come(self, store: QueueStore) -> None:
-        assert [self.take(store) for _ in range(5)] == [0] * 5
-        with pytest.raises(RateExceeded) as exceeded:
-            self.take(store)
-        assert exceeded.value.wait_ms == 100
-        store.pass_time(100)
-        assert self.take(store) == 0
-        store.pass_time(10_000)
-        assert self.take(store, 5) == 0
-
-    def test_serves_those_who_wait_in_order(self, store: QueueStore) -> None:
-        self.take(store, 5)
-        assert [self.take(store, wait_ms=1000) for _ in range(3)] == [100, 200, 300]
-        with pytest.raises(RateExceeded):
-            self.take(store, wait_ms=399)
-        assert self.take(store, wait_ms=400) == 400
-
-    @settings(max_examples=100)
-    @given(st.lists(st.tuples(st.integers(0, 400), st.integers(1, 5), st.integers(0, 600)), max_size=30))
-    def test_never_gives_more_than_its_rate(self, calls: list[tuple[int, int, int]]) -> None:
-        store, now_ms, given = QueueStore(), 0, list[tuple[int, int]]()
-        for pause_ms, count, wait_ms in calls:
-            now_ms += pause_ms
-            store.pass_time(now_ms)
-            if pause_ms % 7 == 0:
-                store = store.copy()
-            try:
-                given.append((now_ms + self.take(store, count, wait_ms=wait_ms), count))
-            except RateExceeded:
-                continue
-        for begin_ms, _ in given:
-            for end_ms, _ in given:
-                within = sum(count for at_ms, count in given if begin_ms <= at_ms <= end_ms)
-                assert within <= 5 + (end_ms - begin_ms) / 100 or begin_ms > end_ms
-
-    def test_is_forgotten_when_it_is_full(self, store: QueueStore, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(rate_limits, "LIMITERS_MAX", 2)
-        for name in ("a", "b"):
-            self.take(store, name=name)
-        with pytest.raises(TooManyLimiters):
-            self.take(store, name="c")
-        store.pass_time(60)
-        self.take(store, name="a")
-        store.pass_time(100)
-        self.take(store, name="c")
-        store.pass_time(1000)
-        assert store.snapshot() == QueueStore(Limits()).snapshot()

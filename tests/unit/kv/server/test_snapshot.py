@@ -102,7 +102,7 @@ class TestRoundTrip:
 GOOD = [
     *(SNAPSHOT_FORMAT, encode_settings(Limits()), 3, 1, 1, 2),
     *(1, 5_000, 9, b"me", b"line", 1, 0, 0),
-    *(b"limiter", 7),
+    *(b"limiter", msgpack.packb((msgpack.packb({"per_s": 2}), 7, 9))),
     *(b"a", 2, 1, b"\x00\xc0"),
     *(b"b", 3, 0, b"\x01x"),
 ]

@@ -1,0 +1,202 @@
+"""The named things of a store and their settings, as bytes (hazards.md#changed-settings).
+
+See also: where settings are kept (kv/server/names.py), and when a handle sends them (kv/recipes/handle.py).
+
+Each command on a name carries the settings that its handle names, as a `Declared`. Encoders refuse early what the
+store would refuse; decoders trust nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from enum import IntEnum
+from itertools import chain
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import msgpack
+
+from raft_actors.kv.errors import ArgumentInvalid, CommandMalformed
+from raft_actors.kv.protocol import results
+from raft_actors.kv.protocol.commands import NAME_BYTES_MAX, Opcode, encode_name, fields_of
+from raft_actors.kv.protocol.encoded import pack_many
+
+NAMES_MAX: Final = 1_000
+"""The most names in one answer."""
+COUNT_MAX: Final = 1_000_000
+"""The most permits, parties or tokens."""
+YEAR_S: Final = 366 * 86_400
+
+
+class NameKind(IntEnum):
+    """What a name stands for. The numbers are in the log: never give one another meaning."""
+
+    SEMAPHORE = 0
+    """A lock is a semaphore of one permit."""
+    BARRIER = 1
+    QUEUE = 2
+    RATE_LIMITER = 3
+
+
+Settings: TypeAlias = Mapping[str, Any]
+"""Numbers, or pairs of numbers, by the name of the argument that sets them. A default is never among them."""
+
+
+class Declared(NamedTuple):
+    """The settings that a handle names."""
+
+    settings: Settings
+    is_first_use: bool
+    """Whether the store must refuse the command if it has other values. Later, the stored ones simply hold."""
+
+
+class Named(NamedTuple):
+    """A lock, semaphore, barrier, queue or rate limiter that the store knows."""
+
+    kind: str
+    """"semaphore" (a lock is one with 1 permit), "barrier", "queue" or "rate_limiter"."""
+    name: str
+    settings: dict[str, Any]
+    """The stored settings. The others have their defaults."""
+
+
+# -- which settings there are -----------------------------------------------------------------------------------------
+
+
+class _Range(NamedTuple):
+    holds: Callable[[Any], bool]
+    text: str
+
+
+def _whole(least: int, most: int) -> _Range:
+    return _Range(
+        lambda value: type(value) is int and least <= value <= most, f"a whole number from {least} to {most:,}"
+    )
+
+
+def _is_rate(value: Any) -> bool:
+    return type(value) in (int, float) and 1 / YEAR_S <= value <= 10**9
+
+
+def _is_backoff(value: Any) -> bool:
+    is_pair = type(value) is tuple and len(value) == 2 and all(type(each) in (int, float) for each in value)
+    return is_pair and 0 <= value[0] <= value[1] <= YEAR_S
+
+
+_RANGES: Final[dict[NameKind, dict[str, _Range]]] = {
+    NameKind.SEMAPHORE: {"permits": _whole(1, COUNT_MAX)},
+    NameKind.BARRIER: {"parties": _whole(1, COUNT_MAX)},
+    NameKind.QUEUE: {
+        "maxsize": _whole(0, 2**31 - 1),
+        "tries": _whole(1, 255),
+        "backoff_s": _Range(_is_backoff, "the first and the longest pause in seconds, such as (1, 60)"),
+    },
+    NameKind.RATE_LIMITER: {
+        "per_s": _Range(_is_rate, "a number of tokens a second, and at least one a year"),
+        "burst": _whole(1, COUNT_MAX),
+    },
+}
+
+
+def check_settings(kind: NameKind, settings: Settings) -> None:
+    """Raises `ArgumentInvalid` for a value outside its range."""
+    for setting, value in settings.items():
+        if not (allowed := _RANGES[kind][setting]).holds(value):
+            raise ArgumentInvalid(f"{setting}={value!r:.80} must be {allowed.text}")
+
+
+def encode_settings(settings: Settings) -> bytes:
+    """The same settings in any order give the same bytes."""
+    return bytes(msgpack.packb(dict(sorted(settings.items()))))
+
+
+def decode_settings(kind: NameKind, data: object) -> dict[str, Any]:
+    """The reverse of `encode_settings`. Raises `CommandMalformed`."""
+    try:
+        settings = msgpack.unpackb(data, use_list=False, max_map_len=3, max_array_len=2, max_ext_len=0)
+        check_settings(kind, settings)
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError, msgpack.UnpackException):
+        raise CommandMalformed.of() from None
+    return dict(settings)
+
+
+def encode_declared(declared: Declared) -> bytes:
+    """One field of a command. It is empty for a handle that names nothing."""
+    return bytes((declared.is_first_use,)) + encode_settings(declared.settings) if declared.settings else b""
+
+
+def decode_declared(kind: NameKind, data: object) -> Declared:
+    """The reverse of `encode_declared`. Raises `CommandMalformed`."""
+    if type(data) is not bytes or data[:1] > b"\1":
+        raise CommandMalformed.of()
+    return Declared(decode_settings(kind, data[1:]), bool(data[0])) if data else Declared({}, False)
+
+
+def decode_name(data: object) -> bytes:
+    """Returns a valid name, or raises `CommandMalformed`. It is UTF-8, so it cannot collide with an internal mark."""
+    if type(data) is bytes and 1 <= len(data) <= NAME_BYTES_MAX and data.decode("utf-8", "ignore").encode() == data:
+        return data
+    raise CommandMalformed.of()
+
+
+# -- changing, deleting and listing -----------------------------------------------------------------------------------
+
+
+def encode_configure(kind: NameKind, name: str, changes: Settings) -> bytes:
+    """Changes some settings of a name, and keeps them until it is deleted. Raises `ArgumentInvalid`."""
+    return bytes((Opcode.CONFIGURE,)) + pack_many((kind, encode_name(name), encode_settings(changes)))
+
+
+def decode_configure(command: bytes) -> tuple[NameKind, bytes, Settings]:
+    match fields_of(command):
+        case [kind, name, data] if changes := decode_settings(_kind(kind), data):
+            return _kind(kind), decode_name(name), changes
+        case _:
+            raise CommandMalformed.of()
+
+
+def encode_forget(kind: NameKind, name: str) -> bytes:
+    """Removes the settings of a name. Raises `ArgumentInvalid`."""
+    return bytes((Opcode.FORGET,)) + pack_many((kind, encode_name(name)))
+
+
+def decode_forget(command: bytes) -> tuple[NameKind, bytes]:
+    match fields_of(command):
+        case [kind, name]:
+            return _kind(kind), decode_name(name)
+        case _:
+            raise CommandMalformed.of()
+
+
+def encode_names_query(kind: NameKind, prefix: str, start_after: str, limit: int) -> bytes:
+    """Query for the names of one kind that have this prefix, ascending. Raises `ArgumentInvalid`."""
+    texts = (b"" if text == "" else encode_name(text) for text in (prefix, start_after))
+    return bytes((Opcode.NAMES,)) + pack_many((kind, *texts, limit))
+
+
+def decode_names_query(query: bytes) -> tuple[NameKind, bytes, bytes, int]:
+    match fields_of(query):
+        case [kind, bytes(prefix), bytes(start_after), int(limit)] if 1 <= limit <= NAMES_MAX:
+            return _kind(kind), prefix and decode_name(prefix), start_after and decode_name(start_after), limit
+        case _:
+            raise CommandMalformed.of()
+
+
+def encode_names(rows: Iterable[tuple[bytes, Settings]]) -> bytes:
+    return results.encode_fields(chain.from_iterable((name, encode_settings(settings)) for name, settings in rows))
+
+
+def decode_names(kind: NameKind, result: bytes) -> list[Named]:
+    fields = results.fields_of(result)
+    try:
+        rows = zip(fields[::2], fields[1::2], strict=True)
+        return [
+            Named(kind.name.lower(), decode_name(name).decode(), decode_settings(kind, data)) for name, data in rows
+        ]
+    except ValueError:
+        raise results.malformed() from None
+
+
+def _kind(number: object) -> NameKind:
+    if type(number) is not int or number not in _RANGES:
+        raise CommandMalformed.of()
+    return NameKind(number)

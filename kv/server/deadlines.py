@@ -1,0 +1,51 @@
+"""An index of things by the log time at which they are due."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable
+from typing import Generic, TypeVar
+
+K = TypeVar("K", int, bytes)
+
+
+class Deadlines(Generic[K]):
+    """One deadline for each key. Keys leave in the order of (deadline, key), however the index was built, so a restored
+    replica goes on like the others."""
+
+    def __init__(self, rows: Iterable[tuple[K, int]] = ()) -> None:
+        self._due_ms: dict[K, int] = dict(rows)
+        self._heap: list[tuple[int, K]] = []
+        """A change leaves the old deadline in it, but the top entry is always current."""
+        self._rebuild()
+
+    @property
+    def next_due_ms(self) -> int | None:
+        return self._heap[0][0] if self._heap else None
+
+    def set(self, key: K, due_ms: int) -> None:
+        self._due_ms[key] = due_ms
+        heapq.heappush(self._heap, (due_ms, key))
+        self._drop_stale()
+
+    def discard(self, key: K) -> None:
+        if self._due_ms.pop(key, None) is not None:
+            self._drop_stale()
+
+    def pop_due(self, now_ms: int, count_max: int) -> list[K]:
+        """Removes and returns up to `count_max` keys that are due, the longest overdue first."""
+        due: list[K] = []
+        while self._heap and self._heap[0][0] <= now_ms and len(due) < count_max:
+            due.append(self._heap[0][1])
+            self.discard(due[-1])
+        return due
+
+    def _drop_stale(self) -> None:
+        while self._heap and self._due_ms.get(self._heap[0][1]) != self._heap[0][0]:
+            heapq.heappop(self._heap)
+        if len(self._heap) > 2 * len(self._due_ms) + 100:
+            self._rebuild()
+
+    def _rebuild(self) -> None:
+        self._heap = [(due_ms, key) for key, due_ms in self._due_ms.items()]
+        heapq.heapify(self._heap)

@@ -1,0 +1,86 @@
+"""The settings of named things in the state machine: one name has one set of them (hazards.md#changed-settings).
+
+Settings that *last* are those of a queue, and those that a change has set. Each name keeps them under one internal key
+until it is deleted. Any other setting lives in the table of its kind while the thing is in use, and then takes no room.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable
+from itertools import islice
+from typing import Protocol
+
+from raft_actors.kv.errors import CommandMalformed, SettingMissing, SettingsDiffer
+from raft_actors.kv.protocol.encoded import SETTINGS, ValueKind
+from raft_actors.kv.protocol.names import Declared, NameKind, Settings, decode_name, decode_settings, encode_settings
+from raft_actors.kv.server.keyspace import Keyspace
+
+
+def merged(stored: Settings, declared: Declared, *, required: str | None = None) -> Settings:
+    """Returns the settings in force for a command: the stored ones, and those that only its handle names.
+
+    Raises `SettingsDiffer` at a handle's first use, and `SettingMissing` if neither has the setting `required`.
+    """
+    if declared.is_first_use:
+        for setting, given in sorted(declared.settings.items()):
+            if stored.get(setting, given) != given:
+                raise SettingsDiffer.of(setting=setting, stored=repr(stored[setting]), given=repr(given))
+    settings = {**declared.settings, **stored}
+    if required is not None and required not in settings:
+        raise SettingMissing.of(setting=required)
+    return settings
+
+
+class NamedTable(Protocol):
+    """The table of one kind of named things, as the commands for all kinds use it."""
+
+    def names_in_use(self) -> Iterable[bytes]:
+        """The names that may have no lasting settings, in any order."""
+
+    def settings(self, name: bytes) -> Settings:
+        """All stored settings of the name, lasting or not."""
+
+    def configure(self, name: bytes, changes: Settings, now_ms: int) -> None:
+        """Stores the changes as lasting settings, and puts them into effect at once."""
+
+    def forget(self, name: bytes, now_ms: int) -> bool:
+        """Removes the name's settings. Returns whether it had any."""
+
+
+class NameTable:
+    """The lasting settings of one kind of named things. Used by one thread at a time."""
+
+    def __init__(self, keys: Keyspace, kind: NameKind) -> None:
+        self._keys = keys
+        self._kind = kind
+        self._prefix = SETTINGS + bytes((kind,))
+
+    def get(self, name: bytes) -> Settings | None:
+        """Returns the lasting settings, which may be empty; None: the name has no key."""
+        stored = self._keys.values.get(self._prefix + name)
+        return None if stored is None else decode_settings(self._kind, stored.parts[0][1:])
+
+    def update(self, name: bytes, changes: Settings) -> None:
+        """Sets these settings and keeps the others. Writes nothing if nothing changes."""
+        before = self.get(name)
+        if (settings := {**(before or {}), **changes}) != before:
+            self._keys.write(self._prefix + name, bytes((ValueKind.OTHER,)) + encode_settings(settings))
+
+    def remove(self, name: bytes) -> bool:
+        return self._keys.remove(self._prefix + name) > 0
+
+    def page(self, in_use: Iterable[bytes], prefix: bytes, start_after: bytes, limit: int) -> list[bytes]:
+        """Returns the first names with this prefix that have lasting settings or are `in_use`, ascending."""
+        keys = islice(self._keys.walk(self._prefix + prefix, self._prefix + start_after), limit)
+        names = {key.removeprefix(self._prefix) for key in keys}
+        names.update(name for name in in_use if name > start_after and name.startswith(prefix))
+        return heapq.nsmallest(limit, names)
+
+
+def parse_settings(key: bytes, value: bytes) -> tuple[NameKind, bytes, Settings]:
+    """Returns what a key under `SETTINGS` and its value stand for. Raises `ValueError`."""
+    if len(key) < 2:
+        raise CommandMalformed.of()
+    kind = NameKind(key[1])
+    return kind, decode_name(key[2:]), decode_settings(kind, value[1:])

@@ -1,0 +1,164 @@
+"""Rate limiters in the machine, and the settings of a name with them as the example."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raft_actors.kv.errors import BurstExceeded, RateExceeded, SettingMissing, SettingsDiffer, TooManyLimiters
+from raft_actors.kv.protocol import names
+from raft_actors.kv.protocol.names import Declared, NameKind
+from raft_actors.kv.protocol.rate_limits import encode_take
+from raft_actors.kv.protocol.results import decode_number
+from raft_actors.kv.server import rate_limits
+from tests.support.kv.store import Store
+
+KIND = NameKind.RATE_LIMITER
+DAY_S = 86_400
+TEN = {"per_s": 10, "burst": 5}
+
+
+class Limiters(Store):
+    def take(self, count: int = 1, named: Any = TEN, *, name: str = "x", is_first_use: bool = True) -> int:
+        return decode_number(self.apply(encode_take(name, count, Declared(named, is_first_use))))
+
+    def wait_ms(self, count: int = 1, named: Any = TEN) -> int:
+        before = self.snapshot()
+        with pytest.raises(RateExceeded) as refusal:
+            self.take(count, named)
+        assert self.snapshot() == before
+        return refusal.value.wait_ms
+
+    def configure(self, name: str = "x", **changes: Any) -> None:
+        decode_number(self.apply(names.encode_configure(KIND, name, changes)))
+
+    def names(self, prefix: str = "", start_after: str = "", limit: int = 100) -> dict[str, Any]:
+        result = self.machine.query(names.encode_names_query(KIND, prefix, start_after, limit))
+        return {named.name: named.settings for named in names.decode_names(KIND, result)}
+
+    def copy(self) -> Limiters:
+        copy = Limiters()
+        copy.machine.restore(map(memoryview, self.snapshot()))
+        return copy
+
+
+@pytest.fixture
+def limiters() -> Limiters:
+    return Limiters()
+
+
+class TestABucket:
+    def test_gives_a_burst_and_then_as_many_as_come(self, limiters: Limiters) -> None:
+        assert [limiters.take() for _ in range(5)] == [4, 3, 2, 1, 0]
+        assert limiters.wait_ms() == 100
+        limiters.pass_time(100)
+        assert limiters.take() == 0
+        limiters.pass_time(10_000)
+        assert limiters.take(5) == 0
+        with pytest.raises(BurstExceeded, match=r"6 tokens .* holds 5"):
+            limiters.take(6)
+
+    def test_promises_nothing_to_those_it_refuses(self, limiters: Limiters) -> None:
+        limiters.take(5)
+        assert [limiters.wait_ms(count) for count in (1, 1, 3, 1)] == [100, 100, 300, 100]
+
+    @settings(max_examples=100)
+    @given(st.lists(st.tuples(st.integers(0, 400), st.integers(1, 5)), max_size=30))
+    def test_never_gives_more_than_its_rate(self, calls: list[tuple[int, int]]) -> None:
+        limiters, twin, now_ms, taken = Limiters(), Limiters(), 0, list[tuple[int, int]]()
+        for pause_ms, count in calls:
+            now_ms += pause_ms
+            twin = twin.copy() if pause_ms % 7 == 0 else twin
+            command = encode_take("x", count, Declared(TEN, True))
+            for each in (limiters, twin):
+                each.pass_time(now_ms)
+            result = limiters.apply(command)
+            assert result == twin.apply(command)
+            if result[0] == 0:
+                taken.append((now_ms, count))
+        assert limiters.snapshot() == twin.snapshot()
+        for begin_ms, _ in taken:
+            for end_ms, _ in taken:
+                within = sum(count for at_ms, count in taken if begin_ms <= at_ms <= end_ms)
+                assert within <= 5 + (end_ms - begin_ms) / 100 or begin_ms > end_ms
+
+    def test_is_forgotten_when_it_is_full(self, limiters: Limiters, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(rate_limits, "LIMITERS_MAX", 2)
+        for name in ("a", "b"):
+            limiters.take(name=name)
+        with pytest.raises(TooManyLimiters):
+            limiters.take(name="c")
+        limiters.pass_time(60)
+        limiters.take(name="a")
+        assert limiters.machine.next_due_ms == 100
+        limiters.pass_time(100)
+        limiters.take(name="c")
+        limiters.pass_time(1000)
+        assert (limiters.snapshot(), limiters.machine.next_due_ms) == (Store().snapshot(), None)
+
+
+class TestSettings:
+    def test_other_ones_are_refused_at_the_first_use_and_followed_later(self, limiters: Limiters) -> None:
+        limiters.take(1, {"per_s": 100 / DAY_S, "burst": 10})
+        before = limiters.snapshot()
+        with pytest.raises(SettingsDiffer, match=r"not 100: .* configure\(per_s=100\)"):
+            limiters.take(1, {"per_s": 100})
+        assert limiters.snapshot() == before
+        assert limiters.take(1, {"per_s": 100}, is_first_use=False) == 8
+        assert limiters.take(1, {}) == 7
+        assert limiters.take(1, {"burst": 10}) == 6
+
+    def test_a_default_is_never_stored(self, limiters: Limiters) -> None:
+        limiters.take(1, {"per_s": 10})
+        assert limiters.names() == {"x": {"per_s": 10}}
+        assert limiters.take(1, {"per_s": 10.0, "burst": 3}) == 2
+        assert limiters.names() == {"x": {"per_s": 10, "burst": 3}}
+
+    def test_a_rate_must_come_from_somewhere(self, limiters: Limiters) -> None:
+        limiters.configure(burst=3)
+        with pytest.raises(SettingMissing, match="no per_s"):
+            limiters.take(1, {})
+        assert limiters.take(1, {"per_s": 100}) == 2
+
+    def test_a_new_rate_holds_at_once(self, limiters: Limiters) -> None:
+        limiters.take(10, {"per_s": 100 / DAY_S, "burst": 10})
+        limiters.pass_time(432_000)  # half a token
+        limiters.configure(per_s=100)
+        assert limiters.wait_ms(1, {}) in (5, 6)
+
+    @pytest.mark.parametrize("idle_ms", [0, 60_000])
+    def test_a_change_adds_no_token(self, limiters: Limiters, idle_ms: int) -> None:
+        limiters.configure(**TEN)
+        limiters.pass_time(idle_ms)
+        limiters.configure(per_s=1000, burst=1000)
+        assert limiters.take(1, {}) == 4
+        limiters.configure(burst=2)
+        assert limiters.take(1, {}) == 1
+
+    def test_only_a_change_outlasts_the_use(self, limiters: Limiters) -> None:
+        limiters.take()
+        limiters.configure(per_s=2)
+        limiters.pass_time(60_000)
+        limiters = limiters.copy()
+        assert limiters.names() == {"x": {"per_s": 2}}
+        assert limiters.take(50, {"per_s": 10, "burst": 50}, is_first_use=False) == 0
+        assert limiters.wait_ms(1, {}) == 500
+        assert limiters.scan() == {}
+
+    def test_deleting_leaves_nothing(self, limiters: Limiters) -> None:
+        limiters.configure(per_s=2)
+        limiters.take(1, {})
+        assert [decode_number(limiters.apply(names.encode_forget(KIND, "x"))) for _ in range(2)] == [1, 0]
+        assert (limiters.names(), limiters.machine.next_due_ms) == ({}, None)
+
+    def test_names_come_in_pages(self, limiters: Limiters) -> None:
+        for name in ("a", "b/2", "b/4", "c"):
+            limiters.take(name=name)
+        for name in ("b/1", "b/2", "b/3", "d"):
+            limiters.configure(name, burst=5)
+        assert list(limiters.names("b/", limit=3)) == ["b/1", "b/2", "b/3"]
+        assert list(limiters.names("b/", "b/2")) == ["b/3", "b/4"]
+        assert list(limiters.names("", "b/4")) == ["c", "d"]
