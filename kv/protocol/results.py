@@ -45,6 +45,7 @@ REFUSAL_CODES: Final[dict[int, type[StoreRefusal]]] = {
     50: errors.SettingsDiffer,
     51: errors.SettingMissing,
     52: errors.BurstExceeded,
+    48: errors.TooManyKeys,
 }
 """First byte of a result that is not OK. The numbers are hashed and stored: never give one another meaning."""
 
