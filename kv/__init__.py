@@ -53,12 +53,12 @@ if TYPE_CHECKING:
     from raft_actors.kv.protocol.results import Committed, Contender, Holder
     from raft_actors.kv.protocol.values import decode
     from raft_actors.kv.recipes.barrier import AsyncBarrier, Barrier, BarrierResult
-    from raft_actors.kv.recipes.claim import AsyncClaim, Claim
+    from raft_actors.kv.recipes.claim import AsyncBatchClaim, AsyncClaim, BatchClaim, Claim
     from raft_actors.kv.recipes.counter import AsyncCounter, Counter
     from raft_actors.kv.recipes.election import AsyncElection, Election, Leader
     from raft_actors.kv.recipes.lease import AsyncLease, Lease
     from raft_actors.kv.recipes.lock import AsyncLock, AsyncPermit, AsyncSemaphore, Lock, Permit, Semaphore
-    from raft_actors.kv.recipes.queue import AsyncQueue, Queue
+    from raft_actors.kv.recipes.queue import AsyncQueue, DeadLetter, Queue
     from raft_actors.kv.recipes.rate_limiter import AsyncRateLimiter, RateLimiter
     from raft_actors.kv.recipes.transaction import AsyncTransaction, Transaction
     from raft_actors.kv.recipes.watch import AsyncWatch, Change, Watch
@@ -68,6 +68,7 @@ __all__ = [
     "AnswerMalformed",
     "ArgumentInvalid",
     "AsyncBarrier",
+    "AsyncBatchClaim",
     "AsyncClaim",
     "AsyncClient",
     "AsyncCounter",
@@ -82,6 +83,7 @@ __all__ = [
     "AsyncWatch",
     "Barrier",
     "BarrierResult",
+    "BatchClaim",
     "BatchTooLarge",
     "BurstExceeded",
     "Cancelled",
@@ -99,6 +101,7 @@ __all__ = [
     "Contender",
     "Counter",
     "CounterOverflow",
+    "DeadLetter",
     "Election",
     "Empty",
     "Encoded",
@@ -191,11 +194,11 @@ _MODULES: Final = {
     "raft_actors.kv.protocol.requests": ("LeaseToken",),
     "raft_actors.kv.recipes.lease": ("AsyncLease", "Lease"),
     "raft_actors.kv.recipes.barrier": ("AsyncBarrier", "Barrier", "BarrierResult"),
-    "raft_actors.kv.recipes.claim": ("AsyncClaim", "Claim"),
+    "raft_actors.kv.recipes.claim": ("AsyncBatchClaim", "AsyncClaim", "BatchClaim", "Claim"),
     "raft_actors.kv.recipes.counter": ("AsyncCounter", "Counter"),
     "raft_actors.kv.recipes.election": ("AsyncElection", "Election", "Leader"),
     "raft_actors.kv.recipes.lock": ("AsyncLock", "AsyncPermit", "AsyncSemaphore", "Lock", "Permit", "Semaphore"),
-    "raft_actors.kv.recipes.queue": ("AsyncQueue", "Queue"),
+    "raft_actors.kv.recipes.queue": ("AsyncQueue", "DeadLetter", "Queue"),
     "raft_actors.kv.recipes.rate_limiter": ("AsyncRateLimiter", "RateLimiter"),
     "raft_actors.kv.protocol.results": ("Committed", "Holder", "Contender"),
     "raft_actors.kv.recipes.transaction": ("AsyncTransaction", "Transaction"),

@@ -35,7 +35,7 @@ from raft_actors.kv.recipes.counter import AsyncCounter, Counter
 from raft_actors.kv.recipes.election import AsyncElection, Election
 from raft_actors.kv.recipes.lease import AsyncLease, HeldLease, Lease, Leases
 from raft_actors.kv.recipes.lock import AsyncLock, AsyncSemaphore, Lock, Semaphore
-from raft_actors.kv.recipes.queue import TRIES, AsyncQueue, Queue
+from raft_actors.kv.recipes.queue import AsyncQueue, Queue
 from raft_actors.kv.recipes.rate_limiter import AsyncRateLimiter, RateLimiter
 from raft_actors.kv.recipes.transaction import AsyncTransaction, Transaction, transact, transact_async
 from raft_actors.kv.recipes.watch import SILENCE_S, AsyncWatch, Watch, is_there, wait_for_value
@@ -529,16 +529,28 @@ class Client:
 
     # -- queues, counters and rate limiters ---------------------------------------------------------------------------
 
-    def queue(self, name: str, maxsize: int = 0, *, tries: int = TRIES) -> Queue:
+    def queue(
+        self,
+        name: str,
+        maxsize: int | None = None,
+        *,
+        tries: int | None = None,
+        backoff_s: tuple[float, float] | None = None,
+    ) -> Queue:
         """`store.queue("jobs")`: the calls of `ray.util.queue.Queue`; and `claim`, for items that must not be lost with
         their consumer.
 
+        The store keeps the settings. One that is left out has its stored value, or else its default. If one differs from
+        the stored value, the handle's first call raises `SettingsDiffer`; `Queue.configure` changes it.
+
         Args:
             name: Its name in the store, the same in every process.
-            maxsize: The capacity in items; 0: unbounded.
-            tries: The number of claims before an item becomes a dead letter.
+            maxsize: The most items that wait, are delayed or are claimed. The default is 0: no bound.
+            tries: The number of claims before an item becomes a dead letter. The default is 5.
+            backoff_s: Seconds of pause after an item's first failed try, and the longest pause; it doubles with each
+                try. The default is `(1, 60)`.
         """
-        return Queue(self, name, maxsize, tries)
+        return Queue(self, name, maxsize=maxsize, tries=tries, backoff_s=backoff_s)
 
     def counter(self, key: str) -> Counter:
         """`store.counter("requests").add(1)`: a counter that any number of callers can update concurrently.
@@ -758,9 +770,16 @@ class AsyncClient:
         """Like `Client.barrier`."""
         return AsyncBarrier(self, name, parties, ttl_s, timeout_s)
 
-    def queue(self, name: str, maxsize: int = 0, *, tries: int = TRIES) -> AsyncQueue:
+    def queue(
+        self,
+        name: str,
+        maxsize: int | None = None,
+        *,
+        tries: int | None = None,
+        backoff_s: tuple[float, float] | None = None,
+    ) -> AsyncQueue:
         """Like `Client.queue`."""
-        return AsyncQueue(self, name, maxsize, tries)
+        return AsyncQueue(self, name, maxsize=maxsize, tries=tries, backoff_s=backoff_s)
 
     def counter(self, key: str) -> AsyncCounter:
         """Like `Client.counter`."""

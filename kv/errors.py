@@ -155,7 +155,7 @@ class ClaimLost(LeaseEnded):
 
 
 class Full(StoreRefusal, queue.Full):
-    """The queue is at its capacity. Claimed items and dead letters count, too."""
+    """The queue is at its capacity. Delayed and claimed items count, and so does room kept for a waiting producer."""
 
     sentence = "the queue has {count} items, and may have {count_max}: put it again later, or raise maxsize"
     count: int

@@ -72,7 +72,10 @@ class Opcode(IntEnum):
     PURGE = 22
     QUEUE = 23
     CLAIMED = 24
-    UNCLAIM = 25
+    RELEASE = 25
+
+    AWAIT_ROOM = 40
+    DEAD_LETTERS = 41
 
     CONFIGURE = 76
     FORGET = 77

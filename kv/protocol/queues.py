@@ -1,74 +1,177 @@
 """Commands and queries of queues, and their results, as bytes.
 
-See also: what they do (kv/server/machine.py, kv/server/queues.py), waiting for an item (kv/recipes/queue.py).
+See also: what they do (kv/server/queues.py), and who sends them when (kv/recipes/queue.py).
 
-A claim is a lease: requests that name only a claim are in leases.py. Encoders refuse early what the store would
-refuse; decoders trust nothing.
+A command is its opcode and the fields of its class, in order. Encoders refuse early what the store would refuse;
+decoders trust nothing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from struct import Struct
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from enum import IntEnum
+from itertools import chain
+from typing import Any, Final, NamedTuple
 
 from raft_actors.kv.config import Limits
-from raft_actors.kv.errors import ArgumentInvalid, CommandMalformed
+from raft_actors.kv.errors import CommandMalformed
 from raft_actors.kv.protocol import results
-from raft_actors.kv.protocol.commands import (
-    HOLDER_BYTES_MAX,
-    NAME_BYTES_MAX,
-    Opcode,
-    encode_name,
-    fields_of,
-    head_of,
-    require_count,
-)
-from raft_actors.kv.protocol.encoded import Encoded, Field, is_encoded, pack_many
-from raft_actors.kv.protocol.results import OK, Contender, malformed, refusal_in
+from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, HOLDER_BYTES_MAX, Opcode, fields_of, require_count
+from raft_actors.kv.protocol.encoded import INT64_MAX, Encoded, Field, is_encoded, pack_many
+from raft_actors.kv.protocol.names import YEAR_S, Declared, NameKind, decode_declared, decode_name, encode_declared
+from raft_actors.kv.protocol.results import Contender, malformed
 
-CLAIM_VALUE_BYTES_MAX: Final = 4096
-"""A larger value does not come with its claim, and is read afterwards: sessions keep results
-(hazards.md#session-window)."""
-ITEMS_MAX: Final = 2**31 - 1
+TRIES: Final = 5
+"""How often an item is claimed before it is a dead letter, by default."""
+BACKOFF_S: Final = (1, 60)
+"""The default pause after an item's first try, and the longest one. It doubles with each try."""
 TRIES_MAX: Final = 255
-TIDIED_MAX: Final = 10_000
+DELAY_MS_MAX: Final = YEAR_S * 1000
+TEXT_BYTES_MAX: Final = 1024
+"""Limit on an item's key, and on a dead letter's error, which is cut off there."""
+PROCESS_BYTES: Final = 8
+"""Length of the random id that the waiters of one process share."""
+WAITER_TTL_MS: Final = 15_000
+INLINE_BYTES_MAX: Final = 4096
+"""Items that are larger together do not come with their claim, and are read afterwards: sessions keep results
+(hazards.md#session-window)."""
+PURGED_MAX: Final = 2_000
 """The most items that one purge command handles."""
 ITEMS_SHOWN_MAX: Final = 1_000
 """The most items that one answer lists."""
 
-_CLAIM: Final = Struct("<BQBQI")
-"""Op, time to live in ms, tries, lease whose item is done or 0, length of the queue's name; then name and holder."""
-_PURGE: Final = Struct("<BB")
-"""Op, mode (`RETRY_DEAD`, `DROP_DEAD` or `DROP_ALL`); then the name."""
-_QUEUE: Final = Struct("<BH")
-"""Op, how many items to show; then the name."""
-_CLAIMED: Final = Struct("<BQQB")
-"""OK, lease (0: nothing was there), number and tries of the item; then its value, if that is small."""
 
-RETRY_DEAD, DROP_DEAD, DROP_ALL = range(3)
-"""The modes of a purge: requeue the dead letters, drop them, or drop them and all waiting items."""
+# -- commands ---------------------------------------------------------------------------------------------------------
+
+
+class NewItem(NamedTuple):
+    """An item to add. Only a load or an item that is put back has the last two fields."""
+
+    value: bytes
+    """Encoded."""
+    key: bytes = b""
+    """The item is not added while another with this key is unfinished; empty: no key."""
+    delay_ms: int = 0
+    tries: int = 0
+    error: bytes | None = None
+    """Not None: the item is a dead letter."""
+
+
+class Enqueue(NamedTuple):
+    """Adds all items, or none if there is no room. Its result is the number added: a duplicate is skipped."""
+
+    name: bytes
+    declared: Declared
+    items: Sequence[NewItem]
+    waiter: int = 0
+    """The lease with which the producer has waited; it ends. 0: none."""
+    is_forced: bool = False
+    """Whether to ignore `maxsize`, for items that were in the queue before."""
+
+
+class Wait(NamedTuple):
+    """A consumer's or producer's part in a wait queue."""
+
+    waiter: int = 0
+    """The lease with which the caller has waited so far; it ends. 0: none."""
+    process: bytes = bytes(PROCESS_BYTES)
+    goes_on: bool = False
+    """Whether the caller waits if it cannot be served now."""
+
+
+class ClaimItems(NamedTuple):
+    """Claims from `least` to `most` items with a new lease. Its result is a `Granted`, or None."""
+
+    name: bytes
+    declared: Declared
+    ttl_ms: int
+    least: int = 1
+    most: int = 1
+    ack: int = 0
+    """A claim to acknowledge first; 0: none."""
+    holder: bytes = b""
+    wait: Wait = Wait()
+
+
+class AwaitRoom(NamedTuple):
+    """Asks for a turn to add one item to a full queue. Its result is a `Granted`, or None."""
+
+    name: bytes
+    declared: Declared
+    wait: Wait
+
+
+class Release(NamedTuple):
+    """How the items of a claim return to their queue."""
+
+    is_try: bool
+    delay_ms: int | None = 0
+    """None: the queue's back-off."""
+    error: bytes = b""
+    """Kept if the item becomes a dead letter."""
+    only: int = 0
+    """The number of the one item that all this holds for; the others return untried. 0: it holds for all."""
+
+
+UNTRIED: Final = Release(is_try=False)
+EXPIRED: Final = Release(is_try=True, error=b"the claim expired: its process died, stood still or was cut off")
+REVOKED: Final = Release(is_try=True, error=b"the claim was ended from outside")
+
+
+class PurgeMode(IntEnum):
+    """What a purge does. The numbers are in the log: never give one another meaning."""
+
+    RETRY_DEAD = 0
+    DROP_DEAD = 1
+    DROP_UNCLAIMED = 2
+    DROP_ALL = 3
+
+
+class Purge(NamedTuple):
+    """One bounded step through the items with numbers from `first` to `last`. Its result is a `Purged`."""
+
+    name: bytes
+    mode: PurgeMode
+    first: int = 0
+    last: int = INT64_MAX
+
+
+# -- results ----------------------------------------------------------------------------------------------------------
 
 
 class Item(NamedTuple):
-    """One item of a queue."""
+    """A claimed item or a dead letter, with its whole value."""
 
     number: int
     """Number of the write that enqueued the item. Items are delivered in this order."""
     tries: int
     """How often it was claimed."""
+    key: bytes
+    error: bytes
     value: bytes
     """Encoded."""
 
 
-class Claimed(NamedTuple):
-    """An item, and the lease that claims it."""
+class Granted(NamedTuple):
+    """A new lease: a claim on items, or a waiter."""
 
     lease_id: int
-    number: int
-    tries: int
-    value: Encoded | None
-    """None: the value is large, and must be read separately."""
+    has_turn: bool = False
+    """Whether a producer may send its item now."""
+    item_count: int = 0
+    """The number of claimed items; 0: the lease is a waiter."""
+    items: Sequence[Item] = ()
+    """The claimed items; none if they are large, and must be read."""
+
+
+class Purged(NamedTuple):
+    """What one step of a purge has done."""
+
+    handled: int
+    first: int
+    """Where the next step begins; 0: the purge is complete."""
+    last: int
+    """Where it ends: items that came after the first step are left alone."""
 
 
 class QueueItem(NamedTuple):
@@ -77,11 +180,17 @@ class QueueItem(NamedTuple):
     number: int
     """Rises in the order in which items were enqueued."""
     state: str
-    """"waiting", "claimed" or "dead"."""
+    """"dead", "claimed", "waiting" or "delayed"."""
     tries: int
     """How often it was claimed."""
     value: Encoded | None
     """None: the value is larger than 4 KiB."""
+    key: str | None
+    """The `key=` of its `put`."""
+    error: str | None
+    """Why a dead letter's last try failed."""
+    delay_s: float
+    """Seconds until a delayed item can be claimed, measured from the last applied entry."""
     claim: Contender | None
     """The lease that claims the item, if any."""
 
@@ -90,137 +199,239 @@ class QueueState(NamedTuple):
     """A queue's counts and first items, for inspection."""
 
     waiting: int
+    """Number of items that can be claimed now."""
     claimed: int
     dead: int
-    """Number of items that have used up their tries. `retry_dead` requeues them."""
+    """Number of items that have used up their tries."""
+    delayed: int
+    """Number of items that pause between two tries, or were put with a delay."""
+    consumers: int
+    """Number of calls that wait for an item."""
+    producers: int
+    """Number of calls that wait for room."""
+    maxsize: int
+    """The most unfinished items; 0: no bound."""
     items: list[QueueItem]
     """The first 1,000 items at most, starting with the dead letters."""
 
     @property
+    def unfinished(self) -> int:
+        """Number of items that wait, are delayed or are claimed."""
+        return self.waiting + self.delayed + self.claimed
+
+    @property
     def has_more(self) -> bool:
         """Whether the queue holds items that `items` does not list."""
-        return len(self.items) < self.waiting + self.claimed + self.dead
+        return len(self.items) < self.unfinished + self.dead
 
 
-def checked_maxsize(count_max: int) -> int:
-    """How many items a queue may have; 0: no bound. Raises `ArgumentInvalid`."""
-    if type(count_max) is not int or not 0 <= count_max <= ITEMS_MAX:
-        raise ArgumentInvalid(f"maxsize={count_max!r:.80} must be a whole number, and 0 for no bound")
-    return count_max
+# -- the client's side ------------------------------------------------------------------------------------------------
 
 
-def encode_enqueue(name: str, values: Iterable[Encoded], count_max: int, *, limits: Limits) -> bytes:
-    """Appends all values to a queue, or none if it would exceed `count_max` items; 0: no bound. Raises `ValueTooLarge`,
-    `BatchTooLarge`, `ArgumentInvalid`."""
-    fields: list[Field] = [encode_name(name), checked_maxsize(count_max)]
-    for value in values:
-        limits.check_value(value.size_bytes)
-        fields.append(value.data)
-    limits.check_batch(sum(len(field) for field in fields if isinstance(field, bytes)))
-    command = bytes((Opcode.ENQUEUE,)) + pack_many(fields)
+def encode_enqueue(enqueue: Enqueue, *, limits: Limits) -> bytes:
+    """Raises `ValueTooLarge` and `BatchTooLarge`."""
+    name, declared, items, *rest = enqueue
+    for item in items:
+        limits.check_value(len(item.value) - 1)
+    limits.check_batch(sum(len(item.value) for item in items))  # a batch that is far too large is not copied
+    command = _encode(Opcode.ENQUEUE, name, encode_declared(declared), *rest, *chain.from_iterable(items))
     limits.check_batch(len(command))
     return command
 
 
-def encode_claim(name: str, ttl_ms: int, tries_max: int, done: int, holder: bytes, *, limits: Limits) -> bytes:
-    """Claims the first waiting item with a new lease. `done`: a claim to acknowledge first; 0: none. Raises
-    `LeaseTtlInvalid`, `ArgumentInvalid`."""
+def encode_claim(claim: ClaimItems, *, limits: Limits) -> bytes:
+    """Raises `LeaseTtlInvalid`."""
+    name, declared, ttl_ms, least, most, ack, holder, wait = claim
     limits.check_ttl(ttl_ms)
-    if type(tries_max) is not int or not 1 <= tries_max <= TRIES_MAX:
-        raise ArgumentInvalid(f"tries={tries_max!r} must be a whole number from 1 to {TRIES_MAX}")
-    encoded = encode_name(name)
-    return _CLAIM.pack(Opcode.CLAIM, ttl_ms, tries_max, done, len(encoded)) + encoded + holder[:HOLDER_BYTES_MAX]
+    holder = holder[:HOLDER_BYTES_MAX]
+    return _encode(Opcode.CLAIM, name, encode_declared(declared), ttl_ms, least, most, ack, holder, *wait)
 
 
-def encode_purge(name: str, how: int) -> bytes:
-    """`RETRY_DEAD`, `DROP_DEAD` or `DROP_ALL`, for at most `TIDIED_MAX` items."""
-    return _PURGE.pack(Opcode.PURGE, how) + encode_name(name)
+def encode_await_room(asked: AwaitRoom) -> bytes:
+    return _encode(Opcode.AWAIT_ROOM, asked.name, encode_declared(asked.declared), *asked.wait)
 
 
-def encode_queue_query(name: str, items_max: int = ITEMS_SHOWN_MAX) -> bytes:
-    return _QUEUE.pack(Opcode.QUEUE, items_max) + encode_name(name)
+def encode_release(lease_id: int, release: Release) -> bytes:
+    """Ends a claim or a waiter. Its result is like a delete's."""
+    return _encode(Opcode.RELEASE, lease_id, *release._replace(error=release.error[:TEXT_BYTES_MAX]))
 
 
-def decode_claimed(result: bytes) -> Claimed | None:
-    """Returns the claimed item, or None if no item was waiting."""
-    if len(result) < _CLAIMED.size or result[0] != OK:
-        raise refusal_in(result)
-    _, lease_id, number, tries = _CLAIMED.unpack_from(result)
-    data = result[_CLAIMED.size :]
-    try:
-        return Claimed(lease_id, number, tries, Encoded(data) if data else None) if lease_id else None
-    except ValueError:
-        raise malformed() from None
+def encode_purge(purge: Purge) -> bytes:
+    return _encode(Opcode.PURGE, *purge)
+
+
+def encode_queue_query(name: bytes, items_max: int = ITEMS_SHOWN_MAX) -> bytes:
+    return _encode(Opcode.QUEUE, name, items_max)
+
+
+def encode_claimed_query(lease_id: int, start_after: int) -> bytes:
+    """Query for a page of a claim's items."""
+    return _encode(Opcode.CLAIMED, lease_id, start_after)
+
+
+def encode_dead_query(name: bytes, start_after: int, limit: int) -> bytes:
+    """Query for a page of dead letters."""
+    return _encode(Opcode.DEAD_LETTERS, name, start_after, limit)
+
+
+def _encode(opcode: Opcode, *fields: Any) -> bytes:
+    return bytes((opcode,)) + pack_many(fields)
+
+
+def decode_granted(result: bytes) -> Granted | None:
+    match results.fields_of(result):
+        case []:
+            return None
+        case [int(lease_id), bool(has_turn), int(item_count), *fields] if lease_id > 0:
+            return Granted(lease_id, has_turn, item_count, _items(fields))
+    raise malformed()
+
+
+def decode_items(result: bytes) -> list[Item]:
+    return _items(results.fields_of(result))
+
+
+def _items(fields: list[Any]) -> list[Item]:
+    items = []
+    for row in _rows(fields, len(Item._fields)):
+        match row:
+            case [int(), int(), bytes(), bytes(), value] if is_encoded(value):
+                items.append(Item._make(row))
+            case _:
+                raise malformed()
+    return items
+
+
+def decode_purged(result: bytes) -> Purged:
+    match results.fields_of(result):
+        case [int(handled), int(first), int(last)]:
+            return Purged(handled, first, last)
+    raise malformed()
 
 
 def decode_queue(result: bytes) -> QueueState:
     match results.fields_of(result):
-        case [int(waiting), int(claimed), int(dead), *fields] if len(fields) % 7 == 0:
-            rows = [fields[at : at + 7] for at in range(0, len(fields), 7)]
-            try:
-                return QueueState(waiting, claimed, dead, [_queue_item(*row) for row in rows])
-            except (TypeError, ValueError):
-                pass
+        case [int(waiting), int(claimed), int(dead), int(delayed), int(consumers), int(producers), int(most), *fields]:
+            items = list(map(_queue_item, _rows(fields, 10)))
+            return QueueState(waiting, claimed, dead, delayed, consumers, producers, most, items)
     raise malformed()
 
 
-def _queue_item(
-    number: int, is_dead: bool, tries: int, value: bytes | None, lease_id: int, remaining_ms: int, holder: bytes
-) -> QueueItem:
-    claim = Contender(b"", 0, 0, lease_id, remaining_ms, holder) if lease_id else None
-    state = "dead" if is_dead else "claimed" if claim else "waiting"
-    return QueueItem(number, state, tries, None if value is None else Encoded(value), claim)
+def _queue_item(row: list[Any]) -> QueueItem:
+    match row:
+        case [int(number), str(state), int(tries), value, bytes(key), bytes(error), int(delay_ms), int(), int(), _]:
+            claim = Contender(b"", 0, 0, *row[-3:]) if row[-3] else None
+            texts = text_of(key) or None, text_of(error) if state == "dead" else None
+            if value is None or is_encoded(value):
+                return QueueItem(number, state, tries, value and Encoded(value), *texts, delay_ms / 1000, claim)
+    raise malformed()
 
 
-def decode_enqueue(command: bytes) -> tuple[bytes, int, list[bytes]]:
-    """Returns the queue's name, its capacity (0: unbounded), and the encoded values."""
-    name, count_max, *values = fields_of(command, least=2)
-    if type(count_max) is not int or not 0 <= count_max <= ITEMS_MAX or not _is_name(name):
+def text_of(data: bytes) -> str:
+    """Decodes a key or an error. An error may have been cut off within a character."""
+    return data.decode("utf-8", "ignore")
+
+
+def _rows(fields: list[Any], width: int) -> Iterable[list[Any]]:
+    """Cuts fields into rows. The last row may be too short."""
+    return (fields[at : at + width] for at in range(0, len(fields), width))
+
+
+# -- the store's side -------------------------------------------------------------------------------------------------
+
+
+def decode_enqueue(command: bytes) -> Enqueue:
+    match fields_of(command):
+        case [name, declared, int(waiter), bool(is_forced), *fields] if len(fields) % len(NewItem._fields) == 0:
+            require_count(len(fields) // len(NewItem._fields))
+            items = list(map(_new_item, _rows(fields, len(NewItem._fields))))
+            return Enqueue(decode_name(name), _declared(declared), items, waiter, is_forced)
+    raise CommandMalformed.of()
+
+
+def _new_item(row: list[Any]) -> NewItem:
+    value, key, delay_ms, tries, error = row
+    is_valid = is_encoded(value) and _is_text(key) and (error is None or _is_text(error))
+    if not (is_valid and _is_within(delay_ms, DELAY_MS_MAX) and _is_within(tries, TRIES_MAX)):
         raise CommandMalformed.of()
-    if not all(map(is_encoded, values)):
-        raise CommandMalformed.of()
-    require_count(len(values))
-    return name, count_max, values
+    return NewItem(value, key, delay_ms, tries, error)
 
 
-def decode_claim(command: bytes) -> tuple[bytes, int, int, int, bytes]:
-    """Name, time to live in ms, tries, the claim that is done or 0, and the holder's description."""
-    _, ttl_ms, tries_max, done, name_bytes = head_of(_CLAIM, command)
-    holder_at = _CLAIM.size + name_bytes
-    name, holder = command[_CLAIM.size : holder_at], command[holder_at : holder_at + HOLDER_BYTES_MAX]
-    if not tries_max or len(name) != name_bytes or not _is_name(name):
-        raise CommandMalformed.of()
-    return name, ttl_ms, tries_max, done, holder
+def decode_claim(command: bytes) -> ClaimItems:
+    match fields_of(command):
+        case [name, declared, int(ttl_ms), int(least), int(most), int(ack), bytes(holder), *fields]:
+            wait = _wait(fields)
+            # A turn stands for one item, so a caller that needs more cannot wait.
+            if 1 <= least <= most <= CALL_KEYS_MAX and not (wait.goes_on and least > 1):
+                holder = holder[:HOLDER_BYTES_MAX]
+                return ClaimItems(decode_name(name), _declared(declared), ttl_ms, least, most, ack, holder, wait)
+    raise CommandMalformed.of()
 
 
-def decode_purge(command: bytes) -> tuple[bytes, int]:
-    _, how = head_of(_PURGE, command)
-    name = command[_PURGE.size :]
-    if how > DROP_ALL or not _is_name(name):
-        raise CommandMalformed.of()
-    return name, how
+def decode_await_room(command: bytes) -> AwaitRoom:
+    name, declared, *fields = fields_of(command, least=2)
+    return AwaitRoom(decode_name(name), _declared(declared), _wait(fields))
+
+
+def _wait(fields: list[Any]) -> Wait:
+    match fields:
+        case [int(waiter), bytes(process), bool(goes_on)] if len(process) == PROCESS_BYTES:
+            return Wait(waiter, process, goes_on)
+    raise CommandMalformed.of()
+
+
+def decode_release(command: bytes) -> tuple[int, Release]:
+    match fields_of(command):
+        case [int(lease_id), bool(is_try), delay_ms, error, int(only)] if _is_text(error):
+            if delay_ms is None or _is_within(delay_ms, DELAY_MS_MAX):
+                return lease_id, Release(is_try, delay_ms, error, only)
+    raise CommandMalformed.of()
+
+
+def decode_purge(command: bytes) -> Purge:
+    match fields_of(command):
+        case [name, mode, first, last] if _is_within(mode, max(PurgeMode)) and _is_within(first) and _is_within(last):
+            return Purge(decode_name(name), PurgeMode(mode), first, last)
+    raise CommandMalformed.of()
 
 
 def decode_queue_query(query: bytes) -> tuple[bytes, int]:
-    """Name, and how many items to show."""
-    _, items_max = head_of(_QUEUE, query)
-    return query[_QUEUE.size :], min(items_max, ITEMS_SHOWN_MAX)
+    match fields_of(query):
+        case [name, items_max] if _is_within(items_max, ITEMS_SHOWN_MAX):
+            return decode_name(name), items_max
+    raise CommandMalformed.of()
 
 
-def encode_claimed(lease_id: int, item: Item | None) -> bytes:
-    """Result of claim; None: nothing waits."""
-    if item is None:
-        return _CLAIMED.pack(OK, 0, 0, 0)
-    value = item.value if len(item.value) <= CLAIM_VALUE_BYTES_MAX else b""
-    return _CLAIMED.pack(OK, lease_id, item.number, item.tries) + value
+def decode_claimed_query(query: bytes) -> tuple[int, int]:
+    match fields_of(query):
+        case [int(lease_id), int(start_after)]:
+            return lease_id, start_after
+    raise CommandMalformed.of()
 
 
-def _is_name(name: object) -> bool:
-    """Whether this is a valid queue name. It must be UTF-8, or the keys of two queues could collide."""
-    if type(name) is not bytes or not 1 <= len(name) <= NAME_BYTES_MAX:
-        return False
-    try:
-        name.decode("utf-8")
-    except UnicodeDecodeError:
-        return False
-    return True
+def decode_dead_query(query: bytes) -> tuple[bytes, int, int]:
+    match fields_of(query):
+        case [name, start_after, limit] if _is_within(start_after) and _is_within(limit, ITEMS_SHOWN_MAX):
+            return decode_name(name), start_after, limit
+    raise CommandMalformed.of()
+
+
+def encode_granted(granted: Granted | None) -> bytes:
+    fields: Iterable[Field] = () if granted is None else chain(granted[:3], *granted.items)
+    return results.encode_fields(fields)
+
+
+def encode_items(items: Iterable[Item]) -> bytes:
+    return results.encode_fields(chain.from_iterable(items))
+
+
+def _declared(field: object) -> Declared:
+    return decode_declared(NameKind.QUEUE, field)
+
+
+def _is_within(number: Any, most: int = INT64_MAX) -> bool:
+    return type(number) is int and 0 <= number <= most
+
+
+def _is_text(text: Any) -> bool:
+    return type(text) is bytes and len(text) <= TEXT_BYTES_MAX

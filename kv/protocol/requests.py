@@ -5,6 +5,7 @@ See also: sending and waiting (raft_actors/client), the bytes themselves (comman
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -37,7 +38,21 @@ from raft_actors.kv.protocol.conditions import MISSING, Condition, Missing
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
 from raft_actors.kv.protocol.leases import CONTENDERS_MAX
 from raft_actors.kv.protocol.names import Declared, Named, NameKind, Settings
-from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Claimed, QueueState
+from raft_actors.kv.protocol.queues import (
+    DELAY_MS_MAX,
+    PURGED_MAX,
+    TEXT_BYTES_MAX,
+    AwaitRoom,
+    ClaimItems,
+    Enqueue,
+    Granted,
+    Item,
+    NewItem,
+    Purge,
+    Purged,
+    QueueState,
+    Release,
+)
 from raft_actors.kv.protocol.rate_limits import encode_take
 from raft_actors.kv.protocol.results import Committed, Contender, Page, WaitPosition
 from raft_actors.kv.protocol.values import decode, encode, plain
@@ -322,36 +337,67 @@ class Requests:
         data = lease_commands.encode_for_lease(Opcode.END_LEASE, LeaseToken(self.group, plain(lease_id)).id)
         return StoreRequest("end_lease", data, results.decode_removed, is_urgent=True, measure=rows.removal_columns)
 
-    def enqueue(self, queue: str, values: Iterable[Any], count_max: int) -> StoreRequest[int]:
-        """Request to append all values, or none if the queue would exceed `count_max` items; 0: no bound."""
+    def new_item(self, value: Any, key: str | None = None, delay_s: float = 0) -> NewItem:
+        """An item for a queue. Raises `ArgumentInvalid`, and the errors of `encode`."""
+        try:
+            encoded_key = b"" if key is None else commands.encode_name(plain(key))
+        except ArgumentInvalid:
+            raise ArgumentInvalid(f"key={key!r:.80} must be a str of 1 to {TEXT_BYTES_MAX} bytes of UTF-8") from None
+        return NewItem(self.encode(value).data, encoded_key, self.delay_ms(delay_s))
+
+    def new_items(self, values: Iterable[Any]) -> list[NewItem]:
         if not isinstance(values, Iterable):
             raise ArgumentInvalid(f"a {type(values).__name__} is not a batch of items, such as a list")
-        encoded = map(self.encode, _bounded(values, "items"))
-        data = queue_commands.encode_enqueue(queue, encoded, count_max, limits=self.limits)
-        return StoreRequest("enqueue", data, results.decode_version)
+        return [NewItem(self.encode(value).data) for value in _bounded(values, "items")]
 
-    def claim(
-        self, queue: str, ttl_s: float, tries: int, done: LeaseToken | None, holder: bytes
-    ) -> StoreRequest[Claimed | None]:
-        """Request to claim the next item. `done`: a claim to acknowledge first."""
-        done_id = 0 if done is None else self.lease_id(done)
-        data = queue_commands.encode_claim(queue, self.ttl_ms(ttl_s), tries, done_id, holder, limits=self.limits)
-        return StoreRequest("claim", data, queue_commands.decode_claimed)
+    def delay_ms(self, delay_s: float) -> int:
+        """Converts an item's delay to milliseconds. Raises `ArgumentInvalid`."""
+        delay_s = plain(delay_s)
+        if type(delay_s) not in (int, float) or not 0 <= delay_s <= DELAY_MS_MAX / 1000:
+            raise ArgumentInvalid(f"delay_s={delay_s!r:.80} must be seconds, from 0 to a year")
+        return math.ceil(round(delay_s * 1000, 6))
 
-    def acknowledge(self, lease_id: int) -> StoreRequest[int]:
-        return StoreRequest("ack", lease_commands.encode_for_lease(Opcode.ACKNOWLEDGE, lease_id), results.decode_number)
+    def enqueue(self, enqueue: Enqueue) -> StoreRequest[int]:
+        """Request to append items. Its result is the number that were added."""
+        data, count = queue_commands.encode_enqueue(enqueue, limits=self.limits), len(enqueue.items)
+        return StoreRequest("enqueue", data, results.decode_number, is_exempt=not count, count=count or 1)
 
-    def claimed(self, lease_id: int) -> StoreRequest[Versioned[Encoded] | None]:
-        query = lease_commands.encode_for_lease(Opcode.CLAIMED, lease_id)
-        return StoreRequest("claimed", query, results.decode_found, "linearizable")
+    def claim(self, claim: ClaimItems, acked_count: int) -> StoreRequest[Granted | None]:
+        """`acked_count`: the number of items that it acknowledges."""
+        data = queue_commands.encode_claim(claim, limits=self.limits)
+        count = max(claim.most, acked_count)
+        return StoreRequest("claim", data, queue_commands.decode_granted, is_exempt=True, count=count)
 
-    def queue(self, name: str, items_max: int = ITEMS_SHOWN_MAX) -> StoreRequest[QueueState]:
-        query = queue_commands.encode_queue_query(name, items_max)
-        return StoreRequest("queue", query, queue_commands.decode_queue, "linearizable")
+    def await_room(self, asked: AwaitRoom) -> StoreRequest[Granted | None]:
+        data = queue_commands.encode_await_room(asked)
+        return StoreRequest("await_room", data, queue_commands.decode_granted, is_exempt=True)
 
-    def purge_queue(self, name: str, how: int) -> StoreRequest[int]:
-        """Request to retry or drop items. Its result is their count; more may remain."""
-        return StoreRequest("tidy_queue", queue_commands.encode_purge(name, how), results.decode_number)
+    def acknowledge(self, lease_id: int, count: int) -> StoreRequest[int]:
+        data = lease_commands.encode_for_lease(Opcode.ACKNOWLEDGE, lease_id)
+        return StoreRequest("ack", data, results.decode_number, is_exempt=True, count=count)
+
+    def release(self, lease_id: int, release: Release, count: int) -> StoreRequest[bool]:
+        """Like `end_lease`, for a claim on `count` items or a waiter of a queue."""
+        data = queue_commands.encode_release(lease_id, release)
+        return StoreRequest(
+            "end_lease", data, results.decode_removed, is_urgent=True, measure=rows.removal_columns, count=count
+        )
+
+    def claimed(self, lease_id: int, start_after: int, count: int) -> StoreRequest[list[Item]]:
+        query = queue_commands.encode_claimed_query(lease_id, start_after)
+        return StoreRequest("claimed", query, queue_commands.decode_items, "linearizable", count=count)
+
+    def dead_letters(self, name: str, start_after: int, limit: int) -> StoreRequest[list[Item]]:
+        query = queue_commands.encode_dead_query(commands.encode_name(name), start_after, limit)
+        return StoreRequest("dead_letters", query, queue_commands.decode_items, "linearizable", count=limit)
+
+    def queue(self, name: str, items_max: int) -> StoreRequest[QueueState]:
+        query = queue_commands.encode_queue_query(commands.encode_name(name), items_max)
+        return StoreRequest("queue", query, queue_commands.decode_queue, "linearizable", count=max(1, items_max))
+
+    def purge(self, purge: Purge) -> StoreRequest[Purged]:
+        data, count = queue_commands.encode_purge(purge), min(purge.last - purge.first + 1, PURGED_MAX)
+        return StoreRequest("purge_queue", data, queue_commands.decode_purged, is_exempt=True, count=count)
 
     def lease_id(self, lease: LeaseToken) -> int:
         """Returns the id for a write. Raises `LeaseEnded`, and `ArgumentInvalid` unless it is this store's lease."""

@@ -17,10 +17,13 @@ HOLD_MS: Final = 2_000
 
 WAIT_QUEUE: Final = b"\xff"
 """Prefix that marks a change as one to a line. It is invalid UTF-8, so no client's key starts with it."""
-QUEUE_NEWS: Final = b"\xfe"
-"""Prefix of a queue's name in the notice that an item is waiting where none was."""
-ROOM_NEWS: Final = b"\xfd"
-"""Prefix of a queue's name in the notice that the queue has shrunk."""
+DRAINED_NEWS: Final = b"\xfd"
+"""Prefix of a queue's name in the notice that it has no unfinished item."""
+
+
+def turn_news(lease_id: int) -> bytes:
+    """Returns the name under which one waiter of a queue is notified."""
+    return b"\xfe" + lease_id.to_bytes(8, "big")
 
 
 class Kind(IntEnum):

@@ -1,4 +1,4 @@
-"""A claimed item of a queue: a lease that ends by an acknowledgement, or gives its item back.
+"""Claimed items of a queue: a lease that ends by an acknowledgement, or gives its items back.
 
 See also: claiming (queue.py), the life cycle of a lease (lease.py).
 """
@@ -6,44 +6,136 @@ See also: claiming (queue.py), the life cycle of a lease (lease.py).
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import math
+import traceback
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any
 
 from raft_actors.errors import Overloaded, TooManyCallbacks
 from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
-from raft_actors.kv.errors import ClaimLost, KVError
-from raft_actors.kv.protocol.commands import Opcode
+from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, KVError
 from raft_actors.kv.protocol.encoded import Encoded
-from raft_actors.kv.protocol.leases import encode_for_lease
-from raft_actors.kv.recipes.lease import AsyncLease, BaseLease, HeldLease, Lease, Leases
+from raft_actors.kv.protocol.names import Declared
+from raft_actors.kv.protocol.queues import UNTRIED, WAITER_TTL_MS, Enqueue, Item, NewItem, Release, text_of
+from raft_actors.kv.protocol.requests import StoreRequest
+from raft_actors.kv.recipes import renewal
+from raft_actors.kv.recipes.lease import AsyncLease, BaseLease, HeldLease, Lease, Leases, Phase
+
+# -- what a user holds ------------------------------------------------------------------------------------------------
 
 
 class BaseClaim(BaseLease):
-    """What `Claim` and `AsyncClaim` have in common."""
+    """What all claims have in common: of one item or several, blocking or for coroutines."""
 
     _held: HeldClaim
     _is_fence = True
 
+
+class _OneItem(BaseClaim):
     @property
     def value(self) -> Any:
         """The item's value. Every access decodes it again, a pickle too."""
-        return self._held.decode()
+        return self._held.values()[0]
 
     @property
     def tries(self) -> int:
         """How often the item was claimed, this time included."""
-        return self._held.tries
+        return self._held.items[0].tries
+
+    @property
+    def number(self) -> int:
+        """The item's number: the same in all its tries, and as a dead letter."""
+        return self._held.items[0].number
+
+    @property
+    def key(self) -> str | None:
+        """The `key=` with which the item was put."""
+        return text_of(self._held.items[0].key) or None
 
 
-class Claim(BaseClaim, Lease):
+class _Batch(BaseClaim):
+    @property
+    def values(self) -> list[Any]:
+        """The items' values, in the queue's order. Every access decodes them again, pickles too."""
+        return self._held.values()
+
+    @property
+    def tries(self) -> list[int]:
+        """How often each item was claimed, this time included."""
+        return [item.tries for item in self._held.items]
+
+    def __len__(self) -> int:
+        return len(self._held.items)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.values)
+
+
+class _Blocking(BaseClaim, Lease):
+    def ack(self, *, timeout_s: float | None = None) -> None:
+        """Removes what was claimed from the queue, as done.
+
+        Args:
+            timeout_s: Seconds to wait for the store; by default the client's.
+
+        Raises:
+            ClaimLost: It is too late, and another consumer may do the same work.
+        """
+        calls = self._held.leases.calls
+        calls.run(self._held.ack(ThreadWaiter(calls), timeout_s))
+
+    def release(self, *, delay_s: float | None = None, error: str | None = None) -> None:
+        """Gives back what was claimed. The try counts: after its last one, an item is a dead letter.
+
+        Args:
+            delay_s: Seconds until it can be claimed again; by default the queue's back-off.
+            error: Why the try failed. A dead letter keeps the first 1,024 bytes.
+        """
+        self._held.plan_release(delay_s, error)
+        self.end()
+
+    def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        """Acknowledges, or releases after an exception. Raises `ClaimLost` if the claim was lost."""
+        try:
+            if failure is not None:
+                self._held.plan_failure(failure)
+            elif self._held.should_renew():
+                self.ack()
+        finally:
+            super().__exit__(kind, failure, traceback)
+
+
+class _Awaited(BaseClaim, AsyncLease):
+    async def ack(self, *, timeout_s: float | None = None) -> None:
+        """Like `Claim.ack`."""
+        await self._held.ack(LoopWaiter(self._held.leases.calls), timeout_s)
+
+    async def release(self, *, delay_s: float | None = None, error: str | None = None) -> None:
+        """Like `Claim.release`."""
+        self._held.plan_release(delay_s, error)
+        await self.end()
+
+    async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        try:
+            if failure is not None:
+                self._held.plan_failure(failure)
+            elif self._held.should_renew():
+                await self.ack()
+        finally:
+            await super().__aexit__(kind, failure, traceback)
+
+
+class Claim(_OneItem, _Blocking):
     """An item of a queue that this process works on. `Queue.claim` returns it, and `value` is the item.
 
     No other consumer gets the item while the claim lasts. If this process dies, the claim expires and the next consumer
     gets the item. Pass the claim as `fence=` to a write, and the write fails if the claim has ended.
 
     This process renews the claim until `ack()`, `release()`, the end of its `with` block, or the garbage collection of
-    this object. A block that ends without an exception acknowledges the item; any other gives it back.
+    this object. A block that ends without an exception acknowledges the item; any other releases it, with the exception
+    as its error. `end()` and a closing client give the item back at once, and that is no try unless a block was entered
+    or the value was read.
 
     Example:
         while job := store.queue("jobs").claim(timeout_s=60):
@@ -51,78 +143,133 @@ class Claim(BaseClaim, Lease):
                 store.put(f"results/{job.value}", work(job.value), fence=job)
     """
 
-    def ack(self, *, timeout_s: float | None = None) -> None:
-        """Removes the item as done.
 
-        Args:
-            timeout_s: Seconds to wait for the store; by default the client's.
+class BatchClaim(_Batch, _Blocking):
+    """Several items under one claim, which `Queue.claim_many` returns. It is used like a `Claim`; its items are
+    acknowledged or released together. Iterating over it gives their values.
 
-        Raises:
-            ClaimLost: It is too late, and another consumer may process the item, too.
-        """
-        calls = self._held.leases.calls
-        calls.run(self._held.ack(ThreadWaiter(calls), timeout_s))
-
-    def release(self) -> None:
-        """Gives the item back, for the next consumer. The try counts."""
-        self.end()
-
-    def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
-        """Acknowledges the item, or gives it back after an exception. Raises `ClaimLost` if the claim was lost."""
-        try:
-            if failure is None and self._held.should_renew():
-                self.ack()
-        finally:
-            super().__exit__(kind, failure, traceback)
+    Example:
+        while batch := store.queue("texts").claim_many(100, timeout_s=60):
+            with batch:
+                store.put_many(embed(batch.values), fence=batch)
+    """
 
 
-class AsyncClaim(BaseClaim, AsyncLease):
+class AsyncClaim(_OneItem, _Awaited):
     """A `Claim` for a coroutine. If it is lost, the body of its block is cancelled, which raises `ClaimLost`."""
 
-    async def ack(self, *, timeout_s: float | None = None) -> None:
-        """Like `Claim.ack`."""
-        await self._held.ack(LoopWaiter(self._held.leases.calls), timeout_s)
 
-    async def release(self) -> None:
-        """Like `Claim.release`."""
-        await self.end()
+class AsyncBatchClaim(_Batch, _Awaited):
+    """A `BatchClaim` for a coroutine. If it is lost, the body of its block is cancelled, which raises `ClaimLost`."""
 
-    async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
-        try:
-            if failure is None and self._held.should_renew():
-                await self.ack()
-        finally:
-            await super().__aexit__(kind, failure, traceback)
+
+# -- the life cycle ---------------------------------------------------------------------------------------------------
 
 
 class HeldClaim(HeldLease):
-    """The lease of a claim, with its item."""
+    """The lease that one command of a queue grants: a claim with its items, or a waiter, which has none."""
 
     loss_class = ClaimLost
     is_kept = False  # a consumer that raises outside a `with` block must not keep the item from others
 
-    def __init__(self, leases: Leases, ttl_s: float, queue: str) -> None:
+    def __init__(self, leases: Leases, ttl_s: float, queue: bytes) -> None:
         super().__init__(leases, ttl_s)
-        self.value: Encoded | None = None
-        self.tries = 0
-        self.is_unreadable = False
-        """Whether decoding the value failed."""
+        self.items: Sequence[Item] = ()
         self._queue = queue
+        self._release = UNTRIED
+        """How the items return if the claim ends now."""
+        self._max_s = self._overrun_s = math.inf
+        """How long the work may take, and when that time is over."""
         self._ack: Future[int] | None = None
 
-    def decode(self) -> Any:
-        assert self.value is not None, "a claim without its item"
-        return self.leases.requests.decode(self.value)
+    def mark_waiting(self, lease_id: int) -> None:
+        """Records that the store has granted a waiter. It excludes no other holder, so the store decides on its end."""
+        self.ttl_s, self.expires_locally = WAITER_TTL_MS / 1000, False
+        self.mark_granted(lease_id)
+
+    def mark_gone(self) -> None:
+        """Records that the store does not have the lease: it granted none, or a later command has ended it."""
+        self.mark_released()
+        self.mark_ended()
+        self.mark_settled()
+
+    # -- working ------------------------------------------------------------------------------------------------------
+
+    def values(self) -> list[Any]:
+        self._mark_begun()
+        return [self.leases.requests.decode(Encoded(item.value)) for item in self.items]
+
+    def values_to_take(self) -> list[Any]:
+        """Decodes the values for a caller that has not seen them yet. Only an item that is unreadable was tried."""
+        values = []
+        for item in self.items:
+            try:
+                values.append(self.leases.requests.decode(Encoded(item.value)))
+            except Exception as failure:
+                self.plan_failure(failure)
+                self._release = self._release._replace(only=item.number)
+                raise
+        return values
+
+    def begin_block(self) -> None:
+        super().begin_block()
+        self._mark_begun()
+
+    def _mark_begun(self) -> None:
+        if self._release is UNTRIED:
+            self._release = Release(is_try=True, error=b"its consumer ended the claim without an acknowledgement")
+
+    def limit_to(self, max_s: float) -> None:
+        """Ends the claim `max_s` seconds from now, however long this process lives."""
+        self._max_s, self._overrun_s = max_s, renewal.clock_s() + max_s
+
+    @property
+    def until_s(self) -> float:
+        return min(super().until_s, self._overrun_s)
+
+    @property
+    def _has_overrun(self) -> bool:
+        return renewal.clock_s() >= self._overrun_s
+
+    def should_renew(self) -> bool:
+        return super().should_renew() and not self._has_overrun
+
+    def mark_ended(self) -> None:
+        """After `max_s` the renewal thread calls this, so the items return although their handler hangs."""
+        must_release = self._has_overrun and not self.is_released and self.phase is not Phase.REQUESTED
+        super().mark_ended()
+        if must_release:
+            self.end_in_background()
+
+    # -- giving back --------------------------------------------------------------------------------------------------
+
+    def plan_release(self, delay_s: float | None, error: str | None) -> None:
+        """Sets how the items return. Raises `ArgumentInvalid`."""
+        if not isinstance(error, str | None):
+            raise ArgumentInvalid(f"error={error!r:.80} must be a str, such as repr(exception)")
+        delay_ms = None if delay_s is None else self.leases.requests.delay_ms(delay_s)
+        self._release = Release(True, delay_ms, (error or "its consumer released it").encode(errors="backslashreplace"))
+
+    def plan_failure(self, failure: BaseException) -> None:
+        """Sets how the items return after this exception."""
+        self.plan_release(None, "".join(traceback.format_exception_only(failure)).strip())
+
+    def end_request(self) -> StoreRequest[bool]:
+        release = self._release
+        if self._has_overrun and not self.is_released:
+            release = Release(True, None, f"the work took longer than max_s={self._max_s:g}".encode())
+        return self.leases.requests.release(self.id, release, self.count)
 
     def unused_command(self, lease_id: int) -> bytes:
-        """Returns the command that ends an unused claim. The try counts only if the item is unreadable."""
-        return super().unused_command(lease_id) if self.is_unreadable else encode_for_lease(Opcode.UNCLAIM, lease_id)
+        return self.leases.requests.release(lease_id, self._release, self.count).data
+
+    # -- acknowledging ------------------------------------------------------------------------------------------------
 
     async def ack(self, waiter: Waiter, timeout_s: float | None) -> None:
-        """Acknowledges the item. The store decides if it is too late: a claim may outlive its TTL in an outage."""
+        """Acknowledges the items. The store decides if it is too late: a claim may outlive its TTL in an outage."""
         if not self.should_renew():
             raise self.ended_error()
-        request = self.leases.requests.acknowledge(self.id)
+        request = self.leases.requests.acknowledge(self.id, self.count)
         with self.acknowledging():
             try:
                 self._ack = self.leases.calls.submit(request, timeout_s)
@@ -133,11 +280,14 @@ class HeldClaim(HeldLease):
                 await waiter.result(self._ack)
 
     def put_again(self) -> None:
-        """Enqueues the item again if its acknowledgement succeeds, because no consumer received it. Does not wait."""
+        """Enqueues the items again if their acknowledgement succeeds, for no consumer received them. Does not wait."""
 
         def enqueue(acknowledged: Future[int]) -> None:
-            if acknowledged.exception() is None and self.value is not None:
-                self.leases.calls.submit(self.leases.requests.enqueue(self._queue, [self.value], 0), None)
+            if acknowledged.exception() is None:
+                for item in self.items:  # one by one: together they may exceed the size of a command
+                    again = NewItem(item.value, item.key, tries=item.tries - 1)
+                    command = Enqueue(self._queue, Declared({}, False), [again], is_forced=True)
+                    self.leases.calls.submit(self.leases.requests.enqueue(command), None)
 
         if self._ack is not None:
             with contextlib.suppress(TooManyCallbacks):
@@ -159,5 +309,4 @@ class HeldClaim(HeldLease):
         except BaseException:
             self.mark_ended()
             raise
-        self.mark_ended()
-        self.mark_settled()
+        self.mark_gone()

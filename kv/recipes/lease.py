@@ -49,7 +49,7 @@ from raft_actors.errors import (
 from raft_actors.kv.calls import Calls, LoopWaiter, ThreadWaiter, Waiter, left_s, run
 from raft_actors.kv.errors import KVError, LeaseEnded, NotHeld, UseAio
 from raft_actors.kv.protocol.encoded import pack
-from raft_actors.kv.protocol.requests import LeaseToken
+from raft_actors.kv.protocol.requests import LeaseToken, StoreRequest
 from raft_actors.kv.protocol.values import plain
 from raft_actors.kv.recipes import renewal
 from raft_actors.kv.recipes.renewal import clock_s
@@ -240,6 +240,8 @@ class HeldLease:
         self.ttl_s: float = plain(ttl_s)
         self.id = 0
         """0 until it is granted."""
+        self.count = 1
+        """How many items its end may touch."""
         self.expires_locally = expires_locally
         """Whether the local clock can end it. False suits a lease that excludes no other holder: the store decides."""
         self.on_end: Callable[[], None] | None = None
@@ -400,7 +402,7 @@ class HeldLease:
             if self.alive:
                 waiter.require_may_wait()
             if self._give_up():
-                self._was_revoked = not await waiter.call(self.leases.requests.end_lease(self.id), timeout_s)
+                self._was_revoked = not await waiter.call(self.end_request(), timeout_s)
                 self.mark_settled()
         except UseAio:  # nothing has changed
             raise
@@ -443,12 +445,21 @@ class HeldLease:
 
     def end_in_background(self) -> None:
         """Asks the store to end the lease, so that others need not wait for its expiry. Does not wait."""
-        self._send_end(self.leases.requests.end_lease(self.id).data)
+        self._send_end(self.end_request().data)
+
+    def end_request(self) -> StoreRequest[bool]:
+        """Returns the request that ends the granted lease."""
+        return self.leases.requests.end_lease(self.id)
 
     def _send_end(self, command: bytes) -> None:
         try:
             (self._last_client or self.shared.get()).begin(
-                OperationKind.URGENT, command, self.ttl_s, bytes, observe=lambda *_: self.mark_settled()
+                OperationKind.URGENT,
+                command,
+                self.ttl_s,
+                bytes,
+                observe=lambda *_: self.mark_settled(),
+                count=self.count,
             )
         except RaftActorsError:  # the lease then expires
             self.mark_settled()

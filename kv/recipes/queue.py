@@ -1,6 +1,7 @@
 """Queues that lose no item: each item stays until a consumer acknowledges it (hazards.md#lost-item).
 
-See also: a claimed item (claim.py), the order of items and when one goes to another consumer (kv/server/queues.py).
+See also: how a call waits for its turn (queue_calls.py), a claimed item (claim.py), and what the store decides
+(kv/server/queues.py).
 
 A claim is a lease. If its process crashes, the next consumer gets the item, so an item may be processed twice. Where
 that matters, write the result with `fence=claim`: the store refuses it once another consumer may have the item.
@@ -8,201 +9,44 @@ that matters, write the result with `fence=claim`: the store refuses it once ano
 
 from __future__ import annotations
 
-import contextlib
-import math
-from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from collections.abc import Awaitable, Iterable
+from typing import Any
 
-from raft_actors.errors import Timeout
-from raft_actors.kv.calls import Asked, Late, LoopWaiter, awaited, blocking, note_release
-from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, Empty, Full, KVError
-from raft_actors.kv.protocol.queues import DROP_ALL, DROP_DEAD, RETRY_DEAD, TIDIED_MAX, QueueState, checked_maxsize
-from raft_actors.kv.protocol.requests import LEASE_TTL_S, LeaseToken, check_count
-from raft_actors.kv.protocol.values import plain
-from raft_actors.kv.protocol.watch import QUEUE_NEWS, ROOM_NEWS
-from raft_actors.kv.recipes.claim import AsyncClaim, BaseClaim, Claim, HeldClaim
-from raft_actors.kv.recipes.handle import Handle, Store
-from raft_actors.kv.recipes.subscription import Notifications
-
-TRIES: Final = 5
-"""How often an item is claimed before it is a dead letter."""
+from raft_actors.kv.calls import LoopWaiter, awaited, blocking
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Item, PurgeMode, QueueState, text_of
+from raft_actors.kv.protocol.requests import LEASE_TTL_S, LeaseToken, Requests
+from raft_actors.kv.recipes.claim import AsyncBatchClaim, AsyncClaim, BatchClaim, Claim
+from raft_actors.kv.recipes.queue_calls import QueueCalls
 
 
-class _Queue(Handle):
-    """Base class of `Queue` and `AsyncQueue`."""
+class DeadLetter:
+    """An item that has used up its tries. `Queue.dead_letters` lists them."""
 
-    def __init__(self, store: Store, name: str, maxsize: int, tries: int) -> None:
-        super().__init__(store)
-        self._name = plain(name)
-        self._maxsize = checked_maxsize(plain(maxsize))
-        self._tries = plain(tries)
+    def __init__(self, item: Item, requests: Requests) -> None:
+        """Only a queue makes one."""
+        self.number = item.number
+        """Names it in `retry_dead` and `drop_dead`."""
+        self.tries = item.tries
+        """How often it was claimed."""
+        self.error = text_of(item.error)
+        """Why its last try failed."""
+        self.key = text_of(item.key) or None
+        """The `key=` with which it was put."""
+        self._value, self._requests = Encoded(item.value), requests
 
-    def _notifications(self, mark: bytes, until_s: float) -> Notifications:
-        """Subscribes to new items or to free room, depending on `mark`."""
-        return Notifications(self._waiter, mark + str(self._name).encode(), until_s)
-
-    def _deadline(self, block: bool, timeout: float | None) -> tuple[bool, float]:
-        """Returns whether to wait, and the deadline. Like Ray's queue, waits for ever with None, and not with 0."""
-        waits = block and timeout != 0
-        return waits, self._calls.until_s((math.inf if timeout is None else timeout) if waits else None)
-
-    async def _claim(self, done: LeaseToken | None, ttl_s: float, until_s: float, *, waits: bool) -> HeldClaim | None:
-        """Claims the next item. Returns None if none arrives in time."""
-        try:
-            claim = await self._try_claim(done, ttl_s, until_s)
-            return await self._wait_for_item(ttl_s, until_s) if claim is None and waits else claim
-        except Late:
-            late = Timeout(
-                "the store has not answered in time, and any item that it delivers later is given back at once: see "
-                "`raft-kv status`",
-                outcome="unknown",
-            )
-            raise self._calls.shared.explained(late) from None
-        except BaseException as failure:
-            note_release(failure)
-            raise
-
-    async def _wait_for_item(self, ttl_s: float, until_s: float) -> HeldClaim | None:
-        """Tries to claim after each notification, until the deadline."""
-        with self._notifications(QUEUE_NEWS, until_s) as notifications:
-            while True:
-                try:
-                    await notifications.wait()
-                except Timeout:
-                    return None
-                with contextlib.suppress(Late):  # the store answered earlier, so report that no item came in time
-                    if (claim := await self._try_claim(None, ttl_s, until_s)) is not None:
-                        return claim
-
-    async def _try_claim(self, done: LeaseToken | None, ttl_s: float, until_s: float) -> HeldClaim | None:
-        """Claims the next item, if one is waiting. The same command acknowledges `done`."""
-        claim = HeldClaim(self._leases, ttl_s, self._name)
-        previous = done._held if isinstance(done, BaseClaim) else None
-        if previous is not None and previous.should_renew():  # as in `ack`, the store decides whether it is too late
-            done = LeaseToken(previous.leases.group, previous.id)
-        request = self._requests.claim(self._name, ttl_s, self._tries, done, self._leases.holder())
-        try:
-            claiming = claim.request(request, until_s)
-            with contextlib.nullcontext() if previous is None else previous.acknowledging():
-                claimed = await self._waiter.result(claiming, until_s)
-            if claimed is None:
-                return None
-            claim.mark_granted(claimed.lease_id)
-            claim.tries, claim.value = claimed.tries, claimed.value
-            if claim.value is None:  # too large for the result of a command
-                found = await self._waiter.call(self._requests.claimed(claim.id))
-                assert found is not None, "the store refuses a claim that has ended"
-                claim.value = found.value
-            claim.require_alive()
-            return claim
-        except BaseException as failure:
-            claim.withdraw()
-            if claim.id and isinstance(failure, ClaimLost):  # the claim expired before the answer arrived
-                return await self._try_claim(None, ttl_s, until_s)
-            raise
-
-    async def _get(self, block: bool, timeout: float | None = None) -> Any:
-        """Claims and acknowledges the next item, and returns its value."""
-        waits, until_s = self._deadline(block, timeout)
-        while True:
-            claim = await self._claim(None, LEASE_TTL_S, until_s, waits=waits)
-            if claim is None:
-                raise Empty(f"no item was in the queue {self._name!r} in time: put one, or wait for longer")
-            try:
-                if values := await self._take([claim]):
-                    return values[0]
-            finally:
-                claim.abandon()  # does nothing after an acknowledgement
-
-    async def _get_many(self, count: int) -> list[Any]:
-        """Takes `count` items and returns their values. Takes none if fewer are waiting."""
-        count = plain(count)
-        if type(count) is not int or count < 0:
-            raise ArgumentInvalid(f"num_items={count!r:.80} must be a whole number of items to take")
-        check_count(count, "items")
-        claims: list[HeldClaim] = []
-        try:
-            while len(claims) < count:
-                claim = await self._claim(None, LEASE_TTL_S, self._calls.until_s(None), waits=False)
-                if claim is None:
-                    raise Empty(f"the queue {self._name!r} has {len(claims)} items, not {count}: take fewer")
-                claims.append(claim)
-            return await self._take(claims)
-        finally:
-            for each in claims:
-                each.abandon()  # does nothing after an acknowledgement
-
-    async def _take(self, claims: Sequence[HeldClaim]) -> list[Any]:
-        """Acknowledges the claims and returns their values, except where the claim was lost or the ack refused."""
-        values = []
-        for claim in claims:
-            try:
-                values.append(claim.decode())
-            except BaseException:
-                claim.is_unreadable = True
-                raise
-        taken: list[Any] = []
-        for claim, value in zip(claims, values, strict=True):
-            try:
-                await claim.ack(self._waiter, None)
-            except ClaimLost:
-                continue
-            except KVError as failure:
-                if failure.outcome == "not_done":  # the item stays in the queue, for other consumers
-                    if taken:
-                        break
-                    raise
-                # unknown outcome: return the item, which may be gone from the queue; at worst it is delivered twice
-            except BaseException:  # a cancellation, Ctrl-C, or what another signal handler raises
-                for each in claims:
-                    each.put_again()
-                raise
-            taken.append(value)
-        return taken
-
-    async def _put(
-        self, items: Iterable[Any], block: bool, timeout: float | None = None, fence: LeaseToken | None = None
-    ) -> None:
-        waits, until_s = self._deadline(block, timeout)
-        request = self._requests.fenced(self._requests.enqueue(self._name, items, self._maxsize), fence)
-        try:
-            await self._waiter.call(request)
-        except Full:
-            if not waits:
-                raise
-        else:
-            return
-        with self._notifications(ROOM_NEWS, until_s) as notifications:
-            while True:
-                try:
-                    await notifications.wait()
-                except Timeout:
-                    raise Full(f"no item left the queue {self._name!r} in time: put it again later") from None
-                with contextlib.suppress(Full):
-                    await self._waiter.call(request)
-                    return
-
-    async def _count(self) -> QueueState:
-        """Returns the queue's counts, without its items."""
-        return await self._waiter.call(self._requests.queue(self._name, 0))
-
-    async def _purge(self, how: int) -> int:
-        total, is_all = 0, False
-        while not is_all:  # stop at a partial batch, not an empty one: new items may keep arriving
-            count = await self._waiter.call(self._requests.purge_queue(self._name, how))
-            total, is_all = total + count, count < TIDIED_MAX
-        return total
+    @property
+    def value(self) -> Any:
+        """The whole item. It is decoded at each access, so that an unreadable one hides no other."""
+        return self._requests.decode(self._value)
 
     def __repr__(self) -> str:
-        return f"<kv.{type(self).__name__} {self._name!r} of group {self._leases.group!r}>"
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._store, self._name, self._maxsize, self._tries)
+        return f"<kv.DeadLetter {self.number} after {self.tries} tries: {self.error!r:.200}>"
 
 
-class Queue(_Queue):
+class Queue(QueueCalls):
     """`store.queue("jobs")`: the interface of `ray.util.queue.Queue`, built on `claim`. The items live in the store, so
-    any number of threads, tasks and actors can share the queue.
+    any number of threads, tasks and actors can share the queue. Calls that wait are served in order of arrival.
 
     Example:
         jobs = store.queue("jobs")
@@ -211,48 +55,37 @@ class Queue(_Queue):
             print(job.value)
     """
 
-    def __init__(self, store: Store, name: str, maxsize: int, tries: int) -> None:
-        super().__init__(store, name, maxsize, tries)
-        twin = AsyncQueue(store, name, maxsize, tries)
-        self.put_async = twin.put
-        self.get_async = twin.get
-
-    def claim(
-        self, *, ack: LeaseToken | None = None, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
-    ) -> Claim | None:
-        """Claims the next item. It stays in the store until the claim is acknowledged.
-
-        Args:
-            ack: A claim to acknowledge in the same command.
-            ttl_s: Seconds after which the next consumer gets the item if this process crashes, freezes or is cut off.
-            timeout_s: Seconds to wait for an item; by default the client's. With 0 the call does not wait.
-
-        Returns:
-            The claim, or None if no item arrived in time.
-
-        Raises:
-            ClaimLost: The claim `ack` has ended. Nothing is claimed.
-        """
-        until_s = self._calls.until_s(timeout_s or None)
-        held = self._calls.run(self._claim(ack, ttl_s, until_s, waits=timeout_s != 0))
-        return None if held is None else Claim(held)
+    # -- adding -------------------------------------------------------------------------------------------------------
 
     @blocking
     async def put(
-        self, item: Any, block: bool = True, timeout: float | None = None, *, fence: LeaseToken | None = None
-    ) -> None:
+        self,
+        item: Any,
+        block: bool = True,
+        timeout: float | None = None,
+        *,
+        key: str | None = None,
+        delay_s: float = 0,
+        fence: LeaseToken | None = None,
+    ) -> bool:
         """Appends an item.
 
         Args:
             item: The item, any value that the store can hold.
             block: Whether to wait for room in a full queue.
-            timeout: Seconds to wait if `block` is set; None: for ever.
+            timeout: Seconds to wait if `block` is set, for room or through an outage; None: as long as it takes.
+            key: Adds nothing while an item of this key waits, is delayed or is claimed.
+            delay_s: Seconds until the item can be claimed.
             fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
+
+        Returns:
+            Whether the item was added; False only because of its `key`.
 
         Raises:
             Full: There is no room, or none came in time.
         """
-        await self._put([item], block, timeout, fence)
+        new_item = self._requests.new_item(item, key, delay_s)
+        return await self._put([new_item], self._deadline(timeout if block else 0), fence) > 0
 
     @blocking
     async def put_nowait(self, item: Any) -> None:
@@ -264,7 +97,7 @@ class Queue(_Queue):
         Raises:
             Full: There is no room.
         """
-        await self._put([item], block=False)
+        await self._put([self._requests.new_item(item)])
 
     @blocking
     async def put_nowait_batch(self, items: Iterable[Any]) -> None:
@@ -277,7 +110,62 @@ class Queue(_Queue):
             Full: There is no room for all of them.
             TooManyKeys: There are more than 10,000 items.
         """
-        await self._put(items, block=False)
+        await self._put(self._requests.new_items(items))
+
+    # -- taking -------------------------------------------------------------------------------------------------------
+
+    def claim(
+        self,
+        *,
+        ack: LeaseToken | None = None,
+        ttl_s: float = LEASE_TTL_S,
+        max_s: float | None = None,
+        timeout_s: float | None = None,
+    ) -> Claim | None:
+        """Claims the next item. It stays in the store until the claim is acknowledged.
+
+        Args:
+            ack: A claim to acknowledge in the same command.
+            ttl_s: Seconds after which the next consumer gets the item if this process crashes, freezes or is cut off.
+            max_s: Seconds that the work may take. Then the claim is lost, and the item is released as after an
+                exception, even if the handler hangs. None: no limit.
+            timeout_s: Seconds to wait for an item; by default the client's. With 0 the call does not wait. The store
+                always has the client's timeout to answer.
+
+        Returns:
+            The claim, or None if no item arrived in time.
+
+        Raises:
+            ClaimLost: The claim `ack` has ended. Nothing is claimed.
+        """
+        return self._calls.run(self._claim_as(Claim, 1, ack, ttl_s, max_s, timeout_s))
+
+    def claim_many(
+        self,
+        count: int,
+        *,
+        ack: LeaseToken | None = None,
+        ttl_s: float = LEASE_TTL_S,
+        max_s: float | None = None,
+        timeout_s: float | None = None,
+    ) -> BatchClaim | None:
+        """Claims from 1 to `count` items with one command. It waits for the first item only.
+
+        Args:
+            count: The most items to claim, up to 10,000.
+            ack: A claim to acknowledge in the same command.
+            ttl_s: As for `claim`.
+            max_s: As for `claim`, for all items together.
+            timeout_s: As for `claim`.
+
+        Returns:
+            One claim for all items, or None if no item arrived in time.
+
+        Raises:
+            ClaimLost: The claim `ack` has ended. Nothing is claimed.
+            TooManyKeys: `count` is above 10,000.
+        """
+        return self._calls.run(self._claim_as(BatchClaim, count, ack, ttl_s, max_s, timeout_s))
 
     @blocking
     async def get(self, block: bool = True, timeout: float | None = None) -> Any:
@@ -288,74 +176,177 @@ class Queue(_Queue):
 
         Args:
             block: Whether to wait for an item.
-            timeout: Seconds to wait if `block` is set; None: for ever.
+            timeout: Seconds to wait if `block` is set, for an item or through an outage; None: as long as it takes.
 
         Raises:
             Empty: There is no item, or none came in time.
         """
-        return await self._get(block, timeout)
+        return (await self._get(1, self._deadline(timeout if block else 0)))[0]
 
     @blocking
     async def get_nowait(self) -> Any:
         """`get(block=False)`."""
-        return await self._get(block=False)
+        return (await self._get(1))[0]
 
     @blocking
     async def get_nowait_batch(self, num_items: int) -> list[Any]:
-        """Removes several items without waiting.
+        """Removes and returns `num_items` items, or none of them. Does not wait.
 
         Args:
             num_items: How many to take.
 
-        Returns:
-            The items. They are fewer if a claim is lost or the store fails meanwhile; the others stay in the queue.
-
         Raises:
-            Empty: Fewer are waiting. None is taken.
+            Empty: Fewer are waiting.
             TooManyKeys: `num_items` is above 10,000.
         """
-        return await self._get_many(num_items)
+        return await self._get(num_items)
+
+    async def put_async(self, item: Any, block: bool = True, timeout: float | None = None, **options: Any) -> bool:
+        """`put` for a coroutine.
+
+        Args:
+            item: As for `put`.
+            block: As for `put`.
+            timeout: As for `put`.
+            **options: The other arguments of `put`.
+        """
+        with self._as(AsyncQueue) as twin:
+            return await twin.put(item, block, timeout, **options)
+
+    async def get_async(self, block: bool = True, timeout: float | None = None) -> Any:
+        """`get` for a coroutine.
+
+        Args:
+            block: As for `get`.
+            timeout: As for `get`.
+        """
+        with self._as(AsyncQueue) as twin:
+            return await twin.get(block, timeout)
 
     @blocking
-    def state(self) -> Asked[QueueState]:
-        """How many items wait, are claimed, and are dead letters; and the first 1,000 of them (see `has_more`)."""
-        return self._requests.queue(self._name), None
+    async def join(self, *, timeout_s: float | None = None) -> None:
+        """Returns when no item waits, is delayed or is claimed. Dead letters may remain.
+
+        Args:
+            timeout_s: Seconds to wait for that. None: as long as it takes.
+
+        Raises:
+            Timeout: Items are unfinished at the deadline.
+        """
+        await self._join(self._deadline(timeout_s))
+
+    # -- counting -----------------------------------------------------------------------------------------------------
+
+    @blocking
+    async def state(self) -> QueueState:
+        """How many items are in each state, how many calls wait, and the first 1,000 items (see `has_more`)."""
+        return await self._state(ITEMS_SHOWN_MAX)
 
     @blocking
     async def qsize(self) -> int:
-        """How many items wait."""
-        return (await self._count()).waiting
+        """How many items can be claimed now."""
+        return (await self._state()).waiting
 
     size = __len__ = qsize
 
     @blocking
     async def empty(self) -> bool:
-        """Whether no item waits."""
-        return (await self._count()).waiting == 0
+        """Whether no item can be claimed now."""
+        return (await self._state()).waiting == 0
 
     @blocking
     async def full(self) -> bool:
-        """Whether the queue has reached `maxsize`. Claimed items and dead letters count, too."""
-        state = await self._count()
-        return 0 < self._maxsize <= state.waiting + state.claimed + state.dead
+        """Whether the queue has reached `maxsize`. Delayed and claimed items count; dead letters do not."""
+        state = await self._state()
+        return 0 < state.maxsize <= state.unfinished
+
+    @property
+    def maxsize(self) -> int:
+        """The most unfinished items, read from the store; 0: no bound."""
+        return self._calls.run(self._maxsize())
+
+    # -- dead letters -------------------------------------------------------------------------------------------------
 
     @blocking
-    async def retry_dead(self) -> int:
-        """Requeues all dead letters with their tries reset. Returns how many."""
-        return await self._purge(RETRY_DEAD)
+    async def dead_letters(self, *, start_after: int = 0, limit: int = ITEMS_SHOWN_MAX) -> list[DeadLetter]:
+        """Returns dead letters with their whole values and last errors, in the order in which they were put.
+
+        Args:
+            start_after: Only those with a higher `number`.
+            limit: The most to return, up to 10,000.
+        """
+        return [DeadLetter(item, self._requests) for item in await self._dead_letters(start_after, limit)]
 
     @blocking
-    async def drop_dead(self) -> int:
-        """Deletes all dead letters. Returns how many."""
-        return await self._purge(DROP_DEAD)
+    async def retry_dead(self, number: int | None = None) -> int:
+        """Requeues dead letters with their tries reset, also beyond `maxsize`. Returns how many.
+
+        One whose `key` an unfinished item has stays dead. The call goes in steps, and is not atomic.
+
+        Args:
+            number: The `number` of one dead letter. None: all that are there when the call begins.
+        """
+        return await self._purge(PurgeMode.RETRY_DEAD, number)
+
+    @blocking
+    async def drop_dead(self, number: int | None = None) -> int:
+        """Deletes dead letters. Returns how many. The call goes in steps, and is not atomic.
+
+        Args:
+            number: The `number` of one dead letter. None: all that are there when the call begins.
+        """
+        return await self._purge(PurgeMode.DROP_DEAD, number)
+
+    # -- the queue itself ---------------------------------------------------------------------------------------------
+
+    @blocking
+    async def configure(
+        self,
+        *,
+        maxsize: int | None = None,
+        tries: int | None = None,
+        backoff_s: tuple[float, float] | None = None,
+        timeout_s: float | None = None,
+    ) -> None:
+        """Changes the queue for all its users, at once. Items that are there stay, and so do pauses that have begun.
+
+        Args:
+            maxsize: The new bound on unfinished items; 0: none.
+            tries: The new number of claims before an item becomes a dead letter.
+            backoff_s: The new first and longest pause between two tries, in seconds.
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        await self._configure(timeout_s, maxsize=maxsize, tries=tries, backoff_s=backoff_s)
+
+    @blocking
+    async def settings(self, *, timeout_s: float | None = None) -> dict[str, Any]:
+        """Returns the settings that the store has for this queue; defaults are not among them.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        return await self._stored_settings(timeout_s)
 
     @blocking
     async def clear(self) -> int:
-        """Deletes all items that are not claimed. Returns how many."""
-        return await self._purge(DROP_ALL)
+        """Deletes the items that are there and not claimed, dead letters too. Returns how many.
+
+        The call goes in steps, and is not atomic.
+        """
+        return await self._purge(PurgeMode.DROP_UNCLAIMED)
+
+    @blocking
+    async def delete(self) -> bool:
+        """Deletes the queue: all items that are there, then its settings. Returns whether it existed.
+
+        The holder of a claimed item gets `ClaimLost`. The call goes in steps, and is not atomic. A later `put` makes
+        the queue again.
+        """
+        count = await self._purge(PurgeMode.DROP_ALL)
+        return await self._waiter.call(self._requests.forget(self._kind, self._name)) or count > 0
 
     def shutdown(self, force: bool = False, grace_period_s: float = 5) -> None:
-        """Does nothing: unlike Ray's queue, this queue keeps its items for the next user. `clear` deletes them.
+        """Does nothing: unlike Ray's queue, this queue keeps its items for the next user. `delete` removes them.
 
         Args:
             force: Ignored; Ray's queue takes it.
@@ -363,18 +354,38 @@ class Queue(_Queue):
         """
 
 
-class AsyncQueue(_Queue):
+class AsyncQueue(QueueCalls):
     """`store.aio.queue("jobs")`: the same calls for coroutines."""
 
     _waiter_class = LoopWaiter
 
     async def claim(
-        self, *, ack: LeaseToken | None = None, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
+        self,
+        *,
+        ack: LeaseToken | None = None,
+        ttl_s: float = LEASE_TTL_S,
+        max_s: float | None = None,
+        timeout_s: float | None = None,
     ) -> AsyncClaim | None:
         """Like `Queue.claim`."""
-        until_s = self._calls.until_s(timeout_s or None)
-        held = await self._claim(ack, ttl_s, until_s, waits=timeout_s != 0)
-        return None if held is None else AsyncClaim(held)
+        return await self._claim_as(AsyncClaim, 1, ack, ttl_s, max_s, timeout_s)
+
+    async def claim_many(
+        self,
+        count: int,
+        *,
+        ack: LeaseToken | None = None,
+        ttl_s: float = LEASE_TTL_S,
+        max_s: float | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncBatchClaim | None:
+        """Like `Queue.claim_many`."""
+        return await self._claim_as(AsyncBatchClaim, count, ack, ttl_s, max_s, timeout_s)
+
+    @property
+    def maxsize(self) -> Awaitable[int]:
+        """Like `Queue.maxsize`: `await jobs.maxsize`."""
+        return self._maxsize()
 
     put = awaited(Queue.put)
     put_nowait = awaited(Queue.put_nowait)
@@ -382,13 +393,18 @@ class AsyncQueue(_Queue):
     get = awaited(Queue.get)
     get_nowait = awaited(Queue.get_nowait)
     get_nowait_batch = awaited(Queue.get_nowait_batch)
+    join = awaited(Queue.join)
     state = awaited(Queue.state)
     qsize = size = awaited(Queue.qsize)
     empty = awaited(Queue.empty)
     full = awaited(Queue.full)
+    dead_letters = awaited(Queue.dead_letters)
     retry_dead = awaited(Queue.retry_dead)
     drop_dead = awaited(Queue.drop_dead)
+    configure = awaited(Queue.configure)
+    settings = awaited(Queue.settings)
     clear = awaited(Queue.clear)
+    delete = awaited(Queue.delete)
 
     async def shutdown(self, force: bool = False, grace_period_s: float = 5) -> None:
         """Like `Queue.shutdown`."""

@@ -149,16 +149,19 @@ class Notifications(Subscription):
     """The store's notifications that a wait queue, a barrier or a queue has changed. They say only that it is worth
     asking again."""
 
-    def __init__(self, waiter: Waiter, name: bytes, until_s: float, lease: HeldLease | None = None) -> None:
+    def __init__(
+        self, waiter: Waiter, name: bytes, until_s: float, lease: HeldLease | None = None, since: int | None = None
+    ) -> None:
         """`name`: the name under which the store announces the changes. `lease`: the contender that waits. Only changes
-        that may concern it count, and its loss ends the wait with `LeaseEnded`."""
-        super().__init__(waiter, WAIT_QUEUE + name, until_s)
-        self.inbox.lease_id = 0 if lease is None else lease.id
+        that may concern it count, and its loss ends the wait with `LeaseEnded`. `since`: the number of a write up to
+        which the caller knows the state; all notifications for it come later."""
+        super().__init__(waiter, WAIT_QUEUE + name, until_s, since=since)
+        self.inbox.lease_id = 0 if lease is None or since is not None else lease.id
         self._lease = lease
-        self._needs_refresh = True
+        self._needs_refresh = since is None
 
     async def wait(self) -> None:
-        """Waits for a notification. The first one comes without a change, so that none before it is missed."""
+        """Waits for a notification. Without `since` the first comes without a change, so that none is missed."""
         self.begin()
         if self._needs_refresh:
             self._needs_refresh = False

@@ -151,10 +151,14 @@ class LeaseTable:
         due_ms = [self.paused_until_ms] if self.is_paused else []
         return min(due_ms + [deadline_ms for deadline_ms, _ in self._deadlines[:1]], default=None)
 
+    def require_room(self, ending: Iterable[int] = ()) -> None:
+        """Raises `TooManyLeases` unless there is room for one more, or one of the leases `ending` makes room."""
+        if len(self._leases) + len(self._void) >= LEASES_MAX and not any(each in self._leases for each in ending):
+            raise TooManyLeases.of(leases_max=LEASES_MAX)
+
     def grant(self, lease_id: int, ttl_ms: int, holder: bytes, now_ms: int) -> None:
         """Begin a lease. Raises `TooManyLeases`."""
-        if len(self._leases) + len(self._void) >= LEASES_MAX:
-            raise TooManyLeases.of(leases_max=LEASES_MAX)
+        self.require_room()
         self._leases[lease_id] = lease = _Lease(ttl_ms, 0, holder)
         self._count_from(lease_id, lease, now_ms)
 
@@ -320,7 +324,7 @@ class LeaseTable:
         """Whether the lease holds a permit, has passed a barrier, or claims a queue item."""
         lease = self._leases.get(lease_id)
         if lease is None or not (lease.wait_queue or lease.passed):
-            return self.item(lease_id) is not None
+            return lease is not None and any(key.startswith(ITEM) for key in lease.keys)
         before_count, permits, _ = self.position(lease_id)
         return before_count < permits
 
@@ -347,10 +351,10 @@ class LeaseTable:
         if len(lease.keys) + sum(key not in lease.keys for key in keys) > LEASE_KEYS_MAX:
             raise LeaseFull.of(keys_max=LEASE_KEYS_MAX)
 
-    def item(self, lease_id: int) -> bytes | None:
-        """Returns the key of the item that the lease claims, if any."""
+    def queue_keys(self, lease_id: int) -> list[bytes]:
+        """Returns the keys of the lease's claimed items, or of its waiter, ascending."""
         lease = self._leases.get(lease_id)
-        return None if lease is None else next((key for key in lease.keys if key.startswith(ITEM)), None)
+        return [] if lease is None else sorted(key for key in lease.keys if key.startswith(ITEM))
 
     def holder(self, lease_id: int, now_ms: int) -> tuple[int, bytes]:
         """Returns the lease's remaining milliseconds and its holder's description."""

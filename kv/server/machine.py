@@ -14,12 +14,11 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, Final, TypeAlias, assert_never
 
 from raft_actors.kv.config import Limits, check_machine_version, decode_settings, encode_settings
 from raft_actors.kv.errors import (
-    ClaimLost,
     CommandMalformed,
     CounterOverflow,
     NotANumber,
@@ -39,22 +38,22 @@ from raft_actors.kv.protocol.encoded import (
     INT64_MIN,
     INTERNAL,
     ITEM,
-    Field,
     Rope,
     ValueKind,
     int_in,
     int_value,
 )
 from raft_actors.kv.protocol.leases import CONTENDERS_MAX
-from raft_actors.kv.protocol.names import NameKind
-from raft_actors.kv.protocol.queues import CLAIM_VALUE_BYTES_MAX, DROP_DEAD, RETRY_DEAD, TIDIED_MAX
+from raft_actors.kv.protocol.names import Declared, NameKind
+from raft_actors.kv.protocol.queues import EXPIRED, REVOKED, UNTRIED, WAITER_TTL_MS, Enqueue, Granted, Release, Wait
 from raft_actors.kv.protocol.rate_limits import decode_take
 from raft_actors.kv.protocol.watch import Kind
 from raft_actors.kv.server.change_log import Watched
 from raft_actors.kv.server.keyspace import Keyspace
 from raft_actors.kv.server.leases import EndedLease, LeaseTable
 from raft_actors.kv.server.names import NamedTable, NameTable
-from raft_actors.kv.server.queues import QueueTable, is_dead, keys_of
+from raft_actors.kv.server.queue_entries import Entry
+from raft_actors.kv.server.queues import CONSUMERS, PRODUCERS, Plan, QueueTable
 from raft_actors.kv.server.rate_limits import Bucket, RateTable
 from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, bucket_fields, read_snapshot
 from raft_actors.protocol.codec import Malformed, pack_fields
@@ -87,9 +86,10 @@ class KVMachine:
     ) -> None:
         self._limits, self._leases = limits, leases
         self._keys = Keyspace(leases, write_count, values)
-        self._queues = QueueTable(self._keys)
+        self._queues = QueueTable(self._keys, leases)
         self._rates = RateTable(self._keys, buckets)
         self._named: dict[NameKind, NamedTable] = {
+            NameKind.QUEUE: self._queues,
             NameKind.RATE_LIMITER: self._rates,
         }
 
@@ -115,7 +115,7 @@ class KVMachine:
     @property
     def next_due_ms(self) -> int | None:
         """Log time of the next thing that is due, which needs a log entry (raft_actors/application/machine.py)."""
-        times = (self._leases.next_due_ms, self._rates.next_due_ms)
+        times = (self._leases.next_due_ms, self._queues.next_due_ms, self._rates.next_due_ms)
         return min((due_ms for due_ms in times if due_ms is not None), default=None)
 
     def __len__(self) -> int:
@@ -124,14 +124,11 @@ class KVMachine:
 
     def gauges(self) -> dict[str, int]:
         """Returns counts for monitoring."""
-        waiting, claimed, dead = self._queues.totals()
         return {
             "keys": len(self._keys.values),
             "leases": len(self._leases),
             "locks": self._leases.lock_count,
-            "queued": waiting,
-            "claimed": claimed,
-            "dead_letters": dead,
+            **self._queues.gauges(),
         }
 
     def watched(self) -> Watched:
@@ -146,6 +143,7 @@ class KVMachine:
         self._expire()
         if self._leases.end_pause(stamp_ms):
             self._resume()
+        self._queues.advance(stamp_ms)
         self._rates.forget_full(stamp_ms)
 
     def apply(self, index: int, command: bytes) -> bytes:
@@ -347,33 +345,31 @@ class KVMachine:
 
     def _end_lease(self, command: bytes) -> bytes:
         """Ends a lease. The result is like a delete's: the write's number, or 0 if the lease had already ended."""
-        ended = self._leases.end(lease_commands.decode_for_lease(command))
-        return results.encode_number(0 if ended is None else self._clear(ended, Kind.DELETED))
+        return results.encode_number(self._end(lease_commands.decode_for_lease(command), REVOKED))
+
+    def _end(self, lease_id: int, release: Release) -> int:
+        ended = self._leases.end(lease_id)
+        return 0 if ended is None else self._clear(ended, Kind.DELETED, release)
 
     def _expire(self) -> None:
         for ended in self._leases.end_due(self.now_ms):
-            self._clear(ended, Kind.EXPIRED)
+            self._clear(ended, Kind.EXPIRED, UNTRIED if ended.is_void else EXPIRED)
 
     def _resume(self) -> None:
         """Serves those who have waited through the pause after a restore."""
         self._keys.next_number()
 
-    def _clear(self, ended: EndedLease, kind: Kind, *, is_done: bool = False) -> int:
+    def _clear(self, ended: EndedLease, kind: Kind, release: Release) -> int:
         """Cleans up after an ended lease: notifies its line and removes its keys. Returns the write number of its end.
 
-        A claimed item returns to its queue, unless `is_done`."""
+        Claimed items return to their queue as `release` says."""
         number = self._keys.next_number()
         if ended.wait_queue:
             self._keys.notify(ended.wait_queue, self._leases.last_in(ended.wait_queue))
         for key in ended.keys:
             if not key.startswith(ITEM):
                 self._keys.remove(key, kind)
-            elif is_done:
-                self._queues.done(key)
-            else:
-                if ended.is_void:
-                    self._queues.uncount(key, 0)
-                self._queues.put_back(key)
+        self._queues.release([key for key in ended.keys if key.startswith(ITEM)], release, self.now_ms)
         return number
 
     # -- locks, semaphores and barriers -------------------------------------------------------------------------------
@@ -425,65 +421,88 @@ class KVMachine:
     # -- queues -------------------------------------------------------------------------------------------------------
 
     def _enqueue(self, command: bytes) -> bytes:
-        name, count_max, values = queue_commands.decode_enqueue(command)
         self._limits.check_batch(len(command))
-        for value in values:
-            self._limits.check_value(len(value) - 1)
-        return results.encode_number(self._queues.put(name, values, self._keys.write_count + 1, count_max))
-
-    def _claim(self, command: bytes) -> bytes:
-        name, ttl_ms, tries_max, done, holder = queue_commands.decode_claim(command)
-        self._limits.check_ttl(ttl_ms)
-        if done:
-            self._finish(done)
-        if not self._queues.has_waiting(name):
-            return queue_commands.encode_claimed(0, None)
-        lease_id = self._keys.write_count + 1
-        self._leases.grant(lease_id, ttl_ms, holder, self.now_ms)  # cannot fail after `_finish`, which made room
-        self._keys.next_number()
-        return queue_commands.encode_claimed(lease_id, self._queues.claim(name, lease_id, tries_max))
+        plan = self._plan((), (queue_commands.decode_enqueue(command),))
+        self._apply_plan(plan)
+        return results.encode_number(len(plan.added))
 
     def _acknowledge(self, command: bytes) -> bytes:
-        return results.encode_number(self._finish(lease_commands.decode_for_lease(command)))
+        self._apply_plan(self._plan((lease_commands.decode_for_lease(command),), ()))
+        return results.encode_number(self._keys.write_count)
 
-    def _finish(self, lease_id: int) -> int:
-        """Acknowledges the claim's item. Only the current claim can do so (hazards.md#lost-item)."""
-        if self._leases.item(lease_id) is None or (ended := self._leases.end(lease_id)) is None:
-            raise ClaimLost.of()
-        return self._clear(ended, Kind.DELETED, is_done=True)
+    def _plan(self, acks: Sequence[int], enqueues: Sequence[Enqueue]) -> Plan:
+        """Checks these acknowledgements and enqueues as one change, and changes nothing."""
+        for enqueue in enqueues:
+            for item in enqueue.items:
+                self._limits.check_value(len(item.value) - 1)
+        return self._queues.check(acks, enqueues)
 
-    def _unclaim(self, command: bytes) -> bytes:
-        lease_id = lease_commands.decode_for_lease(command)
-        if (key := self._leases.item(lease_id)) is not None:
-            self._queues.uncount(key, lease_id)
-        ended = self._leases.end(lease_id)
-        return results.encode_number(0 if ended is None else self._clear(ended, Kind.DELETED))
+    def _apply_plan(self, plan: Plan) -> None:
+        self._queues.apply(plan, self.now_ms)
+        for lease_id in plan.ended:
+            self._end(lease_id, UNTRIED)
+
+    def _claim(self, command: bytes) -> bytes:
+        """Grants a claim, or makes the caller a waiter, or neither."""
+        name, declared, ttl_ms, least, most, ack, holder, wait = queue_commands.decode_claim(command)
+        self._limits.check_ttl(ttl_ms)
+        self._queues.check_declared(name, declared)
+        plan = self._plan((ack,), ()) if ack else None
+        self._leases.require_no_pause(self.now_ms)
+        self._leases.require_room(ending=(ack, wait.waiter))
+        if plan is not None:
+            self._apply_plan(plan)
+        waiter = self._leave(name, declared, wait)
+        granted = None
+        if (count := min(most, self._queues.claimable(name, waiter))) >= least:
+            granted = self._queues.claim(name, self._new_lease(ttl_ms, holder), count)
+        elif wait.goes_on:
+            granted = Granted(self._new_lease(WAITER_TTL_MS, holder))
+            self._queues.join(name, CONSUMERS, granted.lease_id, wait.process, waiter)
+        self._queues.give_turns(name, self.now_ms)
+        return queue_commands.encode_granted(granted)
+
+    def _await_room(self, command: bytes) -> bytes:
+        """Makes the caller a waiter. One that does not go on waiting stays only if it gets a turn at once."""
+        name, declared, wait = queue_commands.decode_await_room(command)
+        self._queues.check_declared(name, declared)
+        self._leases.require_room(ending=(wait.waiter,))
+        waiter = self._leave(name, declared, wait)
+        lease_id = self._new_lease(WAITER_TTL_MS, b"")
+        self._queues.join(name, PRODUCERS, lease_id, wait.process, waiter)
+        self._queues.give_turns(name, self.now_ms)
+        if (has_turn := self._queues.has_turn(name, PRODUCERS, lease_id)) or wait.goes_on:
+            return queue_commands.encode_granted(Granted(lease_id, has_turn))
+        self._end(lease_id, UNTRIED)
+        return queue_commands.encode_granted(None)
+
+    def _leave(self, name: bytes, declared: Declared, wait: Wait) -> Entry | None:
+        """Stores the caller's settings, and ends the lease with which it has waited. Returns that waiter, if any."""
+        self._queues.declare(name, declared)
+        waiter = self._queues.leave(name, wait.waiter)
+        self._end(wait.waiter, UNTRIED)
+        return waiter
+
+    def _new_lease(self, ttl_ms: int, holder: bytes) -> int:
+        self._leases.grant(self._keys.write_count + 1, ttl_ms, holder, self.now_ms)
+        return self._keys.next_number()
+
+    def _release(self, command: bytes) -> bytes:
+        return results.encode_number(self._end(*queue_commands.decode_release(command)))
 
     def _purge(self, command: bytes) -> bytes:
-        name, how = queue_commands.decode_purge(command)
-        if how == RETRY_DEAD:
-            return results.encode_number(self._queues.retry(name, TIDIED_MAX))
-        return results.encode_number(self._queues.drop(name, TIDIED_MAX, only_dead=how == DROP_DEAD))
+        return results.encode_fields(self._queues.purge(queue_commands.decode_purge(command), self.now_ms))
 
     def _queue(self, query: bytes) -> bytes:
-        """Returns a queue's counts and its first items, starting with the dead letters."""
-        name, items_max = queue_commands.decode_queue_query(query)
-        keys = islice((key for prefix in keys_of(name) for key in self._keys.walk(prefix, None)), items_max)
-        return results.encode_fields(chain(self._queues.counts(name), *map(self._queue_row, keys)))
-
-    def _queue_row(self, key: bytes) -> tuple[Field, ...]:
-        """The arguments of `queue_commands._queue_item`."""
-        item, lease_id = self._queues.item(key), self._keys.values[key].lease_id
-        value = item.value if len(item.value) <= CLAIM_VALUE_BYTES_MAX else None
-        claim = (lease_id, *self._leases.holder(lease_id, self.now_ms)) if lease_id else (0, 0, b"")
-        return item.number, is_dead(key), item.tries, value, *claim
+        return results.encode_fields(self._queues.describe(*queue_commands.decode_queue_query(query), self.now_ms))
 
     def _claimed(self, query: bytes) -> bytes:
-        """The item of a claim, encoded like the result of a get."""
-        key = self._leases.item(lease_commands.decode_for_lease(query))
-        if key is None:
-            raise ClaimLost.of()
-        return results.encode_found(Rope.of(self._queues.item(key).value, self._keys.values[key].version))
+        asked = queue_commands.decode_claimed_query(query)
+        return queue_commands.encode_items(self._queues.claimed(*asked, self._limits.batch_bytes_max))
+
+    def _dead_letters(self, query: bytes) -> bytes:
+        asked = queue_commands.decode_dead_query(query)
+        return queue_commands.encode_items(self._queues.dead_letters(*asked, self._limits.batch_bytes_max))
 
     # -- rate limiters ------------------------------------------------------------------------------------------------
 
@@ -581,7 +600,9 @@ _DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
     Opcode.ENQUEUE: (KVMachine._enqueue, _refuse),
     Opcode.CLAIM: (KVMachine._claim, _refuse),
     Opcode.ACKNOWLEDGE: (KVMachine._acknowledge, _refuse),
-    Opcode.UNCLAIM: (KVMachine._unclaim, _refuse),
+    Opcode.RELEASE: (KVMachine._release, _refuse),
+    Opcode.AWAIT_ROOM: (KVMachine._await_room, _refuse),
+    Opcode.DEAD_LETTERS: (_refuse, KVMachine._dead_letters),
     Opcode.PURGE: (KVMachine._purge, _refuse),
     Opcode.QUEUE: (_refuse, KVMachine._queue),
     Opcode.CLAIMED: (_refuse, KVMachine._claimed),

@@ -1,180 +1,376 @@
-"""Queues in the state machine: which items wait, and what becomes of those that were claimed (hazards.md#lost-item).
+"""Queues in the state machine: who gets which item when, and what becomes of it (docs/internals/adr/0027).
 
-Never:  claims, which are leases that hold the item's key (leases.py); values.
+See also: how items and waiters are stored (queue_entries.py); the leases that hold them (leases.py, machine.py).
 
-An item is stored under a key that is invalid UTF-8, so no client can name it, and snapshots hold it like any other key.
-A claim that ends unacknowledged returns the item to its old position; after its last try the item becomes a dead
-letter. So an item may be processed twice, but is never lost.
+An item stays until its claim is acknowledged. A claim that ends otherwise returns the item to its old position, or
+makes it a dead letter after its last try. So an item may be processed twice, but is never lost (hazards.md#lost-item).
+
+A waiter gets a turn, not an item (hazards.md#dead-waiter). Each change ends with `give_turns`, so that as many turns
+are out as there are items, or room, and waiters.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import Final
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice, takewhile
+from operator import attrgetter
+from typing import Final, NamedTuple
 
-from raft_actors.kv.errors import Full
-from raft_actors.kv.protocol.encoded import ITEM
-from raft_actors.kv.protocol.queues import TRIES_MAX, Item
-from raft_actors.kv.protocol.watch import QUEUE_NEWS, ROOM_NEWS
+from raft_actors.kv.errors import ClaimLost, Full
+from raft_actors.kv.protocol.commands import require_count
+from raft_actors.kv.protocol.encoded import Field
+from raft_actors.kv.protocol.names import Declared, NameKind, Settings
+from raft_actors.kv.protocol.queues import (
+    BACKOFF_S,
+    INLINE_BYTES_MAX,
+    PURGED_MAX,
+    TRIES,
+    TRIES_MAX,
+    UNTRIED,
+    Enqueue,
+    Granted,
+    Item,
+    NewItem,
+    Purge,
+    Purged,
+    PurgeMode,
+    Release,
+)
+from raft_actors.kv.protocol.watch import DRAINED_NEWS, turn_news
 from raft_actors.kv.server.keyspace import Keyspace
+from raft_actors.kv.server.leases import LeaseTable
+from raft_actors.kv.server.names import NameTable, merged
+from raft_actors.kv.server.queue_entries import ITEM_STATES, UNFINISHED, Entries, Entry, State, parse_entry
 
-_LIVE, _DEAD = b"\xff", b"\xfe"
-"""An item's key is `ITEM`, the queue's name, one of these marks, and the item's number of 8 bytes."""
-_TAIL_BYTES: Final = 9
+TURN_MS: Final = 1_000
+"""How long a turn is kept for its waiter."""
+TURNS_MAX: Final = 1_000
+"""The most turns that are out in one wait queue, so that no command gives more."""
+DUE_MAX: Final = 2_000
+"""The most entries that one log entry moves because their time has come."""
+SCANNED_PER_MOVE: Final = 32
+"""Reading so many waiters costs as much as moving one."""
+ITEM_OVERHEAD_BYTES: Final = 24
+"""Overhead of one item in an answer, rounded up."""
 
 
-def is_item(key: bytes) -> bool:
-    """Whether this is a well-formed key of a queue item."""
-    return key[:1] == ITEM and len(key) > 1 + _TAIL_BYTES and key[-_TAIL_BYTES : 1 - _TAIL_BYTES] in (_LIVE, _DEAD)
+class Side(NamedTuple):
+    """One of a queue's two wait queues."""
+
+    waits: State
+    has_turn: State
 
 
-def is_dead(key: bytes) -> bool:
-    return key[-_TAIL_BYTES : 1 - _TAIL_BYTES] == _DEAD
+CONSUMERS: Final = Side(State.CONSUMER, State.CONSUMER_WITH_TURN)
+PRODUCERS: Final = Side(State.PRODUCER, State.PRODUCER_WITH_TURN)
+
+_PURGED_STATES: Final = {
+    PurgeMode.RETRY_DEAD: (State.DEAD,),
+    PurgeMode.DROP_DEAD: (State.DEAD,),
+    PurgeMode.DROP_UNCLAIMED: (State.DEAD, State.WAITING, State.DELAYED),
+    PurgeMode.DROP_ALL: ITEM_STATES,
+}
 
 
-@dataclass(slots=True)
-class _Queue:
-    waiting: list[int] = field(default_factory=list)
-    """A heap of numbers."""
-    dead: list[int] = field(default_factory=list)
-    """Also a heap, so that all members drop the same items, no matter when they restored a snapshot."""
-    count: int = 0
-    """Number of all items, claimed ones and dead letters too."""
+class Plan(NamedTuple):
+    """Acknowledgements and enqueues that were checked together, and cannot fail."""
+
+    ended: dict[int, None]
+    """The leases that end: acknowledged claims, and producers that have waited."""
+    removed: list[Entry]
+    """What these leases hold."""
+    added: list[tuple[bytes, NewItem]]
+    """The items that are no duplicates, each with its queue."""
+    settings: dict[bytes, Settings]
+    """Of each queue that an enqueue names."""
 
 
 class QueueTable:
-    """All queues of a store. Used by one thread at a time."""
+    """All queues of a store. Its caller grants and ends the leases. Used by one thread at a time."""
 
-    def __init__(self, keys: Keyspace) -> None:
-        """Rebuilds the queues from the items in `keys`."""
+    def __init__(self, keys: Keyspace, leases: LeaseTable) -> None:
         self._keys = keys
-        self._queues: dict[bytes, _Queue] = {}
-        for key in keys.order.walk_from(ITEM):
-            name, number = parsed(key)
-            queue = self._queues.setdefault(name, _Queue())
-            queue.count += 1
-            if is_dead(key):
-                queue.dead.append(number)
-            elif not keys.values[key].lease_id:
-                queue.waiting.append(number)  # keys ascend, and a sorted list is a heap
+        self._leases = leases
+        self._entries = Entries(keys)
+        self._names = NameTable(keys, NameKind.QUEUE)
 
-    def put(self, name: bytes, values: Sequence[bytes], first: int, count_max: int) -> int:
-        """Appends the values. `first`: the number of the next write. `count_max`: 0 for no bound. Raises `Full`."""
-        queue = self._queues.get(name) or _Queue()
-        if count_max and queue.count + len(values) > count_max:
-            raise Full.of(count=queue.count, count_max=count_max)
-        if values:
-            self._queues[name] = queue
-        queue.count += len(values)
-        for number, value in enumerate(values, start=first):
-            self._keys.write(_key(name, _LIVE, number), value + b"\0\0", 0)
-            self._offer(name, queue, number)
-        return first
+    # -- adding and acknowledging -------------------------------------------------------------------------------------
 
-    def has_waiting(self, name: bytes) -> bool:
-        queue = self._queues.get(name)
-        return queue is not None and bool(queue.waiting)
+    def check(self, acks: Iterable[int], enqueues: Iterable[Enqueue]) -> Plan:
+        """Plans these acknowledgements, then these enqueues: an item that is done frees its key and its room.
 
-    def claim(self, name: bytes, lease_id: int, tries_max: int) -> Item:
-        """Assigns the first waiting item to this lease. If the claim ends unacknowledged and the item has been claimed
-        `tries_max` times, the item becomes a dead letter."""
-        number = heapq.heappop(self._queues[name].waiting)
-        key = _key(name, _LIVE, number)
-        item = self.item(key)
-        tries = min(item.tries + 1, TRIES_MAX)
-        self._keys.write(key, item.value + bytes((tries, tries_max)), lease_id)
-        return item._replace(tries=tries)
+        Changes nothing. Raises `ClaimLost`, `Full`, `SettingsDiffer` and `TooManyKeys`.
+        """
+        plan = Plan(dict.fromkeys(acks), [], [], {})
+        for lease_id in plan.ended:
+            plan.removed.extend(self._claimed_by(lease_id))
+            require_count(len(plan.removed))
+        growth = Counter[bytes]()
+        growth.subtract(entry.name for entry in plan.removed)
+        taken = {(entry.name, entry.tag): False for entry in plan.removed}
+        for enqueue in enqueues:
+            name = enqueue.name
+            settings = plan.settings[name] = merged(plan.settings.get(name) or self.settings(name), enqueue.declared)
+            items = [item for item in enqueue.items if self._is_new(name, item, taken)]
+            growth[name] += len(items)
+            waiter = None if enqueue.waiter in plan.ended else self._waiter(name, enqueue.waiter)
+            if items and not enqueue.is_forced:
+                self._check_room(name, settings.get("maxsize", 0), growth[name], waiter)
+            if waiter is not None:
+                plan.ended[enqueue.waiter] = None
+                plan.removed.append(waiter)
+            plan.added.extend((name, item) for item in items)
+            require_count(len(plan.added))
+        return plan
 
-    def item(self, key: bytes) -> Item:
-        data = self._keys.values[key].parts[0]
-        return Item(parsed(key)[1], data[-2], data[:-2])
+    def _is_new(self, name: bytes, item: NewItem, taken: dict[tuple[bytes, bytes], bool]) -> bool:
+        """Whether the item is no duplicate. `taken` has the keys that the plan takes or frees, and gets the item's."""
+        if not item.key or item.error is not None:
+            return True
+        was_taken = taken.get((name, item.key), self._entries.is_taken(name, item.key))
+        taken[name, item.key] = True
+        return not was_taken
 
-    def done(self, key: bytes) -> None:
-        """Removes an item whose claim was acknowledged."""
-        name, _ = parsed(key)
-        self._keys.remove(key)
-        self._leave(name, 1)
+    def _check_room(self, name: bytes, maxsize: int, growth: int, waiter: Entry | None) -> None:
+        counts = self._entries.counts(name)
+        count = _unfinished(counts) + (0 if _had_turn(waiter, PRODUCERS) else counts[PRODUCERS.has_turn])
+        if maxsize and count + growth > maxsize:
+            raise Full.of(count=count, count_max=maxsize)
 
-    def uncount(self, key: bytes, lease_id: int) -> None:
-        """Refunds the try of a claim that is about to end before its consumer has seen the item."""
-        item = self.item(key)
-        self._keys.write(key, item.value + bytes((item.tries - 1, TRIES_MAX)), lease_id)
+    def apply(self, plan: Plan, now_ms: int) -> None:
+        """Carries out a plan. No queue may have changed since `check`."""
+        for entry in plan.removed:
+            self._entries.remove(entry)
+        for name, settings in plan.settings.items():
+            self._names.update(name, settings)
+        for name, item in plan.added:
+            self._entries.add(new_entry(name, item, self._keys.write_count + 1, now_ms), item.value)
+        for name in dict.fromkeys(chain((entry.name for entry in plan.removed), plan.settings)):
+            self.give_turns(name, now_ms)
 
-    def put_back(self, key: bytes) -> None:
-        """Requeues an item whose claim ended unacknowledged, or makes it a dead letter after its last try."""
-        name, number = parsed(key)
-        queue, data = self._queues[name], self._keys.values[key].parts[0]
-        tries, tries_max = data[-2:]
-        if tries < tries_max:
-            self._keys.write(key, data, 0)
-            self._offer(name, queue, number)
-        else:
-            self._keys.remove(key)
-            self._keys.write(_key(name, _DEAD, number), data, 0)
-            heapq.heappush(queue.dead, number)
+    # -- claiming and giving back -------------------------------------------------------------------------------------
 
-    def retry(self, name: bytes, count_max: int) -> int:
-        """Requeues up to `count_max` dead letters with their tries reset. Returns how many."""
-        queue = self._queues.get(name) or _Queue()
-        numbers = [heapq.heappop(queue.dead) for _ in range(min(count_max, len(queue.dead)))]
-        for number in numbers:
-            value = self._keys.values[_key(name, _DEAD, number)].parts[0][:-2]
-            self._keys.remove(_key(name, _DEAD, number))
-            self._keys.write(_key(name, _LIVE, number), value + b"\0\0", 0)
-            self._offer(name, queue, number)
-        return len(numbers)
+    def claimable(self, name: bytes, waiter: Entry | None) -> int:
+        """How many items a consumer may take: those that no turn reserves, and at least one if it had a turn."""
+        counts = self._entries.counts(name)
+        free = max(counts[State.WAITING] - counts[CONSUMERS.has_turn], _had_turn(waiter, CONSUMERS))
+        return min(free, counts[State.WAITING])
 
-    def drop(self, name: bytes, count_max: int, *, only_dead: bool) -> int:
-        """Removes up to `count_max` items: dead letters, then waiting items unless `only_dead`. Returns how many."""
-        queue = self._queues.get(name) or _Queue()
-        dropped = [(_DEAD, heapq.heappop(queue.dead)) for _ in range(min(count_max, len(queue.dead)))]
-        if not only_dead:
-            count = min(count_max - len(dropped), len(queue.waiting))
-            dropped += [(_LIVE, heapq.heappop(queue.waiting)) for _ in range(count)]
-        for mark, number in dropped:
-            self._keys.remove(_key(name, mark, number))
-        if dropped:
-            self._leave(name, len(dropped))
-        return len(dropped)
+    def claim(self, name: bytes, lease_id: int, count: int) -> Granted:
+        """Assigns the first waiting items to this lease, and counts a try for each."""
+        claimed = []
+        for entry in self._entries.first(name, State.WAITING, count):
+            claimed.append(Entry(name, State.CLAIMED, entry.number, min(entry.tries + 1, TRIES_MAX), 0, entry.tag))
+            self._entries.move(entry, claimed[-1], lease_id)
+        items = list(self._items(claimed, INLINE_BYTES_MAX))
+        is_inline = len(items) == count and len(items[0].value) <= INLINE_BYTES_MAX
+        return Granted(lease_id, item_count=count, items=items if is_inline else ())
 
-    def counts(self, name: bytes) -> tuple[int, int, int]:
-        """How many items wait, are claimed, and are dead letters."""
-        queue = self._queues.get(name) or _Queue()
-        waiting, dead = len(queue.waiting), len(queue.dead)
-        return waiting, queue.count - waiting - dead, dead
+    def release(self, keys: Iterable[bytes], release: Release, now_ms: int) -> None:
+        """Handles what an ended lease held: its items return to their queue, and a waiter leaves."""
+        settings: dict[bytes, Settings] = {}
+        for entry in map(parse_entry, keys):
+            if entry.name not in settings:
+                settings[entry.name] = self.settings(entry.name)
+            if entry.state == State.CLAIMED:
+                how = release if release.only in (0, entry.number) else UNTRIED
+                self._entries.move(entry, _released(entry, how, settings[entry.name], now_ms))
+            else:
+                self._entries.remove(entry)
+        for name in settings:
+            self.give_turns(name, now_ms)
 
-    def totals(self) -> tuple[int, int, int]:
-        """How many items of all queues together wait, are claimed, and are dead letters."""
-        waiting = sum(len(queue.waiting) for queue in self._queues.values())
-        dead = sum(len(queue.dead) for queue in self._queues.values())
-        return waiting, sum(queue.count for queue in self._queues.values()) - waiting - dead, dead
+    def _claimed_by(self, lease_id: int) -> list[Entry]:
+        """Returns the items of a claim. Raises `ClaimLost`: only the claim in force counts (hazards.md#lost-item)."""
+        entries = list(map(parse_entry, self._leases.queue_keys(lease_id)))
+        if not entries or entries[0].state != State.CLAIMED:
+            raise ClaimLost.of()
+        return entries
 
-    def _offer(self, name: bytes, queue: _Queue, number: int) -> None:
-        """Makes an item claimable. Notifies consumers only if no item was waiting: their claims find the rest."""
-        if not queue.waiting:
-            self._keys.notify(QUEUE_NEWS + name)
-        heapq.heappush(queue.waiting, number)
+    # -- waiters ------------------------------------------------------------------------------------------------------
 
-    def _leave(self, name: bytes, count: int) -> None:
-        queue = self._queues[name]
-        queue.count -= count
-        if not queue.count:
-            del self._queues[name]
-        self._keys.notify(ROOM_NEWS + name)
+    def join(self, name: bytes, side: Side, lease_id: int, process: bytes, before: Entry | None) -> None:
+        """Makes the lease a waiter. It keeps the position of the waiter that the same call was `before`."""
+        entry = Entry(name, side.waits, lease_id if before is None else before.number, tag=process)
+        self._entries.add(entry, lease_id=lease_id)
+
+    def leave(self, name: bytes, lease_id: int) -> Entry | None:
+        """Removes the lease's waiter, and returns it. Its turn is not passed on before `give_turns`."""
+        if (waiter := self._waiter(name, lease_id)) is not None:
+            self._entries.remove(waiter)
+        return waiter
+
+    def has_turn(self, name: bytes, side: Side, lease_id: int) -> bool:
+        return _had_turn(self._waiter(name, lease_id), side)
+
+    def _waiter(self, name: bytes, lease_id: int) -> Entry | None:
+        entries = map(parse_entry, self._leases.queue_keys(lease_id)[:1])
+        return next((entry for entry in entries if entry.name == name and entry.state not in ITEM_STATES), None)
+
+    def give_turns(self, name: bytes, now_ms: int) -> None:
+        """Notifies those whom a change of the queue concerns: the waiters that are next, or the callers of `join`."""
+        counts = self._entries.counts(name)
+        if counts[State.CONSUMER]:
+            self._serve(name, CONSUMERS, counts[State.WAITING], now_ms)
+        if counts[State.PRODUCER]:
+            maxsize = self.settings(name).get("maxsize")
+            self._serve(name, PRODUCERS, maxsize - _unfinished(counts) if maxsize else TURNS_MAX, now_ms)
+        if not _unfinished(counts):
+            self._keys.notify(DRAINED_NEWS + name)
+
+    def _serve(self, name: bytes, side: Side, supply: int, now_ms: int) -> None:
+        count = min(supply, TURNS_MAX) - self._entries.counts(name)[side.has_turn]
+        for waiter in self._entries.first(name, side.waits, count):
+            lease_id = self._entries.lease_id(waiter)
+            self._entries.move(waiter, waiter.to(side.has_turn, now_ms + TURN_MS), lease_id)
+            self._keys.notify(turn_news(lease_id))
+
+    # -- time ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def next_due_ms(self) -> int | None:
+        """Log time at which the next delay or turn ends."""
+        return self._entries.next_due_ms
+
+    def advance(self, now_ms: int) -> None:
+        """Ends the delays and turns that are due, the longest overdue first. The rest waits for the next log entry."""
+        room, changed = DUE_MAX, dict[bytes, None]()
+        while room > 0 and (entry := self._entries.pop_due(now_ms)) is not None:
+            if entry.state in ITEM_STATES:
+                self._entries.move(entry, entry.to(State.WAITING))
+            else:
+                room -= self._evict(entry, room)
+            room -= 1 if entry.name in changed else 2  # each queue may give a turn, too
+            changed[entry.name] = None
+        for name in changed:
+            self.give_turns(name, now_ms)
+
+    def _evict(self, late: Entry, count_max: int) -> int:
+        """Takes the turn from a waiter, and removes those of its process, which may be dead. Returns the work done."""
+        side = CONSUMERS if late.state == CONSUMERS.has_turn else PRODUCERS
+        self._entries.move(late, late.to(State.LATE), self._entries.lease_id(late))
+        scanned = self._entries.counts(late.name)[side.waits]
+        evicted = self._entries.first_with_tag(late.name, side.waits, late.tag, count_max)
+        for waiter in evicted:
+            lease_id = self._entries.lease_id(waiter)
+            self._entries.remove(waiter)
+            self._keys.notify(turn_news(lease_id))
+        return len(evicted) + scanned // SCANNED_PER_MOVE
+
+    # -- purging ------------------------------------------------------------------------------------------------------
+
+    def purge(self, purge: Purge, now_ms: int) -> Purged:
+        """Retries or drops the next items. A dead letter whose key another item has taken is not retried."""
+        name, mode, first, last = purge._replace(last=min(purge.last, self._keys.write_count))
+        walks = (self._entries.walk(name, state, first) for state in _PURGED_STATES[mode])
+        in_range = takewhile(lambda entry: entry.number <= last, heapq.merge(*walks, key=attrgetter("number")))
+        entries, handled = list(islice(in_range, PURGED_MAX + 1)), 0
+        for entry in entries[:PURGED_MAX]:
+            if mode is not PurgeMode.RETRY_DEAD:
+                self._entries.remove(entry)
+            elif self._entries.is_taken(name, entry.tag):
+                continue
+            else:
+                self._entries.move(entry, Entry(name, State.WAITING, entry.number, tag=entry.tag))
+            handled += 1
+        self.give_turns(name, now_ms)
+        return Purged(handled, entries[-1].number if len(entries) > PURGED_MAX else 0, last)
+
+    # -- settings, and `NamedTable` -----------------------------------------------------------------------------------
+
+    def check_declared(self, name: bytes, declared: Declared) -> None:
+        """Raises `SettingsDiffer`."""
+        if declared.settings:
+            merged(self.settings(name), declared)
+
+    def declare(self, name: bytes, declared: Declared) -> None:
+        """Stores the settings that only the handle has. A consumer that names none creates no queue."""
+        if declared.settings:
+            self._names.update(name, merged(self.settings(name), declared))
+
+    def names_in_use(self) -> Iterable[bytes]:
+        return self._entries.names()
+
+    def settings(self, name: bytes) -> Settings:
+        return self._names.get(name) or {}
+
+    def configure(self, name: bytes, changes: Settings, now_ms: int) -> None:
+        self._names.update(name, changes)
+        self.give_turns(name, now_ms)
+
+    def forget(self, name: bytes, now_ms: int) -> bool:
+        was_there = self._names.remove(name)
+        self.give_turns(name, now_ms)
+        return was_there
+
+    # -- reading ------------------------------------------------------------------------------------------------------
+
+    def gauges(self) -> dict[str, int]:
+        """How many items of all queues together are in each state."""
+        dead, claimed, waiting, delayed = self._entries.totals[: len(ITEM_STATES)]
+        return {"queued": waiting, "delayed": delayed, "claimed": claimed, "dead_letters": dead}
+
+    def describe(self, name: bytes, items_max: int, now_ms: int) -> Iterator[Field]:
+        """Yields the fields of a `QueueState`."""
+        counts = self._entries.counts(name)
+        yield from (counts[state] for state in (State.WAITING, State.CLAIMED, State.DEAD, State.DELAYED))
+        yield from (counts[side.waits] + counts[side.has_turn] for side in (CONSUMERS, PRODUCERS))
+        yield self.settings(name).get("maxsize", 0)
+        for entry in islice(chain.from_iterable(self._entries.walk(name, state) for state in ITEM_STATES), items_max):
+            value, lease_id = self._entries.value(entry), self._entries.lease_id(entry)
+            yield from (entry.number, State(entry.state).name.lower(), entry.tries)
+            yield value if len(value) <= INLINE_BYTES_MAX else None
+            yield from (entry.tag, entry.error, max(0, entry.due_ms - now_ms), lease_id)
+            yield from self._leases.holder(lease_id, now_ms) if lease_id else (0, b"")
+
+    def claimed(self, lease_id: int, start_after: int, bytes_max: int) -> list[Item]:
+        """Returns a page of a claim's items. Raises `ClaimLost`, also if they were deleted."""
+        entries = [entry for entry in self._claimed_by(lease_id) if entry.number > start_after]
+        if not entries:
+            raise ClaimLost.of()
+        return list(self._items(entries, bytes_max))
+
+    def dead_letters(self, name: bytes, start_after: int, limit: int, bytes_max: int) -> list[Item]:
+        return list(self._items(islice(self._entries.walk(name, State.DEAD, start_after + 1), limit), bytes_max))
+
+    def _items(self, entries: Iterable[Entry], bytes_max: int) -> Iterator[Item]:
+        """Yields the first entry with its value, and as many more as fit."""
+        for position, entry in enumerate(entries):
+            value = self._entries.value(entry)
+            bytes_max -= len(value) + len(entry.tag) + len(entry.error) + ITEM_OVERHEAD_BYTES
+            if bytes_max < 0 and position:
+                return
+            yield Item(entry.number, entry.tries, entry.tag, entry.error, value)
 
 
-def keys_of(name: bytes) -> Iterator[bytes]:
-    """Yields the key prefixes of a queue's dead letters and of its other items, in that order."""
-    yield ITEM + name + _DEAD
-    yield ITEM + name + _LIVE
+def new_entry(name: bytes, item: NewItem, number: int, now_ms: int) -> Entry:
+    if item.error is not None:
+        return Entry(name, State.DEAD, number, item.tries, 0, item.key, item.error)
+    return _after(Entry(name, State.WAITING, number, item.tries, 0, item.key), item.delay_ms, now_ms)
 
 
-def _key(name: bytes, mark: bytes, number: int) -> bytes:
-    return ITEM + name + mark + number.to_bytes(8, "big")
+def _released(claimed: Entry, release: Release, settings: Settings, now_ms: int) -> Entry:
+    """Returns what a claimed item becomes when its claim ends without an acknowledgement."""
+    name, _, number, tries, _, key, _ = claimed
+    if release.is_try and tries >= settings.get("tries", TRIES):
+        return Entry(name, State.DEAD, number, tries, 0, key, release.error)
+    delay_ms = release.delay_ms
+    if delay_ms is None:
+        first_s, longest_s = settings.get("backoff_s", BACKOFF_S)
+        delay_ms = round(min(first_s * 2.0 ** (tries - 1), longest_s) * 1000)
+    tries = tries if release.is_try else max(0, tries - 1)
+    return _after(Entry(name, State.WAITING, number, tries, 0, key), delay_ms, now_ms)
 
 
-def parsed(key: bytes) -> tuple[bytes, int]:
-    """Name of the queue and number of the item that have this key."""
-    return key[1:-_TAIL_BYTES], int.from_bytes(key[1 - _TAIL_BYTES :], "big")
+def _after(waiting: Entry, delay_ms: int, now_ms: int) -> Entry:
+    return waiting.to(State.DELAYED, now_ms + delay_ms) if delay_ms else waiting
+
+
+def _unfinished(counts: Sequence[int]) -> int:
+    return sum(counts[state] for state in UNFINISHED)
+
+
+def _had_turn(waiter: Entry | None, side: Side) -> bool:
+    return waiter is not None and waiter.state in (side.has_turn, State.LATE)

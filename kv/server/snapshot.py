@@ -18,7 +18,7 @@ from raft_actors.kv.protocol.encoded import INT64_MAX, ITEM, SETTINGS, Rope, is_
 from raft_actors.kv.protocol.leases import PERMITS_MAX
 from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
 from raft_actors.kv.server.names import parse_settings
-from raft_actors.kv.server.queues import is_item
+from raft_actors.kv.server.queue_entries import is_well_formed
 from raft_actors.kv.server.rate_limits import LIMITERS_MAX, Bucket
 from raft_actors.protocol.codec import FieldReader, Malformed
 
@@ -108,7 +108,7 @@ def _read_items(reader: FieldReader, write_count: int, lease_ids: set[int], coun
             raise Malformed("a version is beyond the last write")
         if not is_encoded(value):
             raise Malformed("a value is of no known kind")
-        if key.startswith(ITEM) and (not is_item(key) or len(value) < 3):
+        if key.startswith(ITEM) and not is_well_formed(key, is_leased=lease_id > 0):
             raise Malformed("an item that is in no queue")
         if key.startswith(SETTINGS):
             try:

@@ -34,7 +34,7 @@ WRITE_OPS: Final = frozenset(
         *("put", "append", "delete", "put_many", "commit", "add", "take", "submit"),
         *("configure", "forget"),
         *("grant_lease", "end_lease", "enter", "confirm"),
-        *("enqueue", "claim", "ack", "tidy_queue"),
+        *("enqueue", "claim", "await_room", "ack", "purge_queue"),
     }
 )
 """Operations that go through the log; a gap in acknowledged writes is a gap of these."""

@@ -1,0 +1,379 @@
+"""The logic of a queue's calls, written once for threads and coroutines (docs/internals/adr/0027).
+
+See also: the public calls (queue.py), a claimed item (claim.py), and who gets a turn (kv/server/queues.py).
+
+A call has two times. It waits for an item or for room until its deadline `until_s`. For the answer to each command it
+waits until then too, but at least for the client's timeout, and that answer is the verdict (hazards.md#late-verdict).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, TypeVar
+
+import ray.util.queue
+
+from raft_actors.client.sender import TIMEOUT_S_MAX
+from raft_actors.errors import Outcome, Timeout
+from raft_actors.kv import errors
+from raft_actors.kv.calls import POLL_S, Late, left_s, note_release
+from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, GrantsPaused, KVError, LeaseEnded
+from raft_actors.kv.protocol.commands import encode_name
+from raft_actors.kv.protocol.encoded import INT64_MAX
+from raft_actors.kv.protocol.names import NameKind
+from raft_actors.kv.protocol.queues import (
+    ITEMS_SHOWN_MAX,
+    PROCESS_BYTES,
+    AwaitRoom,
+    ClaimItems,
+    Enqueue,
+    Granted,
+    Item,
+    NewItem,
+    Purge,
+    PurgeMode,
+    QueueState,
+    Wait,
+)
+from raft_actors.kv.protocol.requests import LEASE_TTL_S, LeaseToken, StoreRequest, check_count
+from raft_actors.kv.protocol.values import plain
+from raft_actors.kv.protocol.watch import DRAINED_NEWS, turn_news
+from raft_actors.kv.recipes.claim import BaseClaim, HeldClaim
+from raft_actors.kv.recipes.handle import NamedHandle
+from raft_actors.kv.recipes.subscription import Notifications
+
+C = TypeVar("C", bound=BaseClaim)
+Q = TypeVar("Q", bound="QueueCalls")
+
+NO_WAIT: Final = 0.0
+"""The deadline of a call that does not wait."""
+
+
+@functools.cache
+def _process_id(pid: int) -> bytes:
+    """Identifies this process among a queue's waiters, on any node. A forked child gets its own."""
+    return os.urandom(PROCESS_BYTES)
+
+
+class Empty(errors.Empty, ray.util.queue.Empty):
+    """What a queue's calls raise, so that Ray's class catches it too. kv/errors.py has to load without Ray."""
+
+
+class Full(errors.Full, ray.util.queue.Full):
+    """Like `Empty`."""
+
+
+class _Contender:
+    """The leases of one call. Each of its commands ends the waiter that it was, and may grant another lease."""
+
+    def __init__(self, until_s: float) -> None:
+        self.until_s: Final = until_s
+        self.waiter: HeldClaim | None = None
+        self.requested: HeldClaim | None = None
+
+    @property
+    def has_time(self) -> bool:
+        return time.monotonic() < self.until_s
+
+    def wait(self) -> Wait:
+        """Returns the call's part in its next command."""
+        return Wait(0 if self.waiter is None else self.waiter.id, _process_id(os.getpid()), self.has_time)
+
+    def mark_waiter_gone(self) -> None:
+        if self.waiter is not None:
+            self.waiter.mark_gone()
+            self.waiter = None
+
+    def withdraw(self) -> None:
+        """Releases what the call has in the store, or gets there. Does not wait."""
+        for lease in (self.requested, self.waiter):
+            if lease is not None:
+                lease.withdraw()
+        self.requested = self.waiter = None
+
+
+class QueueCalls(NamedHandle):
+    """Base class of `Queue` and `AsyncQueue`."""
+
+    _kind = NameKind.QUEUE
+
+    def _deadline(self, timeout_s: float | None) -> float:
+        """Like Ray's queue, waits for ever with None, and not at all with 0."""
+        return NO_WAIT if timeout_s == 0 else self._calls.until_s(math.inf if timeout_s is None else timeout_s)
+
+    def _answer_s(self, until_s: float) -> float:
+        """Returns the seconds that the store has for one answer."""
+        return min(max(self._calls.timeout_s, left_s(until_s)), TIMEOUT_S_MAX)
+
+    # -- waiting in a wait queue --------------------------------------------------------------------------------------
+
+    async def _request(
+        self, contender: _Contender, request: StoreRequest[Granted | None], ttl_s: float, late: Outcome
+    ) -> Granted | None:
+        """Sends a command that may grant a lease, which becomes the contender's `waiter` or stays `requested`.
+
+        `late`: the outcome of the call if the store does not answer.
+        """
+        answer_until_s = time.monotonic() + self._answer_s(contender.until_s)
+        lease = contender.requested = HeldClaim(self._leases, ttl_s, encode_name(self._name))
+        lease.count = request.count
+        try:
+            granted = await self._waiter.result(lease.request(request, answer_until_s), answer_until_s)
+        except Late:
+            silence = Timeout(
+                "the store has not answered in time, and whatever it grants later is given back at once: see "
+                "`raft-kv status`",
+                outcome=late,
+            )
+            raise self._calls.shared.explained(silence) from None
+        self._mark_compared()
+        contender.mark_waiter_gone()
+        if granted is None:
+            lease.mark_gone()
+            contender.requested = None
+        elif granted.item_count:
+            lease.count = granted.item_count
+            lease.mark_granted(granted.lease_id)
+        else:
+            lease.count = 1
+            lease.mark_waiting(granted.lease_id)
+            contender.waiter, contender.requested = lease, None
+        return granted
+
+    async def _wait_for_turn(self, contender: _Contender) -> None:
+        """Returns when it is time for the next command: the waiter has a turn, may have one, is out of the wait queue,
+        or has reached its deadline."""
+        waiter = contender.waiter
+        assert waiter is not None, "only a waiter gets a turn"
+        news = Notifications(self._waiter, turn_news(waiter.id), contender.until_s, waiter, since=waiter.id)
+        with news, contextlib.suppress(Timeout, LeaseEnded):
+            await news.wait()
+
+    # -- consuming ----------------------------------------------------------------------------------------------------
+
+    async def _claim_as(
+        self,
+        make: Callable[[HeldClaim], C],
+        count: int,
+        ack: LeaseToken | None,
+        ttl_s: float,
+        max_s: float | None,
+        timeout_s: float | None,
+    ) -> C | None:
+        max_s = math.inf if max_s is None else plain(max_s)
+        if type(max_s) not in (int, float) or not max_s > 0:
+            raise ArgumentInvalid(f"max_s={max_s!r:.80} must be seconds above 0, or None")
+        contender = _Contender(self._deadline(self._calls.timeout_s if timeout_s is None else timeout_s))
+        try:
+            if (held := await self._claim(contender, 1, _count("count", count, least=1), ack, ttl_s)) is None:
+                return None
+            held.limit_to(min(max_s, INT64_MAX))
+            return make(held)
+        except BaseException as failure:
+            contender.withdraw()
+            note_release(failure)
+            raise
+
+    async def _claim(
+        self, contender: _Contender, least: int, most: int, ack: LeaseToken | None, ttl_s: float
+    ) -> HeldClaim | None:
+        """Claims from `least` to `most` items. Returns None if the command sent at the deadline has found none."""
+        while True:
+            try:
+                granted = await self._request_items(contender, least, most, ack, ttl_s)
+            except GrantsPaused:
+                if not contender.has_time:
+                    raise
+                await self._waiter.sleep(min(POLL_S, left_s(contender.until_s)))
+                continue
+            ack = None
+            if granted is None:
+                return None
+            if (held := contender.requested) is None:
+                await self._wait_for_turn(contender)
+                continue
+            try:
+                held.items = granted.items or await self._read_items(held, contender.until_s)
+                held.require_alive()
+            except ClaimLost:  # it has expired on its way here
+                contender.withdraw()
+            else:
+                return held
+
+    async def _request_items(
+        self, contender: _Contender, least: int, most: int, ack: LeaseToken | None, ttl_s: float
+    ) -> Granted | None:
+        done = ack._held if isinstance(ack, BaseClaim) else None
+        if done is not None and done.should_renew():  # as in `ack`, the store decides whether it is too late
+            ack = LeaseToken(done.leases.group, done.id)
+        ack_id = 0 if ack is None else self._requests.lease_id(ack)
+        name, ttl_ms, holder = encode_name(self._name), self._requests.ttl_ms(ttl_s), self._leases.holder()
+        command = ClaimItems(name, self._declared(), ttl_ms, least, most, ack_id, holder, contender.wait())
+        request = self._requests.claim(command, 0 if done is None else done.count)
+        with contextlib.nullcontext() if done is None else done.acknowledging():
+            return await self._request(contender, request, ttl_s, "unknown")
+
+    async def _read_items(self, held: HeldClaim, until_s: float) -> list[Item]:
+        """Reads the items that were too large for the result of their claim."""
+        items: list[Item] = []
+        while len(items) < held.count:
+            request = self._requests.claimed(held.id, items[-1].number if items else 0, held.count)
+            items += await self._waiter.call(request, self._answer_s(until_s))
+        return items
+
+    async def _get(self, count: int, until_s: float = NO_WAIT) -> list[Any]:
+        """Claims and acknowledges exactly `count` items, and returns their values."""
+        if not (count := _count("num_items", count, least=0)):
+            return []
+        contender = _Contender(until_s)
+        try:
+            while (held := await self._claim(contender, count, count, None, LEASE_TTL_S)) is not None:
+                values = held.values_to_take()
+                if await self._acknowledge(held, until_s):
+                    return values
+        except BaseException as failure:
+            contender.withdraw()
+            note_release(failure)
+            raise
+        if count > 1:
+            raise Empty(f"the queue {self._name!r} has fewer than {count} items: take fewer, or use claim_many")
+        raise Empty(f"no item was in the queue {self._name!r} in time: put one, or wait for longer")
+
+    async def _acknowledge(self, held: HeldClaim, until_s: float) -> bool:
+        """Returns whether the caller gets the items. After an unknown outcome it does: they may be gone from the queue,
+        and at worst they are delivered twice."""
+        try:
+            await held.ack(self._waiter, self._answer_s(until_s))
+        except ClaimLost:
+            return False
+        except KVError as failure:
+            if failure.outcome == "not_done":
+                raise
+        except BaseException:  # a cancellation, Ctrl-C, or what another signal handler raises
+            held.put_again()
+            raise
+        return True
+
+    # -- producing ----------------------------------------------------------------------------------------------------
+
+    def _enqueue(self, items: Sequence[NewItem], waiter: int = 0) -> Enqueue:
+        return Enqueue(encode_name(self._name), self._declared(), items, waiter)
+
+    async def _put(self, items: Sequence[NewItem], until_s: float = NO_WAIT, fence: LeaseToken | None = None) -> int:
+        """Returns how many items were added. They are sent again only with a turn."""
+        contender = _Contender(until_s)
+        try:
+            while True:
+                request = self._requests.enqueue(self._enqueue(items, contender.wait().waiter))
+                try:
+                    added = await self._waiter.call(self._requests.fenced(request, fence), self._answer_s(until_s))
+                except errors.Full as full:
+                    if not (contender.has_time and await self._wait_for_room(contender)):
+                        raise Full(
+                            full.message, outcome="not_done", count=full.count, count_max=full.count_max
+                        ) from None
+                else:
+                    self._mark_compared()
+                    contender.mark_waiter_gone()
+                    return added
+        except BaseException:
+            contender.withdraw()
+            raise
+
+    async def _wait_for_room(self, contender: _Contender) -> bool:
+        """Returns whether the producer has a turn; False if the command sent at the deadline has found none."""
+        while True:
+            request = self._requests.await_room(AwaitRoom(encode_name(self._name), self._declared(), contender.wait()))
+            if (granted := await self._request(contender, request, LEASE_TTL_S, "not_done")) is None:
+                return False
+            if granted.has_turn:
+                return True
+            await self._wait_for_turn(contender)
+
+    async def _load(self, items: Sequence[NewItem]) -> None:
+        """Adds the items of a dump. They were in the queue before, so `maxsize` does not hold them up."""
+        await self._waiter.call(self._requests.enqueue(self._enqueue(items)._replace(is_forced=True)))
+
+    # -- reading and purging ------------------------------------------------------------------------------------------
+
+    async def _compare_settings(self, until_s: float = NO_WAIT) -> None:
+        """Makes this the handle's first use, if it names settings and has had none: an enqueue of nothing."""
+        if self._settings and not self._is_compared:
+            await self._waiter.call(self._requests.enqueue(self._enqueue(())), self._answer_s(until_s))
+            self._mark_compared()
+
+    async def _state(self, items_max: int = 0, until_s: float = NO_WAIT) -> QueueState:
+        await self._compare_settings(until_s)
+        return await self._waiter.call(self._requests.queue(self._name, items_max), self._answer_s(until_s))
+
+    async def _maxsize(self) -> int:
+        return (await self._state()).maxsize
+
+    async def _join(self, until_s: float) -> None:
+        with Notifications(self._waiter, DRAINED_NEWS + encode_name(self._name), until_s) as news:
+            while count := (await self._state(0, until_s)).unfinished:
+                if time.monotonic() >= until_s:
+                    raise Timeout(
+                        f"{count:,} items of the queue {self._name!r} are unfinished: wait again, or raise timeout_s",
+                        outcome="not_done",
+                    )
+                with contextlib.suppress(Timeout):
+                    await news.wait()
+
+    async def _dead_letters(self, start_after: int, limit: int) -> list[Item]:
+        start_after, limit = _number("start_after", start_after, least=0), _count("limit", limit, least=1)
+        await self._compare_settings()
+        items: list[Item] = []
+        while len(items) < limit:
+            request = self._requests.dead_letters(self._name, start_after, min(limit - len(items), ITEMS_SHOWN_MAX))
+            if not (page := await self._waiter.call(request)):
+                break
+            items += page
+            start_after = page[-1].number
+        return items
+
+    async def _purge(self, mode: PurgeMode, number: int | None = None) -> int:
+        """Goes step by step through all items that are there now, or the one with this number."""
+        purge, total = Purge(encode_name(self._name), mode), 0
+        if number is not None:
+            number = _number("number", number, least=1)
+            purge = purge._replace(first=number, last=number)
+        while True:
+            purged = await self._waiter.call(self._requests.purge(purge))
+            total += purged.handled
+            if not purged.first:
+                return total
+            purge = purge._replace(first=purged.first, last=purged.last)
+
+    # -- copies -------------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _as(self, other: type[Q]) -> Iterator[Q]:
+        """Yields this handle as one of another class. A first use of that one is this one's too."""
+        twin = other(self._store, self._name)
+        vars(twin).update(self._pickled_state())
+        try:
+            yield twin
+        finally:
+            self._is_compared |= twin._is_compared
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._store, self._name), self._pickled_state()
+
+
+def _number(argument: str, number: int, *, least: int) -> int:
+    number = plain(number)
+    if type(number) is not int or not least <= number < INT64_MAX:
+        raise ArgumentInvalid(f"{argument}={number!r:.80} must be a whole number, and at least {least}")
+    return number
+
+
+def _count(argument: str, count: int, *, least: int) -> int:
+    count = _number(argument, count, least=least)
+    check_count(count, "items")
+    return count

@@ -1,0 +1,195 @@
+"""The items and waiters of all queues, as keys of the store's own (docs/internals/adr/0027).
+
+See also: when an entry changes its state (queues.py).
+
+An entry's key holds all that is known of it except an item's value. So the keys of one state are in the order of
+delivery, and a change of state copies no value. Two indexes are keys too; only the counts are derived.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from enum import IntEnum
+from itertools import islice
+from struct import Struct
+from typing import Final, NamedTuple
+
+from raft_actors.kv.protocol.encoded import ITEM, ValueKind
+from raft_actors.kv.protocol.names import decode_name
+from raft_actors.kv.server.keyspace import Keyspace
+
+_END: Final = b"\xff"
+"""Ends a queue's name, which is UTF-8 and so has no such byte."""
+_HEAD: Final = Struct(">BQBQH")
+"""After `ITEM`, the name and `_END`: state, number, tries, due time, length of the tag; then tag and error."""
+_INDEXES: Final = ITEM + _END
+_DUE: Final = _INDEXES + b"d"
+"""Then a due time of 8 bytes, and the key of the entry that is due."""
+_TAKEN: Final = _INDEXES + b"k"
+"""Then a queue's name, `_END`, and the `key=` of an unfinished item."""
+NO_VALUE: Final = bytes((ValueKind.BYTES,))
+
+
+class State(IntEnum):
+    """What an entry is. The numbers are in snapshots: never give one another meaning."""
+
+    DEAD = 0
+    CLAIMED = 1
+    WAITING = 2
+    DELAYED = 3
+    CONSUMER = 4
+    CONSUMER_WITH_TURN = 5
+    PRODUCER = 6
+    PRODUCER_WITH_TURN = 7
+    LATE = 8
+    """A waiter that has left its turn unused."""
+
+
+UNFINISHED: Final = (State.CLAIMED, State.WAITING, State.DELAYED)
+ITEM_STATES: Final = (State.DEAD, *UNFINISHED)
+_NONE: Final = (0,) * len(State)
+
+
+class Entry(NamedTuple):
+    """An item or a waiter."""
+
+    name: bytes
+    state: int
+    number: int
+    """The number of the write with which it came."""
+    tries: int = 0
+    due_ms: int = 0
+    """The log time at which a delay or a turn ends; 0: none."""
+    tag: bytes = b""
+    """An item's `key=`, or a waiter's process."""
+    error: bytes = b""
+
+    def key(self) -> bytes:
+        name, state, number, tries, due_ms, tag, error = self
+        return b"".join((ITEM, name, _END, _HEAD.pack(state, number, tries, due_ms, len(tag)), tag, error))
+
+    def index_keys(self) -> list[bytes]:
+        keys = [_DUE + self.due_ms.to_bytes(8, "big") + self.key()] if self.due_ms else []
+        if self.tag and self.state in UNFINISHED:
+            keys.append(_TAKEN + self.name + _END + self.tag)
+        return keys
+
+    def to(self, state: State, due_ms: int = 0) -> Entry:
+        """Returns the same entry in another state."""
+        return Entry(self.name, state, self.number, self.tries, due_ms, self.tag)
+
+
+def parse_entry(key: bytes) -> Entry:
+    head_at = key.index(_END, 1) + 1
+    state, number, tries, due_ms, tag_bytes = _HEAD.unpack_from(key, head_at)
+    rest = key[head_at + _HEAD.size :]
+    return Entry(key[1 : head_at - 1], state, number, tries, due_ms, rest[:tag_bytes], rest[tag_bytes:])
+
+
+def is_index(key: bytes) -> bool:
+    """Whether this key under `ITEM` belongs to an index, and so is no entry."""
+    return key.startswith(_INDEXES)
+
+
+def is_well_formed(key: bytes, *, is_leased: bool) -> bool:
+    """Whether a snapshot may have this key under `ITEM`."""
+    if is_index(key):
+        return not is_leased
+    if len(key[1:].partition(_END)[2]) < _HEAD.size:
+        return False
+    entry = parse_entry(key)
+    try:
+        decode_name(entry.name)
+        needs_lease = State(entry.state) not in (State.DEAD, State.WAITING, State.DELAYED)
+    except ValueError:
+        return False
+    return needs_lease == is_leased and entry.key() == key
+
+
+class Entries:
+    """The entries of all queues. Used by one thread at a time."""
+
+    def __init__(self, keys: Keyspace) -> None:
+        self._keys = keys
+        self._counts: dict[bytes, list[int]] = {}
+        """For each queue that has entries, how many are in each state."""
+        self.totals: Final = list(_NONE)
+        """The same for all queues together."""
+        for key in keys.walk(ITEM, None):
+            if not is_index(key):
+                self._count(parse_entry(key), 1)
+
+    # -- reading ------------------------------------------------------------------------------------------------------
+
+    def names(self) -> Iterable[bytes]:
+        return self._counts
+
+    def counts(self, name: bytes) -> Sequence[int]:
+        """How many entries of the queue are in each state."""
+        return tuple(self._counts.get(name, _NONE))
+
+    def walk(self, name: bytes, state: State, first: int = 0) -> Iterator[Entry]:
+        """Yields the entries in this state from the number `first` on. Nothing may change meanwhile."""
+        prefix = ITEM + name + _END + bytes((state,))
+        return map(parse_entry, self._keys.walk(prefix, prefix + first.to_bytes(8, "big")))
+
+    def first(self, name: bytes, state: State, count: int) -> list[Entry]:
+        return list(islice(self.walk(name, state), max(0, count)))
+
+    def first_with_tag(self, name: bytes, state: State, tag: bytes, count: int) -> list[Entry]:
+        """Like `first`, among the waiters of one process. It reads the keys of all waiters in that state."""
+        keys = (key for key in self._keys.walk(ITEM + name + _END + bytes((state,)), None) if key.endswith(tag))
+        return list(map(parse_entry, islice(keys, count)))
+
+    def value(self, entry: Entry) -> bytes:
+        return self._keys.values[entry.key()].parts[0]
+
+    def lease_id(self, entry: Entry) -> int:
+        return self._keys.values[entry.key()].lease_id
+
+    def is_taken(self, name: bytes, key: bytes) -> bool:
+        """Whether an unfinished item has this `key=`."""
+        return _TAKEN + name + _END + key in self._keys.values
+
+    @property
+    def next_due_ms(self) -> int | None:
+        key = next(self._keys.walk(_DUE, None), None)
+        return None if key is None else int.from_bytes(key[len(_DUE) : len(_DUE) + 8], "big")
+
+    def pop_due(self, now_ms: int) -> Entry | None:
+        """Takes the entry that is longest overdue out of the index, and returns it. The caller must move it."""
+        while (due_ms := self.next_due_ms) is not None and due_ms <= now_ms:
+            index_key = next(self._keys.walk(_DUE, None))
+            self._keys.remove(index_key)
+            key = index_key[len(_DUE) + 8 :]
+            if key.startswith(ITEM) and not is_index(key) and key in self._keys.values:  # else a forged snapshot
+                return parse_entry(key)
+        return None
+
+    # -- changing -----------------------------------------------------------------------------------------------------
+
+    def add(self, entry: Entry, value: bytes = NO_VALUE, lease_id: int = 0) -> None:
+        self._keys.write(entry.key(), value, lease_id)
+        for key in entry.index_keys():
+            self._keys.write(key, NO_VALUE)
+        self._count(entry, 1)
+
+    def remove(self, entry: Entry) -> bytes:
+        """Removes the entry, and returns its value."""
+        key = entry.key()
+        value = self._keys.values[key].parts[0]
+        self._keys.remove(key)
+        for key in entry.index_keys():
+            self._keys.remove(key)
+        self._count(entry, -1)
+        return value
+
+    def move(self, entry: Entry, changed: Entry, lease_id: int = 0) -> None:
+        self.add(changed, self.remove(entry), lease_id)
+
+    def _count(self, entry: Entry, change: int) -> None:
+        counts = self._counts.get(entry.name) or self._counts.setdefault(entry.name, list(_NONE))
+        counts[entry.state] += change
+        self.totals[entry.state] += change
+        if change < 0 and not any(counts):
+            del self._counts[entry.name]
