@@ -102,6 +102,7 @@ __all__ = [
     "Encoded",
     "Full",
     "HeadUnreachable",
+    "HistoryGone",
     "Holder",
     "KVError",
     "KeyInvalid",

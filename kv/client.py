@@ -12,6 +12,7 @@ loop's thread), because unpickling runs the writer's code.
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Any, Self, TypeVar
 
@@ -398,13 +399,18 @@ class Client:
     def watch(self, prefix: str = "", *, since: int | None = None, silence_s: float = SILENCE_S) -> Watch:
         """`for change in store.watch("engines/")`: yields the current keys, then every change, in order, for ever.
 
-        The iteration raises `ValueUnreadable` for a bad value, and can continue after it.
+        The watch has begun when this call returns: it has read the current keys, and every later write is a change.
+        `synced` says when the iteration has yielded all of those keys. The iteration raises `ValueUnreadable` for a bad
+        value, and can continue after it.
 
         Args:
             prefix: Only keys that begin with it.
-            since: Resume after the change with this version instead. If the store no longer has those changes, the
-                current keys follow with `after_gap`, and deletions in the gap are not reported.
-            silence_s: The iteration raises `NoQuorum` if the store is silent for so many seconds.
+            since: Resume after the change with this version instead.
+            silence_s: This call and the iteration raise `NoQuorum` if the store is silent for so many seconds.
+
+        Raises:
+            HistoryGone: No member has the changes after `since`. The iteration of a watch with `since` raises it too,
+                if it falls that far behind.
         """
         return Watch(self._waiter, prefix, since, silence_s)
 
@@ -417,12 +423,14 @@ class Client:
         Args:
             key: The key, a str of at least one character.
             predicate: Is given the key's value, or None if it is missing. By default any value but None will do.
-            timeout_s: Seconds to wait; by default the client's. `math.inf`: for ever.
+            timeout_s: Seconds to wait for the value, also through an outage; by default the client's. 0: read once.
+                `math.inf`: for ever. The last read has the client's timeout on top.
 
         Raises:
             Timeout: No such value came in time.
         """
-        return await wait_for_value(self._waiter, key, predicate, self._calls.until_s(timeout_s))
+        until_s = time.monotonic() if timeout_s == 0 else self._calls.until_s(timeout_s)
+        return await wait_for_value(self._waiter, key, predicate, until_s)
 
     # -- leases, locks and elections ----------------------------------------------------------------------------------
 
@@ -695,7 +703,8 @@ class AsyncClient:
         return AsyncTransaction(self._waiter, self._calls.until_s(timeout_s), fence)
 
     def watch(self, prefix: str = "", *, since: int | None = None, silence_s: float = SILENCE_S) -> AsyncWatch:
-        """`async for change in store.aio.watch("engines/")`, as `Client.watch`."""
+        """`async for change in store.aio.watch("engines/")`, as `Client.watch`. The watch begins when it is awaited,
+        entered with `async with`, or first iterated."""
         return AsyncWatch(self._waiter, prefix, since, silence_s)
 
     def lease(self, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None) -> AsyncLease:

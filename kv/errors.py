@@ -232,6 +232,12 @@ class Conflict(KVError):
     default_outcome: ClassVar[Outcome] = "not_done"
 
 
+class HistoryGone(StoreRefusal):
+    """The store no longer has the changes after the version that a watch resumes from, or never had that version."""
+
+    sentence = "the store no longer has the changes since that version: read the present state"
+
+
 class AnswerMalformed(KVError, ValueError):
     """The store's answer cannot be understood, so that what happened is not known."""
 

@@ -42,6 +42,7 @@ REFUSAL_CODES: Final[dict[int, type[StoreRefusal]]] = {
     17: errors.TooManyLimiters,
     18: errors.NotANumber,
     19: errors.CounterOverflow,
+    36: errors.HistoryGone,
 }
 """First byte of a result that is not OK. The numbers are hashed and stored: never give one another meaning."""
 

@@ -6,6 +6,7 @@ See also: what a server keeps, and when it answers (kv/server/change_log.py); wh
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from enum import IntEnum
 from itertools import chain
 from typing import Final, NamedTuple, TypeAlias
@@ -32,51 +33,125 @@ class Kind(IntEnum):
     """The key's lease expired. The keys of a released lease count as `DELETED`."""
 
 
+_ONE_KEY: Final = b"="
+_PREFIX: Final = b"*"
+
+
+def topic_of(prefix: bytes, *, is_one_key: bool) -> bytes:
+    """Returns the topic for the keys under a prefix, or for one key. The name of a wait queue is always one key."""
+    return (_ONE_KEY if is_one_key or prefix[:1] == WAIT_QUEUE else _PREFIX) + prefix
+
+
+class Topics:
+    """A set of topics. Matching a key costs one lookup for each distinct length of the prefixes, however many there
+    are."""
+
+    def __init__(self) -> None:
+        self._topics: set[bytes] = set()
+        self._prefix_counts: dict[int, int] = {}
+        """The number of prefixes of each length."""
+
+    def add(self, topic: bytes) -> None:
+        if topic not in self._topics:
+            self._topics.add(topic)
+            self._count(topic, 1)
+
+    def discard(self, topic: bytes) -> None:
+        if topic in self._topics:
+            self._topics.remove(topic)
+            self._count(topic, -1)
+
+    def _count(self, topic: bytes, step: int) -> None:
+        if topic[:1] == _PREFIX:
+            length = len(topic) - 1
+            if count := self._prefix_counts.pop(length, 0) + step:
+                self._prefix_counts[length] = count
+
+    def matching(self, key: bytes) -> Iterator[bytes]:
+        """Yields the topics that a change of this key concerns."""
+        if (topic := _ONE_KEY + key) in self._topics:
+            yield topic
+        if key[:1] != WAIT_QUEUE:
+            for length in self._prefix_counts:
+                if length <= len(key) and (topic := _PREFIX + key[:length]) in self._topics:
+                    yield topic
+
+    def concern(self, key: bytes) -> bool:
+        return any(self.matching(key))
+
+
 class WatchCall(NamedTuple):
-    """A request for the changes under some prefixes. A process has one such call in flight per store."""
+    """A request for the changes of some topics. A process has one such call in flight per store.
+
+    The server remembers the topics of a process from call to call, so a call carries only the difference.
+    """
 
     process: bytes
     """16 bytes; a second call of the same process ends the first."""
-    since: int | None
-    """The process has seen every change up to this number. None: it is starting, and asks for the current number."""
+    number: int
+    """Counts the calls of the process, from 1."""
+    base: int
+    """The number of the call whose topics this one changes; 0: it starts without topics."""
     is_fresh: bool
     """The answer has to hold everything that was acknowledged before the call."""
-    prefixes: tuple[bytes, ...]
+    positions: tuple[int, ...]
+    """For each reader, the number up to which it has every change. The answer starts after the lowest. Without any, the
+    process is starting, and asks for the current number."""
+    added: tuple[bytes, ...]
+    removed: tuple[bytes, ...]
+
+
+Row: TypeAlias = tuple[int, bytes, int, Kind, bytes | None]
+"""One change: its number, the key, the version before, the kind, and the encoded value."""
 
 
 class News(NamedTuple):
     """All matching changes up to the number `until`."""
 
     until: int
-    changes: list[tuple[int, bytes, int, Kind, bytes | None]]
-    """Number, key, version before, kind, and encoded value of each."""
+    changes: list[Row]
     has_more: bool
     """There were too many for one answer: ask again."""
 
 
-class Refusal(IntEnum):
-    """First byte of an answer that refuses the call. `News` starts with 0."""
+class Gone(NamedTuple):
+    """This server does not have the changes after `position`, the lowest of the call's positions for which that is
+    so."""
 
-    GONE = 1
-    """This server no longer has the changes after `since`: start over."""
+    position: int
+
+
+class Refusal(IntEnum):
+    """First byte of an answer that refuses the call. `News` starts with 0, and `Gone` with 1."""
+
     BUSY = 2
     """Ask another member."""
+    BASE_UNKNOWN = 3
+    """This server does not have the topics of the call `base`: send them all."""
 
 
-WatchAnswer: TypeAlias = News | Refusal
+WatchAnswer: TypeAlias = News | Gone | Refusal
 
 
 def encode_call(call: WatchCall) -> bytes:
     """The one argument of a server's `watch`."""
-    return pack_many((call.process, call.since, call.is_fresh, *call.prefixes))
+    head = call.process, call.number, call.base, call.is_fresh, len(call.positions), len(call.added)
+    return pack_many((*head, *call.positions, *call.added, *call.removed))
 
 
 def decode_call(data: bytes) -> WatchCall:
     """The reverse of `encode_call`. Raises ValueError."""
     match unpack_many(data):
-        case [bytes(process), None | int() as since, bool(is_fresh), *prefixes] if len(process) == 16:
-            if prefixes and all(type(prefix) is bytes for prefix in prefixes):
-                return WatchCall(process, since, is_fresh, tuple(prefixes))
+        case [bytes(process), int(number), int(base), bool(is_fresh), int(position_count), int(added_count), *rest]:
+            positions, topics = tuple(rest[:position_count]), tuple(rest[position_count:])
+            if (
+                len(process) == 16
+                and 0 <= position_count <= len(rest)
+                and 0 <= added_count <= len(topics)
+                and all(type(position) is int for position in positions)
+                and all(type(topic) is bytes for topic in topics)
+            ):
+                return WatchCall(process, number, base, is_fresh, positions, topics[:added_count], topics[added_count:])
     raise ValueError("not a valid watch request")
 
 
@@ -84,11 +159,17 @@ def encode_answer(answer: WatchAnswer) -> bytes:
     """The result of a server's `watch`."""
     if isinstance(answer, Refusal):
         return bytes((answer,))
+    if isinstance(answer, Gone):
+        return b"\1" + pack_many(answer)
     return b"\0" + pack_many(chain((answer.until, answer.has_more), *answer.changes))
 
 
 def decode_answer(data: bytes) -> WatchAnswer:
     """The reverse of `encode_answer`. Raises ValueError."""
+    if data[:1] == b"\1":
+        match unpack_many(data[1:]):
+            case [int(position)]:
+                return Gone(position)
     if data[:1] != b"\0":
         return Refusal(data[0] if data else 0)
     match unpack_many(data[1:]):

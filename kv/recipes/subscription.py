@@ -16,7 +16,7 @@ from raft_actors.client.operation import Request
 from raft_actors.errors import ClientClosed, NoQuorum, Overloaded, RaftActorsError, Timeout
 from raft_actors.kv.calls import POLL_S, Late, Mailbox, Waiter
 from raft_actors.kv.errors import ArgumentInvalid
-from raft_actors.kv.protocol.watch import WAIT_QUEUE
+from raft_actors.kv.protocol.watch import WAIT_QUEUE, News
 from raft_actors.kv.recipes.lease import HeldLease
 from raft_actors.kv.recipes.watch_hub import Delivery, Item, WatchInbox, hub_of
 
@@ -96,7 +96,23 @@ class Subscription:
         """Returns the next news; None: there is a gap. Raises `Timeout`, `NoQuorum` and `ClientClosed`."""
         while True:
             with contextlib.suppress(Late):
-                return self._accept(await self._mailbox.get(self._next_wait_s()))
+                item = await self._mailbox.get(self._next_wait_s())
+                if not isinstance(item, ClientClosed):
+                    return self._accept(item)
+                self._change_hub(item)
+                self._join()
+
+    async def until_fresh(self) -> list[News] | None:
+        """Collects news until it covers every write acknowledged before this call. Returns None on a gap."""
+        asked = self.inbox.refresh()
+        news: list[News] = []
+        while True:
+            item = await self.receive()
+            if item is None:
+                return None
+            news.append(item.news)
+            if item.fresh >= asked:
+                return news
 
     def _next_wait_s(self) -> float:
         """Seconds to wait for the next item. Raises `NoQuorum` if the store is silent, `Timeout` at the deadline."""
@@ -116,11 +132,8 @@ class Subscription:
             raise self._calls.shared.explained(silence)
         return min(POLL_S, self._until_s - now_s)
 
-    def _accept(self, item: Item) -> Delivery | None:
+    def _accept(self, item: Delivery | None) -> Delivery | None:
         """Accounts for one inbox item. Rejoins the hub after a gap."""
-        if isinstance(item, ClientClosed):
-            self._change_hub(item)
-            item = None
         if item is None:
             self.inbox.read_bytes, self.inbox.position = self.inbox.delivered_bytes, None
             self._join()
@@ -128,7 +141,7 @@ class Subscription:
             was_full = self.inbox.is_full
             self.inbox.read_bytes += item.size_bytes
             if was_full and not self.inbox.is_full:
-                self.inbox.hub.wake()
+                self.inbox.hub.wake(self.inbox)
         return item
 
     def _change_hub(self, end: ClientClosed) -> None:

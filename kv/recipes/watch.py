@@ -6,29 +6,35 @@ See also: waiting for news (subscription.py), asking servers (watch_hub.py), wha
 A watch starts with the state at one moment. It reads the state page by page, buffers concurrent changes, and applies
 them on top, up to a write number after the last page (hazards.md#paged-initial-state). Later changes follow. If the
 servers have dropped some of those, the watch reads the state again and reports the differences, deleted keys included,
-as ordinary changes (hazards.md#missed-delete). So a loop that ignores gaps is still correct.
+as ordinary changes (hazards.md#missed-delete). So a loop that ignores gaps is still correct. A watch that resumes with
+`since` does not know its reader's keys and cannot work out those differences, so there a gap raises `HistoryGone`
+(hazards.md#silent-gap).
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
+import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, Self
 
-from raft_actors.errors import ClientClosed
-from raft_actors.kv.calls import Waiter
-from raft_actors.kv.errors import ArgumentInvalid
+from raft_actors.errors import ClientClosed, Timeout
+from raft_actors.kv.calls import Waiter, left_s
+from raft_actors.kv.errors import ArgumentInvalid, HistoryGone
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.kv.protocol.requests import Requests
 from raft_actors.kv.protocol.values import plain
-from raft_actors.kv.protocol.watch import Kind, News
+from raft_actors.kv.protocol.watch import Kind
 from raft_actors.kv.recipes.subscription import RETRIED, Subscription
 
 SILENCE_S: Final = 60.0
 """Seconds of silence from the store after which a watch raises `NoQuorum`."""
+PAUSE_S: Final = 0.05
+"""Seconds before `wait_for` repeats a read that has failed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +52,8 @@ class Change:
     previous_version: int
     """The key's version before this change; 0: it was missing, or the watch had not reported it."""
     after_gap: bool = False
-    """Whether the watch may have missed changes before this one, which then shows only their net effect."""
+    """Whether the watch may have missed changes before this one, which then shows only their net effect. If they
+    had none, the first change after them has the mark."""
 
 
 def is_there(value: Any) -> bool:
@@ -77,15 +84,38 @@ class _Watch:
         self._subscription = Subscription(waiter, encoded, math.inf, since=since, silence_s=silence_s)
         self._tracker = _ChangeTracker(waiter.calls.requests, self._subscription)
         self._ready: deque[Change] = deque()
+        self._initial_count: int | None = None
+        """How many keys of the first state the reader has yet to take; None: the watch has not begun."""
+
+    @property
+    def synced(self) -> bool:
+        """Whether the iteration has yielded every key that was there when the watch began. It is true from the start if
+        there was none, or with `since`. `while not watch.synced: next(watch)` never waits."""
+        return self._initial_count == 0
 
     def close(self) -> None:
         """Stops the watch, as leaving its `with` block or garbage collection does. An iteration that is waiting in
         another thread or task ends within a second."""
         self._subscription.close()
 
+    async def _begin(self) -> Self:
+        """Reads the first state, unless that is done. Closes the watch if it fails."""
+        try:
+            await self._read_first_state()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    async def _read_first_state(self) -> None:
+        if self._initial_count is None:
+            self._ready.extend(await self._tracker.begin())
+            self._initial_count = 0 if self._tracker.is_resumed else len(self._ready)
+
     async def _fetch(self) -> bool:
         """Waits until a change is ready. Returns False if the watch was closed instead."""
         try:
+            await self._read_first_state()
             while not self._ready:
                 self._ready.extend(await self._tracker.next())
         except ClientClosed:
@@ -93,6 +123,11 @@ class _Watch:
                 return False
             raise
         return True
+
+    def _take(self) -> Change:
+        if self._initial_count:
+            self._initial_count -= 1
+        return self._tracker.decoded(self._ready.popleft())
 
 
 class Watch(_Watch):
@@ -104,13 +139,17 @@ class Watch(_Watch):
                 print(change.kind, change.key, change.value)
     """
 
+    def __init__(self, waiter: Waiter, prefix: str, since: int | None, silence_s: float) -> None:
+        super().__init__(waiter, prefix, since, silence_s)
+        self._calls.run(self._begin())
+
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Change:
         if not self._ready and not self._calls.run(self._fetch()):
             raise StopIteration
-        return self._tracker.decoded(self._ready.popleft())
+        return self._take()
 
     def __enter__(self) -> Self:
         return self
@@ -120,7 +159,8 @@ class Watch(_Watch):
 
 
 class AsyncWatch(_Watch):
-    """A `Watch` for a coroutine: `async for change in store.aio.watch("engines/")`."""
+    """A `Watch` for a coroutine: `async for change in store.aio.watch("engines/")`. It begins when it is
+    awaited, entered with `async with`, or first iterated."""
 
     def __aiter__(self) -> Self:
         return self
@@ -128,26 +168,87 @@ class AsyncWatch(_Watch):
     async def __anext__(self) -> Change:
         if not await self._fetch():
             raise StopAsyncIteration
-        return self._tracker.decoded(self._ready.popleft())
+        return self._take()
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self._begin().__await__()
 
     async def __aenter__(self) -> Self:
-        return self
+        return await self._begin()
 
     async def __aexit__(self, *_: object) -> None:
         self.close()
 
 
 async def wait_for_value(waiter: Waiter, key: str, predicate: Callable[[Any], bool], until_s: float) -> Any:
-    """Returns the key's first value that satisfies `predicate`; None stands for a missing key. Raises `Timeout`."""
-    encoded = _encode_prefix(waiter.calls.requests, key)
-    with Subscription(waiter, encoded, until_s, silence_s=SILENCE_S, is_one_key=True) as subscription:
-        tracker = _ChangeTracker(waiter.calls.requests, subscription)
-        values = [tracker.decoded(change).value for change in await tracker.next()] or [None]
+    """Returns the key's first value that satisfies `predicate`; None stands for a missing key.
+
+    The deadline ends the wait for a change, never the wait for the store's answer. `Timeout` needs a read that was sent
+    after the deadline, so the store decides, and a short wait finds whatever no wait finds.
+    """
+    requests = waiter.calls.requests
+    key = requests.key(key)
+    with Subscription(waiter, key.encode(), until_s, is_one_key=True) as subscription:
+        wait = _ValueWait(waiter, subscription, key, until_s)
         while True:
-            for value in values:
-                if predicate(value):
+            for encoded in await wait.next_values():
+                if predicate(value := None if encoded is None else requests.decode_one_of(key, encoded)):
                     return value
-            values = [tracker.decoded(change).value for change in await tracker.next()]
+
+
+class _ValueWait:
+    """The values that one key takes until a deadline."""
+
+    def __init__(self, waiter: Waiter, subscription: Subscription, key: str, until_s: float) -> None:
+        self._waiter = waiter
+        self._subscription = subscription
+        self._key = key
+        self._until_s = until_s
+        self._version: int | None = None
+        """The version that was read last, 0 for a missing key; None: the key has not been read."""
+        self._is_following = False
+        """Whether the subscription delivers every change after the last read."""
+        self._is_over = False
+
+    async def next_values(self) -> list[Encoded | None]:
+        """Returns values that the key has had since the last call, perhaps none. Raises `Timeout`."""
+        if self._is_over:
+            raise Timeout("the awaited value did not come in time: wait again, or raise timeout_s", outcome="not_done")
+        if self._version is not None:  # a value that is there already costs one read, and no subscription
+            with contextlib.suppress(Timeout):
+                if self._is_following:
+                    return await self._receive()
+                await self._follow()
+        return await self._read()
+
+    async def _follow(self) -> None:
+        self._subscription.begin()
+        self._is_following = await self._subscription.until_fresh() is not None
+
+    async def _receive(self) -> list[Encoded | None]:
+        if (item := await self._subscription.receive()) is None:
+            self._is_following = False
+            return []
+        rows = [(number, value) for number, _, _, _, value in item.news.changes if number > (self._version or 0)]
+        return [None if value is None else Encoded(value) for _, value in rows]
+
+    async def _read(self) -> list[Encoded | None]:
+        """Waits through an outage until the deadline, and at least for the client's timeout."""
+        calls = self._waiter.calls
+        give_up_s = max(self._until_s, time.monotonic() + calls.timeout_s)
+        while True:
+            self._is_over = time.monotonic() >= self._until_s
+            request = calls.requests.get_encoded((self._key,))
+            try:
+                found = (await self._waiter.call(request, min(calls.timeout_s, left_s(give_up_s))))[self._key]
+            except RETRIED as failure:
+                if time.monotonic() + PAUSE_S >= give_up_s:
+                    failure.outcome = "not_done"
+                    raise
+                await self._waiter.sleep(PAUSE_S)
+                continue
+            before, self._version = self._version, 0 if found is None else found.version
+            return [] if before == self._version else [None if found is None else found.value]
 
 
 def _encode_prefix(requests: Requests, prefix: str) -> bytes:
@@ -169,54 +270,73 @@ class _ChangeTracker:
         self._inbox = inbox
         self._reported: dict[str, int] = {}
         """Versions of the existing keys, as this watch has reported them."""
-        self._is_resumed = inbox.position is not None
+        self.is_resumed: Final = inbox.position is not None
         """Whether this watch resumes an earlier one, and so does not know which keys were reported."""
-        self._needs_state = not self._is_resumed
+        self._needs_state = False
         """Stays True until the whole state is read: a reader may give up midway and come back."""
-        self._after_gap = False
+        self._has_gap = False
+        """Whether there was a gap, and no change has been reported since."""
         self._until = inbox.position or 0
         """Every change up to this number has been reported."""
 
-    async def next(self) -> list[Change]:
-        """Returns the next changes, with encoded values. Empty only if reading the state found nothing to report."""
+    async def begin(self) -> list[Change]:
+        """Returns the first state. A watch that resumes waits until a server has accepted its position instead."""
         self._subscription.begin()
-        while not self._needs_state:
-            item = await self._subscription.receive()
-            if item is None:
-                self._needs_state = self._after_gap = True
-                continue
-            self._until = item.news.until
-            if changes := [change for row in item.news.changes if (change := self._record(*row)) is not None]:
-                return changes
+        if not self.is_resumed:
+            return await self._catch_up()
+        self._inbox.refresh()
+        return await self._receive()
+
+    async def next(self) -> list[Change]:
+        """Returns the next changes, with encoded values; perhaps none. Raises `HistoryGone`."""
+        self._subscription.begin()
+        return await (self._catch_up() if self._needs_state else self._receive())
+
+    async def _receive(self) -> list[Change]:
+        if (item := await self._subscription.receive()) is None:
+            self._needs_state = self._has_gap = True
+            return await self._catch_up()
+        self._until = max(self._until, item.news.until)
+        return [change for row in item.news.changes if (change := self._record(*row)) is not None]
+
+    async def _catch_up(self) -> list[Change]:
+        """Reads the state, and returns how it differs from what was reported."""
+        if self.is_resumed:
+            raise HistoryGone(
+                f"no member has the changes after version {self._until}: watch without since=, and replace what you "
+                "hold by the first state"
+            )
         while (state := await self._read_state()) is None:
             pass
-        self._needs_state = False
-        return self._differences(*state)
+        changes = self._differences(*state)
+        self._needs_state, self._has_gap = False, self._has_gap and not changes
+        return changes
 
     def _record(self, number: int, name: bytes, before: int, kind: Kind, value: bytes | None) -> Change | None:
         key = name.decode()
         if value is None:
-            if self._reported.pop(key, None) is None and not self._is_resumed:
+            if self._reported.pop(key, None) is None and not self.is_resumed:
                 return None
         else:
             self._reported[key] = number
-        return Change(key, KINDS[kind], None if value is None else Encoded(value), number, before)
+        after_gap, self._has_gap = self._has_gap, False
+        return Change(key, KINDS[kind], None if value is None else Encoded(value), number, before, after_gap)
 
     async def _read_state(self) -> tuple[int, dict[str, Versioned[Encoded]]] | None:
         """Returns a write number and all watched keys as of that write; None: the caller must retry."""
-        if await self._until_fresh() is None:
+        if await self._subscription.until_fresh() is None:
             return None
         prefix = self._inbox.prefix.decode()
         state: dict[str, Versioned[Encoded]] = {}
-        start_after, more, limit = None, True, 1 if self._inbox.is_one_key else SCAN_LIMIT_DEFAULT
+        start_after, more = None, True
         while more:
             try:
-                page = await self._subscription.call(self._requests.page(prefix, start_after, limit))
+                page = await self._subscription.call(self._requests.page(prefix, start_after, SCAN_LIMIT_DEFAULT))
             except RETRIED:
                 return None
             state.update(page.items)
-            start_after, more = next(reversed(state), None), page.more and not self._inbox.is_one_key
-        news = await self._until_fresh()
+            start_after, more = next(reversed(state), None), page.more
+        news = await self._subscription.until_fresh()
         if news is None:
             return None
         until = 0
@@ -229,19 +349,7 @@ class _ChangeTracker:
                 state.pop(key, None)
                 if value is not None:
                     state[key] = Versioned(Encoded(value), number)
-        return until, {key: found for key, found in state.items() if self._inbox.wants(key.encode())}
-
-    async def _until_fresh(self) -> list[News] | None:
-        """Collects news until it covers every write acknowledged before this call. Returns None on a gap."""
-        asked = self._inbox.refresh()
-        news: list[News] = []
-        while True:
-            item = await self._subscription.receive()
-            if item is None:
-                return None
-            news.append(item.news)
-            if item.fresh >= asked:
-                return news
+        return until, state
 
     def _differences(self, until: int, state: dict[str, Versioned[Encoded]]) -> list[Change]:
         """Returns the changes from the reported state to `state`, in version order, so that any can serve as `since`.
@@ -254,7 +362,7 @@ class _ChangeTracker:
             if found is None or found.version != before:
                 kind: Literal["put", "deleted"] = "deleted" if found is None else "put"
                 value, version = (None, reported_until) if found is None else (found.value, found.version)
-                changes.append(Change(key, kind, value, version, before, self._after_gap))
+                changes.append(Change(key, kind, value, version, before, self._has_gap))
         return sorted(changes, key=lambda change: (change.version, change.kind))
 
     def decoded(self, change: Change) -> Change:

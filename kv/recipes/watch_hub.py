@@ -1,6 +1,9 @@
 """Fetches a store's changes for all watches of a process, one call at a time, and delivers them to each watch.
 
 See also: what a watch reports (watch.py), what servers keep, and when they answer (kv/server/change_log.py).
+
+A call costs in proportion to what has changed, not to the number of readers. The readers that are up to date share one
+position, a change finds its readers by topic, and the server is sent only the topics that came or went.
 """
 
 from __future__ import annotations
@@ -14,28 +17,36 @@ import time
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, TypeAlias
 
 from raft_actors.client.sender import GroupClient
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed
-from raft_actors.kv.protocol.watch import HOLD_MS, WAIT_QUEUE, News, Refusal, WatchCall, decode_answer, encode_call
+from raft_actors.kv.protocol.watch import (
+    HOLD_MS,
+    Gone,
+    News,
+    Refusal,
+    Row,
+    Topics,
+    WatchCall,
+    decode_answer,
+    encode_call,
+    topic_of,
+)
 from raft_actors.retry import Backoff
 
 log = logging.getLogger(__name__)
 
 LATE_S: Final = 2.0
 """Seconds beyond `HOLD_MS` after which a call times out."""
-REMIND_S: Final = 5.0
-"""Seconds between two reminders to all members to keep their change logs."""
 PAUSE_S: Final = (0.02, 1.0)
 """Seconds to wait before a retry: the initial pause and the maximum."""
 UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024
 """Limit on the changes buffered for a slow reader. Beyond it, the hub fetches no more until the reader catches up."""
 CHANGE_BYTES: Final = 200
 """Overhead of a change beyond its key and value, in bytes."""
-NO_PREFIX: Final = b"\xff"
-"""A prefix that matches no key, because it is invalid UTF-8."""
 POLL_S: Final = 1.0
 """Seconds between two checks of the clock by a reader or by the hub's thread."""
 
@@ -64,7 +75,8 @@ class WatchInbox:
     deliver: Callable[[Item], object]
     """Passes an item to the reader. Raises RuntimeError if the reader is gone."""
     position: int | None
-    """Every change up to this number has been delivered; None: the starting number is not known yet."""
+    """Every change up to this number has been delivered; None: the starting number is not known yet. Not updated while
+    the inbox shares the hub's position."""
     is_one_key: bool = False
     lease_id: int = 0
     """The lease that is in a wait queue. A change there concerns it only if it, or a later lease, now has a permit."""
@@ -85,14 +97,82 @@ class WatchInbox:
     def refresh(self) -> int:
         """Requests news that covers every write acknowledged before this call. Returns the request's number."""
         self.asked += 1
-        self.hub.wake()
+        self.hub.wake(self)
         return self.asked
 
     def leave(self) -> None:
         self.hub.leave(self)
 
-    def wants(self, key: bytes) -> bool:
-        return key == self.prefix if self.is_one_key or key[:1] == WAIT_QUEUE else key.startswith(self.prefix)
+    @property
+    def topic(self) -> bytes:
+        return topic_of(self.prefix, is_one_key=self.is_one_key)
+
+
+class _Readers:
+    """The inboxes that the hub's calls serve. Only the hub's thread uses it, and none is added during a call."""
+
+    def __init__(self) -> None:
+        self.by_topic: dict[bytes, dict[WatchInbox, None]] = {}
+        self.current: dict[WatchInbox, None] = {}
+        """The inboxes that have every change up to `position`."""
+        self.position = 0
+        self.catching_up: dict[WatchInbox, int] = {}
+        """The inboxes that have a position of their own or want fresh news, each with its `asked` count."""
+        self.edits: dict[bytes, bool] = {}
+        """The topics that came (True) or went (False) since the last call."""
+        self._topics = Topics()
+
+    def add(self, inbox: WatchInbox) -> None:
+        topic = inbox.topic
+        if topic not in self.by_topic:
+            self.by_topic[topic], self.edits[topic] = {}, True
+            self._topics.add(topic)
+        self.by_topic[topic][inbox] = None
+        self.catching_up[inbox] = inbox.asked
+
+    def discard(self, inbox: WatchInbox) -> None:
+        if inbox in self.current:
+            del self.current[inbox]
+            inbox.position = self.position
+        elif self.catching_up.pop(inbox, None) is None:
+            return
+        topic = inbox.topic
+        del self.by_topic[topic][inbox]
+        if not self.by_topic[topic]:
+            del self.by_topic[topic]
+            self.edits[topic] = False
+            self._topics.discard(topic)
+
+    def positions(self) -> tuple[int, ...]:
+        own = {inbox.position for inbox in self.catching_up if inbox.position is not None}
+        return tuple(own | {self.position} if self.current else own)
+
+    def at(self, position: int) -> list[WatchInbox]:
+        own = [inbox for inbox in self.catching_up if inbox.position == position]
+        return [*self.current, *own] if position == self.position else own
+
+    def advance(self, news: News, *, is_fresh: bool) -> dict[WatchInbox, list[Row]]:
+        """Moves all positions past the news. Returns the inboxes that get a delivery, each with its changes."""
+        due: dict[WatchInbox, list[Row]] = {}
+        for row in news.changes:
+            for topic in self._topics.matching(row[1]):
+                for inbox in self.by_topic[topic]:
+                    if row[2] >= inbox.lease_id:
+                        position = self.position if inbox in self.current else inbox.position
+                        if position is not None and row[0] > position:
+                            due.setdefault(inbox, []).append(row)
+        self.position = max(self.position, news.until) if self.current else news.until
+        for inbox, asked in list(self.catching_up.items()):
+            if is_fresh and asked > inbox.fresh:
+                inbox.fresh = asked
+                due.setdefault(inbox, [])
+            elif inbox.position is None:
+                continue
+            inbox.position = max(news.until, inbox.position or 0)
+            if inbox.position == self.position and asked == inbox.fresh:
+                del self.catching_up[inbox]
+                self.current[inbox] = None
+        return due
 
 
 @dataclass(slots=True)
@@ -101,10 +181,7 @@ class _Call:
 
     number: int
     until_s: float
-    since: int | None
     is_fresh: bool
-    included: dict[WatchInbox, int]
-    """The inboxes that the call serves, each with its `asked` count when the call began."""
     member_count: int
     """Number of members that could be asked."""
 
@@ -120,16 +197,19 @@ class Hub:
         self._messages: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._inboxes: dict[WatchInbox, None] = {}
+        """The inboxes that have joined. Any thread changes it."""
+        self._readers = _Readers()
+        self._to_review: dict[WatchInbox, None] = {}
+        """The inboxes that have joined, left, asked for fresh news or are full. The next call takes account of them."""
         self._call: _Call | None = None
+        self._has_superseded = False
         self._numbers = 0
+        self._topics_at: MemberId | None = None
+        """The member that should have the topics of the last call."""
         self._member_place = int.from_bytes(self._process[:2], "little")
         """Selects the member to ask. Starts at random, so that processes spread over the members."""
-        self._remind_s = 0.0
-        """When all members are reminded next."""
-        self._reminded: set[MemberId] = set()
-        """The members that have not answered their last reminder."""
         self._gone_count = 0
-        """How many members in a row have answered `GONE`."""
+        """How many members in a row have answered `Gone`."""
         self._backoff = Backoff(*PAUSE_S)
         self._not_before_s = 0.0
         self._answered_s = self._polled_s = time.monotonic()
@@ -148,14 +228,15 @@ class Hub:
                 thread.start()
                 self._thread = thread  # set after the start: if that fails, the next watch tries again
             self._inboxes[inbox] = None
-        self.wake()
+        self.wake(inbox)
 
-    def wake(self) -> None:
-        """Wakes the hub's thread, because an inbox has joined, has room again, or wants fresh news."""
-        self._messages.put(self._supersede)
+    def wake(self, inbox: WatchInbox) -> None:
+        """Wakes the hub's thread, because the inbox has joined, has left, has room again, or wants fresh news."""
+        self._messages.put(partial(self._woken, inbox))
 
     def leave(self, inbox: WatchInbox) -> None:
-        self._inboxes.pop(inbox, None)
+        if self._inboxes.pop(inbox, False) is None:
+            self.wake(inbox)
 
     # -- the hub's thread ---------------------------------------------------------------------------------------------
 
@@ -164,8 +245,9 @@ class Hub:
             with self._lock:
                 if self._thread is not threading.current_thread():
                     return  # this thread is an orphan: Ctrl-C came before `join` recorded it
-                if not self._inboxes:
-                    self._thread = self._call = None
+                if not self._inboxes and self._messages.empty():
+                    self._thread = self._call = self._topics_at = None
+                    self._readers, self._to_review = _Readers(), {}
                     return
             try:
                 self._step()
@@ -180,74 +262,69 @@ class Hub:
         self._polled_s = now_s
         client = self._client()
         if client is None or client.closed:
+            self._call, self._not_before_s = None, now_s
             for inbox in list(self._inboxes):
-                self._hand(inbox, ClientClosed("the store's client was closed: watch with another one"))
-                self.leave(inbox)
-            return
-        if self._call is not None and now_s >= self._call.until_s:
-            self._failed()
-        if self._call is None and now_s >= self._not_before_s:
-            self._begin(client, now_s)
+                self._dismiss(inbox, ClientClosed("the store's client was closed: watch with another one"))
+        else:
+            if self._call is not None and now_s >= self._call.until_s:
+                self._failed()
+            if self._call is None and now_s >= self._not_before_s:
+                self._begin(client, now_s)
         wake_s = self._not_before_s if self._call is None else self._call.until_s
         with contextlib.suppress(queue.Empty):
             self._messages.get(timeout=min(POLL_S, max(0.001, wake_s - now_s)))()
+        for _ in range(self._messages.qsize()):  # a crowd that arrives together shares the next call
+            self._messages.get()()
 
-    def _asking(self) -> dict[WatchInbox, int]:
-        """Returns the inboxes that have room, each with its count of requests for fresh news."""
-        return {inbox: inbox.asked for inbox in list(self._inboxes) if not inbox.is_full}
+    def _woken(self, inbox: WatchInbox) -> None:
+        """Abandons the call in flight, which omits the inbox or will not bring the fresh news that it wants.
 
-    def _supersede(self) -> None:
-        """Abandons the call in flight if it omits an inbox, or will not bring the fresh news that an inbox wants.
-
-        A fresh call is answered at once, so it is kept. If every new watch restarted the call, a rapid series of them
-        would starve all watches, and the hub would never leave a silent server.
+        The call that replaces it is a fresh one. That is answered at once, so it is kept. If every new watch restarted
+        the call, a rapid series of them would starve all watches, and the hub would never leave a silent server.
         """
-        if self._call is not None and not self._call.is_fresh:
-            included = self._call.included
-            if any(included.get(inbox, -1) < asked for inbox, asked in self._asking().items()):
-                self._call = None
+        self._to_review[inbox] = None
+        if not self._readers.by_topic:
+            self._not_before_s = 0.0
+        if self._call is not None and not self._call.is_fresh and self._is_ready(inbox):
+            self._call, self._has_superseded = None, True
+
+    def _is_ready(self, inbox: WatchInbox) -> bool:
+        """Whether the next call serves this inbox."""
+        has_start = inbox.position is not None or inbox.asked > inbox.fresh
+        return inbox in self._inboxes and has_start and not inbox.is_full
+
+    def _review(self) -> None:
+        inboxes, self._to_review = self._to_review, {}
+        for inbox in inboxes:
+            self._readers.discard(inbox)
+            if self._is_ready(inbox):
+                self._readers.add(inbox)
+            elif inbox.is_full and inbox in self._inboxes:
+                self._to_review[inbox] = None  # its reader may make room without noticing that it was full
 
     def _begin(self, client: GroupClient, now_s: float) -> None:
-        members = client.servers.members()
-        included = self._asking()
-        if not included:
-            self._answered_s = now_s  # every inbox is full, so the silence is not the store's
-        if not members or not included:
-            self._not_before_s = now_s + PAUSE_S[0]
+        self._review()
+        members, readers = client.servers.members(), self._readers
+        if not readers.by_topic:
+            self._answered_s = now_s  # no inbox can take news, so the silence is not the store's
+        if not members or not readers.by_topic:
+            self._not_before_s = now_s + (PAUSE_S[0] if readers.by_topic else POLL_S)
             return
         member = MemberId(members[self._member_place % len(members)])
-        positions = [inbox.position for inbox in included if inbox.position is not None]
-        is_fresh = any(asked > inbox.fresh for inbox, asked in included.items())
-        self._numbers += 1
-        number = self._numbers
-        since = min(positions, default=None)
-        self._call = _Call(number, now_s + HOLD_MS / 1000 + LATE_S, since, is_fresh, included, len(members))
-        prefixes = tuple(sorted({inbox.prefix for inbox in included}))
-        data = encode_call(WatchCall(self._process, since, is_fresh, prefixes))
-
-        def answered(answer: bytes | None) -> None:
-            self._messages.put(lambda: self._answered(number, answer))
-
-        client.call(member, "watch", data, answered)
-        if now_s >= self._remind_s:
-            self._remind_s = now_s + REMIND_S
-            self._remind(client, {MemberId(each) for each in members} - {member} - self._reminded)
-
-    def _remind(self, client: GroupClient, members: set[MemberId]) -> None:
-        """Sends these members a dummy call. A server keeps changes only once it has been asked, so asking all of them
-        means that no change is lost when the current server fails."""
-        data = encode_call(WatchCall(self._process, None, False, (NO_PREFIX,)))
-        for member in members:
-
-            def answered(_: bytes | None, member: MemberId = member) -> None:
-                self._reminded.discard(member)
-
-            self._reminded.add(member)
-            client.call(member, "watch", data, answered)
+        is_fresh = self._has_superseded or any(asked > inbox.fresh for inbox, asked in readers.catching_up.items())
+        base = self._numbers if member == self._topics_at else 0
+        edits = readers.edits if base else dict.fromkeys(readers.by_topic, True)
+        added = tuple(topic for topic, is_added in edits.items() if is_added)
+        removed = tuple(topic for topic, is_added in edits.items() if not is_added)
+        readers.edits, self._topics_at, self._has_superseded = {}, member, False
+        number = self._numbers = self._numbers + 1
+        self._call = _Call(number, now_s + HOLD_MS / 1000 + LATE_S, is_fresh, len(members))
+        data = encode_call(WatchCall(self._process, number, base, is_fresh, readers.positions(), added, removed))
+        client.call(member, "watch", data, lambda answer: self._messages.put(partial(self._answered, number, answer)))
 
     def _failed(self) -> None:
-        """Ask another member, after a pause."""
-        self._call = None
+        """Asks another member, after a pause."""
+        self._call = self._topics_at = None
         self._member_place += 1
         self._not_before_s = time.monotonic() + self._backoff.next_pause()
 
@@ -259,40 +336,36 @@ class Hub:
             answer = Refusal.BUSY if data is None else decode_answer(data)
         except ValueError:
             answer = Refusal.BUSY
+        self._call = None
         if answer is Refusal.BUSY:
             self._failed()
-            return
-        if answer is Refusal.GONE and self._gone_count + 1 < call.member_count:
-            self._call = None  # another member may have the changes: this one may have just started
-            self._gone_count += 1
+        elif answer is Refusal.BASE_UNKNOWN:
+            self._topics_at = None
+        elif isinstance(answer, Gone) and self._gone_count + 1 < call.member_count:
+            self._gone_count += 1  # another member may have the changes: this one may have just started
             self._member_place += 1
-            return
-        self._gone_count = 0
-        self._call, self._answered_s = None, time.monotonic()
-        self._backoff.reset()
-        for inbox, asked in call.included.items():
-            if inbox not in self._inboxes:
-                continue
-            if isinstance(answer, News):
-                self._deliver(inbox, answer, asked if call.is_fresh and not answer.has_more else inbox.fresh)
-            elif inbox.position == call.since:  # its changes are gone: the watch starts over when it reads the gap
-                self.leave(inbox)
-                self._hand(inbox, None)
+        else:
+            self._gone_count, self._answered_s = 0, time.monotonic()
+            self._backoff.reset()
+            if isinstance(answer, Gone):
+                for inbox in self._readers.at(answer.position):
+                    self._dismiss(inbox, None)  # its reader joins again when it reads the gap
+            else:
+                self._deliver(answer, is_fresh=call.is_fresh and not answer.has_more)
 
-    def _deliver(self, inbox: WatchInbox, news: News, fresh: int) -> None:
-        position, is_fresh = inbox.position, fresh > inbox.fresh
-        if position is None and not is_fresh:
-            return
-        changes = [
-            row
-            for row in news.changes
-            if position is not None and row[0] > position and inbox.wants(row[1]) and row[2] >= inbox.lease_id
-        ]
-        inbox.position, inbox.fresh = max(news.until, position or 0), fresh
-        if changes or is_fresh:
+    def _deliver(self, news: News, *, is_fresh: bool) -> None:
+        for inbox, changes in self._readers.advance(news, is_fresh=is_fresh).items():
             size_bytes = sum(CHANGE_BYTES + len(key) + len(value or b"") for _, key, _, _, value in changes)
             inbox.delivered_bytes += size_bytes
-            self._hand(inbox, Delivery(News(inbox.position, changes, has_more=False), size_bytes, fresh))
+            if inbox.is_full or inbox not in self._inboxes:
+                self._to_review[inbox] = None
+            self._hand(inbox, Delivery(News(news.until, changes, has_more=False), size_bytes, inbox.fresh))
+
+    def _dismiss(self, inbox: WatchInbox, item: Item) -> None:
+        """Forgets the inbox, then hands it its last item. In that order, for its reader may rejoin at once."""
+        self._readers.discard(inbox)
+        self._inboxes.pop(inbox, None)
+        self._hand(inbox, item)
 
     def _hand(self, inbox: WatchInbox, item: Item) -> None:
         try:

@@ -11,7 +11,7 @@ after a read index, every `HOLD_MS`, so that a partitioned server is not mistake
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -20,25 +20,26 @@ from typing import Final, NamedTuple
 from raft_actors.kv.protocol.encoded import Rope
 from raft_actors.kv.protocol.watch import (
     HOLD_MS,
-    WAIT_QUEUE,
+    Gone,
     Kind,
     News,
     Refusal,
+    Row,
+    Topics,
+    WatchAnswer,
     WatchCall,
     decode_call,
     encode_answer,
 )
 
-CHANGES_MAX: Final = 100_000
 BYTES_MAX: Final = 16 * 1024 * 1024
-"""Limit on the bytes of keys and new values in the changes that a server keeps."""
+"""Limit on the memory of a change log, in bytes."""
+CHANGE_BYTES: Final = 300
+"""Memory of a change beyond the bytes of its key and value."""
 ANSWER_BYTES_MAX: Final = 1024 * 1024
 """Size limit of an answer, not counting its last change. The remaining changes come with the next answer."""
-
-
-def concerns(key: bytes, prefixes: tuple[bytes, ...]) -> bool:
-    """Whether the key starts with one of the prefixes. The name of a line must match exactly."""
-    return key in prefixes if key[:1] == WAIT_QUEUE else key.startswith(prefixes)
+TOPICS_KEPT_MS: Final = 5 * HOLD_MS
+"""Milliseconds after its last call for which a server remembers the topics of a process."""
 
 
 class Changed(NamedTuple):
@@ -54,7 +55,7 @@ class Changed(NamedTuple):
     size_bytes: int
     """Bytes of the key, and of the part of the value that no older change of it holds."""
 
-    def as_sent(self) -> tuple[int, bytes, int, Kind, bytes | None]:
+    def as_sent(self) -> Row:
         """Returns the change as `News` lists it. The value is joined only here, because most changes are never sent."""
         value = None if self.stored is None else self.stored.join().parts[0]
         return self.number, self.key, self.before, self.kind, value
@@ -81,13 +82,13 @@ class ChangeLog:
         return self.complete_from <= number and number not in self._skipped
 
     def add(self, change: Changed) -> None:
-        """Appends a change, and drops the oldest changes beyond the limits."""
+        """Appends a change, and drops the oldest changes beyond the limit."""
         self._changes.append(change)
-        self._size_bytes += change.size_bytes
-        while len(self._changes) > CHANGES_MAX or self._size_bytes > BYTES_MAX:
+        self._size_bytes += change.size_bytes + CHANGE_BYTES
+        while self._size_bytes > BYTES_MAX:
             oldest = self._changes.popleft()
-            self._size_bytes -= oldest.size_bytes
-            self.complete_from = oldest.number
+            self._size_bytes -= oldest.size_bytes + CHANGE_BYTES
+            self.complete_from = max(self.complete_from, oldest.number)
 
     def after(self, number: int) -> Iterator[Changed]:
         """Returns the changes above this number, oldest first."""
@@ -108,10 +109,23 @@ class Watched(NamedTuple):
     write_count: int
     changes: ChangeLog
 
+    def knows(self, position: int) -> bool:
+        """Whether this server has all changes after the position, and the position is of this life of the store."""
+        return position <= self.write_count and self.changes.knows(position)
+
+
+class _Remembered(NamedTuple):
+    """The topics of a process, as of its call with this number."""
+
+    number: int
+    topics: Topics
+    until_ms: int
+
 
 @dataclass(slots=True, eq=False)
 class _Waiting:
-    call: WatchCall
+    topics: Topics
+    positions: tuple[int, ...]
     reply: Callable[[bytes], None]
     until_ms: int
 
@@ -128,10 +142,12 @@ class Watchers:
         self._calls_max = calls_max
         self._waiting: dict[bytes, _Waiting] = {}
         """The waiting call of each process."""
+        self._remembered: OrderedDict[bytes, _Remembered] = OrderedDict()
+        """The topics of each process, oldest first."""
         self._confirming_count = 0
         """Calls that wait for a majority."""
         self._matched = 0
-        """Changes up to this number have been matched against the waiting calls."""
+        """No change up to this number concerns a waiting call."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -143,66 +159,88 @@ class Watchers:
         except ValueError:
             reply(encode_answer(Refusal.BUSY))
             return
-        before = self._waiting.pop(call.process, None)
-        if before is not None:
-            before.reply(encode_answer(News(before.call.since or 0, [], False)))
-        waiting = _Waiting(call, reply, now_ms + HOLD_MS)
+        self.applied()
+        if (before := self._waiting.pop(call.process, None)) is not None:
+            before.reply(encode_answer(Refusal.BUSY))
         state = self._state()
         if len(self._waiting) + self._confirming_count >= self._calls_max:
             reply(encode_answer(Refusal.BUSY))
-        elif call.is_fresh or call.since is None or call.since > state.write_count:
+            return
+        if (topics := self._update_topics(call, now_ms)) is None:
+            reply(encode_answer(Refusal.BASE_UNKNOWN))
+            return
+        waiting = _Waiting(topics, call.positions, reply, now_ms + HOLD_MS)
+        if call.is_fresh or not call.positions or max(call.positions) > state.write_count:
             self._answer_confirmed(waiting)
-        elif not self._answer(waiting, state, even_nothing=False):
-            self._matched = max(self._matched, call.since) if self._waiting else state.write_count
+        elif isinstance(answer := _answer(waiting, state), News) and not answer.changes:
+            self._matched = state.write_count
             self._waiting[call.process] = waiting
+        else:
+            reply(encode_answer(answer))
+
+    def _update_topics(self, call: WatchCall, now_ms: int) -> Topics | None:
+        """Returns the call's topics, and remembers them. Returns None if it builds on topics that are not here."""
+        remembered = self._remembered
+        before = remembered.pop(call.process, None)
+        while remembered and (
+            len(remembered) >= 2 * self._calls_max or next(iter(remembered.values())).until_ms < now_ms
+        ):
+            remembered.popitem(last=False)
+        if not call.base:
+            topics = Topics()
+        elif before is not None and before.number == call.base:
+            topics = before.topics
+        else:
+            return None
+        for topic in call.removed:
+            topics.discard(topic)
+        for topic in call.added:
+            topics.add(topic)
+        remembered[call.process] = _Remembered(call.number, topics, now_ms + TOPICS_KEPT_MS)
+        return topics
 
     def applied(self) -> None:
-        if not self._waiting:
+        """Answers the calls that the entries applied last concern."""
+        if not self._waiting or (state := self._state()).write_count == self._matched:
             return
-        state = self._state()
-        news = [change.key for change in state.changes.after(self._matched)]
-        self._matched = state.write_count
-        if news:
-            for process, waiting in list(self._waiting.items()):
-                prefixes = waiting.call.prefixes
-                if any(concerns(key, prefixes) for key in news):
-                    del self._waiting[process]
-                    self._answer(waiting, state, even_nothing=True)
+        matched, self._matched = self._matched, state.write_count
+        keys = {change.key for change in state.changes.after(matched)}
+        for process, waiting in list(self._waiting.items()):
+            if not state.knows(matched) or any(map(waiting.topics.concern, keys)):
+                del self._waiting[process]
+                waiting.reply(encode_answer(_answer(waiting, state, matched)))
 
     def expire(self, now_ms: int) -> None:
         """Answers the calls that have waited for `HOLD_MS`, once a read index confirms that this server is current."""
         for process, waiting in list(self._waiting.items()):
             if waiting.until_ms <= now_ms:
                 del self._waiting[process]
-                self._answer_confirmed(waiting)
+                self._answer_confirmed(waiting, self._matched)
 
-    def _answer_confirmed(self, waiting: _Waiting) -> None:
+    def _answer_confirmed(self, waiting: _Waiting, matched: int | None = None) -> None:
         self._confirming_count += 1
-        self._confirm(partial(self._confirmed, waiting))
+        self._confirm(partial(self._confirmed, waiting, matched))
 
-    def _confirmed(self, waiting: _Waiting, is_new: bool) -> None:
+    def _confirmed(self, waiting: _Waiting, matched: int | None, is_new: bool) -> None:
         self._confirming_count -= 1
-        if is_new:
-            self._answer(waiting, self._state(), even_nothing=True)
-        else:
-            waiting.reply(encode_answer(Refusal.BUSY))
+        waiting.reply(encode_answer(_answer(waiting, self._state(), matched) if is_new else Refusal.BUSY))
 
-    def _answer(self, waiting: _Waiting, state: Watched, *, even_nothing: bool) -> bool:
-        """Replies if there are changes or a gap, and always with `even_nothing`. Returns whether it replied."""
-        since = state.write_count if waiting.call.since is None else waiting.call.since
-        if since > state.write_count or not state.changes.knows(since):
-            waiting.reply(encode_answer(Refusal.GONE))
-            return True
-        changes: list[Changed] = []
-        until, size_bytes, has_more = state.write_count, 0, False
-        for change in state.changes.after(since):
-            if concerns(change.key, waiting.call.prefixes):
-                if size_bytes >= ANSWER_BYTES_MAX:
-                    until, has_more = changes[-1].number, True
-                    break
-                changes.append(change)
-                size_bytes += len(change.key) + (0 if change.stored is None else change.stored.size_bytes)
-        if changes or even_nothing:
-            waiting.reply(encode_answer(News(until, [change.as_sent() for change in changes], has_more)))
-            return True
-        return False
+
+def _answer(waiting: _Waiting, state: Watched, matched: int | None = None) -> WatchAnswer:
+    """Returns the changes for a call. `matched`: its positions were accepted before, and no change up to this number
+    concerns it. So a flood of other keys' changes causes no gap for a call that waits."""
+    if matched is None or not state.knows(matched):
+        if gone := [position for position in waiting.positions if not state.knows(position)]:
+            return Gone(min(gone))
+        matched = min(waiting.positions, default=state.write_count)
+    changes: list[Changed] = []
+    until, size_bytes, has_more = state.write_count, 0, False
+    for change in state.changes.after(matched):
+        if waiting.topics.concern(change.key):
+            # Notifications may share a number, and the next answer starts after `until`.
+            if size_bytes >= ANSWER_BYTES_MAX and change.number > changes[-1].number:
+                until, has_more = changes[-1].number, True
+                break
+            changes.append(change)
+            size_bytes += len(change.key) + (0 if change.stored is None else change.stored.size_bytes)
+    return News(until, [change.as_sent() for change in changes], has_more)

@@ -34,8 +34,8 @@ class Keyspace:
         for key, stored in self.values.items():
             if stored.lease_id:
                 leases.move(key, 0, stored.lease_id)
-        self._changes: ChangeLog | None = None
-        """Recent changes, for this replica's watchers; None until the first watcher asks."""
+        self._changes = ChangeLog(write_count)
+        """Recent changes, for this replica's watchers."""
         self._frozen: list[ReferenceType[Frozen[Rope]]] = []
         """Weak references to the snapshots being read; some may be dead."""
 
@@ -48,8 +48,7 @@ class Keyspace:
         """Skips write numbers, as `decode_skip` describes. Returns the new write count."""
         number = beyond if beyond > self.write_count else self.write_count + leap
         before, self.write_count = self.write_count, max(self.write_count, min(number, NUMBER_MAX))
-        if self._changes is not None:
-            self._changes.skip(before, self.write_count)
+        self._changes.skip(before, self.write_count)
         return self.write_count
 
     # -- changing ---------------------------------------------------------------------------------------------------
@@ -68,7 +67,7 @@ class Keyspace:
         if lease_id or (before is not None and before.lease_id):
             self._leases.move(key, 0 if before is None else before.lease_id, lease_id)
         self.values[key] = stored = Rope(version, body_bytes, (value,), lease_id)
-        if self._changes is not None and key < INTERNAL:
+        if key < INTERNAL:
             version_before = 0 if before is None else before.version
             self._changes.add(Changed(version, key, version_before, Kind.PUT, stored, len(key) + len(value)))
         return version
@@ -82,11 +81,9 @@ class Keyspace:
         if stored.lease_id != lease_id:
             self._leases.move(key, stored.lease_id, lease_id)
         self.values[key] = grown = stored.append(body, self.write_count, lease_id)
-        if self._changes is not None:
-            # The new value shares all parts but the last with the old value, unless a read has joined that one.
-            fresh_bytes = grown.size_bytes if len(stored.parts) == 1 else len(grown.parts[-1])
-            change = Changed(self.write_count, key, stored.version, Kind.PUT, grown, len(key) + fresh_bytes)
-            self._changes.add(change)
+        # The new value shares all parts but the last with the old value, unless a read has joined that one.
+        fresh_bytes = grown.size_bytes if len(stored.parts) == 1 else len(grown.parts[-1])
+        self._changes.add(Changed(self.write_count, key, stored.version, Kind.PUT, grown, len(key) + fresh_bytes))
         return self.write_count
 
     def remove(self, key: bytes, kind: Kind = Kind.DELETED) -> int:
@@ -101,7 +98,7 @@ class Keyspace:
         self.order.remove(key)
         if stored.lease_id:
             self._leases.move(key, stored.lease_id, 0)
-        if self._changes is not None and key < INTERNAL:
+        if key < INTERNAL:
             self._changes.add(Changed(self.write_count, key, stored.version, kind, None, len(key)))
         return self.write_count
 
@@ -116,18 +113,14 @@ class Keyspace:
     # -- watchers and snapshots -------------------------------------------------------------------------------------
 
     def watched(self) -> Watched:
-        """Returns the state that a server answers watchers from. The first call starts the change log."""
-        if self._changes is None:
-            self._changes = ChangeLog(self.write_count)
+        """Returns the state that a server answers watchers from."""
         return Watched(self.write_count, self._changes)
 
     def notify(self, wait_queue: bytes, last_in: int = 0) -> None:
         """Notifies the waiters of a line or queue. `last_in` is the line's last lease with a permit, so that the
         waiters after it need not ask for their position."""
-        if self._changes is not None:
-            self._changes.add(
-                Changed(self.write_count, WAIT_QUEUE + wait_queue, last_in, Kind.DELETED, None, len(wait_queue))
-            )
+        key = WAIT_QUEUE + wait_queue
+        self._changes.add(Changed(self.write_count, key, last_in, Kind.DELETED, None, len(key)))
 
     def freeze(self) -> Frozen[Rope]:
         """Returns a view of the current keys and values, which stays unchanged for as long as it is referenced."""

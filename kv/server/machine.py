@@ -122,7 +122,7 @@ class KVMachine:
         }
 
     def watched(self) -> Watched:
-        """Returns the state that a server answers watchers from. The first call starts the change log."""
+        """Returns the state that a server answers watchers from."""
         return self._keys.watched()
 
     # -- entry points -------------------------------------------------------------------------------------------------

@@ -99,7 +99,7 @@ def test_what_a_user_holds_has_only_what_a_user_may_do(store: kv.Client) -> None
         assert public(permit) == LEASE | {"release"}
         assert public(claim) == LEASE | {"release", "ack", "value", "tries"}
     assert public(store.lock("x")) == {"acquire", "release", "cancel"}
-    assert public(kv.Watch) == {"close"}
+    assert public(kv.Watch) == {"close", "synced"}
 
 
 @pytest.mark.parametrize("name", ["Lease", "Permit", "Claim", "Lock", "Semaphore", "Barrier", "Watch", "Transaction"])

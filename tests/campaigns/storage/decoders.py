@@ -368,8 +368,8 @@ _STORE: Final = (
         errors=(ValueError,),
         encode=watch_messages.encode_call,
         samples=(
-            watch_messages.encode_call(watch_messages.WatchCall(bytes(16), 7, True, (b"a", b"b"))),
-            watch_messages.encode_call(watch_messages.WatchCall(bytes(16), None, False, (b"",))),
+            watch_messages.encode_call(watch_messages.WatchCall(bytes(16), 3, 2, True, (7, 9), (b"*a",), (b"=b",))),
+            watch_messages.encode_call(watch_messages.WatchCall(bytes(16), 1, 0, False, (), (b"*",), ())),
         ),
     ),
     Decoder(
@@ -378,7 +378,8 @@ _STORE: Final = (
         errors=(ValueError,),
         samples=(
             watch_messages.encode_answer(watch_messages.News(9, [_CHANGED.as_sent()], True)),
-            bytes((watch_messages.Refusal.GONE,)),
+            watch_messages.encode_answer(watch_messages.Gone(7)),
+            bytes((watch_messages.Refusal.BUSY,)),
         ),
     ),
     _request_decoder(

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import pickle
 import random
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from itertools import islice
+from types import FrameType
 from typing import Any
 
 import pytest
@@ -22,6 +26,8 @@ from raft_actors.kv.protocol.values import encode
 from raft_actors.kv.recipes import subscription, watch, watch_hub
 from raft_actors.kv.server import change_log
 from raft_actors.kv.server.machine import KVMachine
+from tests.support.kv.apis import Api
+from tests.support.kv.waiters import until
 from tests.support.kv.watched import WatchedServers
 
 LONG_S = 10.0
@@ -47,7 +53,7 @@ def told(changes: Iterator[kv.Change], count: int) -> list[tuple[str, str, Any]]
 def forget(servers: WatchedServers) -> None:
     """All servers start again: their histories begin now."""
     for machine in servers.group.machines:
-        machine._keys._changes = None  # type: ignore[attr-defined]
+        machine._keys._changes = change_log.ChangeLog(machine.write_count)  # type: ignore[attr-defined]
 
 
 class Unreadable:
@@ -122,8 +128,7 @@ class TestChanges:
             closed, open_ = store.watch(), store.watch()
             next(open_)
             closed.close()
-            with pytest.raises(kv.ArgumentInvalid, match="was closed"):
-                next(closed)
+            assert [change.key for change in closed] == ["a"]
         with pytest.raises(kv.ClientClosed):
             next(open_)
 
@@ -138,7 +143,7 @@ class TestChanges:
                 time.sleep(0.01)
             store.put("b", 2)
             change = next(changes)
-            assert (change.key, change.value, change.after_gap) == ("b", 2, True)
+            assert (change.key, change.value, change.after_gap) == ("b", 2, False)
 
     def test_that_is_closed_by_another_thread_comes_to_its_end(self, store: kv.Client) -> None:
         changes, seen = store.watch(), list[str]()
@@ -161,14 +166,10 @@ class TestChanges:
                 assert next(changes).key == "c"
                 store.put_many({"a": 2, "b": Unreadable(), "c": 2})
 
-    def test_a_slow_reader_of_much_misses_nothing(
-        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    def test_a_slow_reader_of_much_misses_nothing(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         """Also not deletions, which nobody could tell who goes on from a version."""
         monkeypatch.setattr(watch_hub, "UNREAD_BYTES_MAX", 5)
         monkeypatch.setattr(change_log, "ANSWER_BYTES_MAX", 30)
-        for machine in servers.group.machines:
-            machine.watched()  # type: ignore[attr-defined]
         since = store.put("goes", 0)
         store.delete("goes")
         for number in range(100):
@@ -202,12 +203,25 @@ class TestGaps:
             after = next(changes)
             assert (after.key, after.after_gap) == ("stays", False)
 
-    def test_a_version_of_another_life_begins_anew(self, store: kv.Client) -> None:
-        """Schedule 29: of the future, and not silence until the counter gets there."""
-        store.put("a", 1)
-        with store.watch(since=10**9) as changes:
-            change = next(changes)
-            assert (change.key, change.value, change.after_gap) == ("a", 1, True)
+    def test_a_gap_without_a_net_effect_marks_the_next_change(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
+
+        async def main() -> None:
+            async with store.aio.watch() as changes:
+                servers.silence(0, 1, 2)
+                await store.aio.put("a", 1)
+                await store.aio.delete("a")
+                forget(servers)
+                servers.silence()
+                reading = asyncio.ensure_future(anext(changes))
+                while changes._tracker._until < 2:
+                    await asyncio.sleep(0.005)
+                await store.aio.put_many({"b": 1, "c": 1})
+                assert [(await reading).after_gap, (await anext(changes)).after_gap] == [True, False]
+
+        asyncio.run(main())
 
     def test_a_slow_reader_begins_again(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(watch_hub, "UNREAD_BYTES_MAX", 5)
@@ -234,7 +248,7 @@ class TestGaps:
     def test_the_end_of_one_server_costs_no_change(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """All members have begun to keep changes when the first state is told."""
+        """Every member keeps changes, also one that no watcher has asked."""
         monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
         store.put("a", 0)
         with store.watch() as changes:
@@ -276,7 +290,6 @@ class TestGaps:
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """News come from the others meanwhile, and calls do not pile up there."""
-        monkeypatch.setattr(watch_hub, "REMIND_S", 0.0)
         monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
         store.put("a", -1)
         with store.watch() as changes:
@@ -284,10 +297,6 @@ class TestGaps:
             servers.silence(0)
             store.put("a", -1)
             next(changes)
-            until_s = time.monotonic() + LONG_S
-            while 0 not in changes._subscription.inbox.hub._reminded:  # it knows that this one has not answered
-                assert time.monotonic() < until_s
-                time.sleep(0.001)
             asked_count = servers.asked.count(0)
             for number in range(100):
                 store.put("a", number)
@@ -304,12 +313,12 @@ class TestGaps:
                 next(changes)
 
     def test_one_member_that_remembers_is_enough(self, store: kv.Client, servers: WatchedServers) -> None:
-        """A server's history begins when it is first asked: who goes on with `since` may have to look for another."""
         for remembering in servers.group.machines:
-            forget(servers)
-            remembering.watched()  # type: ignore[attr-defined]
             since = store.put("a", 1)
             store.delete("a")
+            history = remembering._keys._changes  # type: ignore[attr-defined]
+            forget(servers)
+            remembering._keys._changes = history  # type: ignore[attr-defined]
             with store.watch(since=since) as changes:
                 assert told(changes, 1) == [("a", "deleted", None)]
 
@@ -387,7 +396,6 @@ class TestGaps:
             for machine, state in zip(servers.group.machines, backup, strict=True):
                 assert isinstance(machine, KVMachine)
                 machine.restore(iter([memoryview(state)]))
-                machine.watched()  # somebody asks before the new life has begun
                 machine.apply(1, encode_skip(10**15, from_a_state=True))
             servers.silence()
             change = next(changes)
@@ -488,7 +496,162 @@ class TestGaps:
         assert in_order == sorted(in_order)
 
 
+@pytest.fixture(params=["blocking", "aio"])
+def api(request: pytest.FixtureRequest, store: kv.Client) -> Iterator[Api]:
+    with closing(Api(store, is_aio=request.param == "aio")) as given:
+        yield given
+
+
+class TestBeginning:
+    def test_since_works_in_a_store_that_was_never_watched(self, store: kv.Client, api: Api) -> None:
+        since = store.put("job/1", 1)
+        store.delete("job/1")
+        changes = api.run(api.store.watch, "job/", since=since)
+        assert changes.synced
+        assert api.next(changes).kind == "deleted"
+
+    def test_a_since_that_no_member_can_serve_is_refused(
+        self, store: kv.Client, servers: WatchedServers, api: Api
+    ) -> None:
+        since = store.put("job/1", 1)
+        store.delete("job/1")
+        forget(servers)
+        with pytest.raises(kv.HistoryGone, match=f"after version {since}") as caught:
+            api.run(api.store.watch, "job/", since=since)
+        assert pickle.loads(pickle.dumps(caught.value)).outcome == "not_done"
+        assert not watch_hub.hub_of(store._calls.shared.get())._inboxes
+
+    @pytest.mark.parametrize("has_neighbour", [False, True])
+    @pytest.mark.parametrize("since", [500, 10**9], ids=["skipped", "future"])
+    def test_a_version_of_another_life_is_refused(
+        self, store: kv.Client, servers: WatchedServers, api: Api, since: int, has_neighbour: bool
+    ) -> None:
+        """Also beside a watch with a lower position, from which the answer starts."""
+        store.put("a", 1)
+        with store.watch("other/") as neighbour:
+            if not has_neighbour:
+                neighbour.close()
+            for machine in servers.group.machines:
+                machine.apply(1, encode_skip(1000, from_a_state=True))
+            with pytest.raises(kv.HistoryGone):
+                api.run(api.store.watch, since=since)
+            if has_neighbour:
+                store.put("other/1", 1)
+                assert not next(neighbour).after_gap
+
+    def test_a_resumed_watch_raises_at_a_later_gap(
+        self, store: kv.Client, servers: WatchedServers, api: Api, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """It does not know that its reader holds the key, so the present state would hide the deletion."""
+        monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
+        changes = api.run(api.store.watch, since=store.put("a", 1))
+        servers.silence(0, 1, 2)
+        store.delete("a")
+        store.put("b", 1)
+        forget(servers)
+        servers.silence()
+        for _ in range(2):
+            with pytest.raises(kv.HistoryGone):
+                api.next(changes)
+
+    def test_a_watch_has_begun_when_the_call_returns(self, store: kv.Client, api: Api) -> None:
+        changes = api.run(api.store.watch, "job/")
+        store.put("job/1", 1)
+        store.delete("job/1")
+        store.put("job/2", 1)
+        assert [api.next(changes).kind for _ in range(2)] == ["put", "deleted"]
+
+    @pytest.mark.parametrize("count", [0, 3])
+    def test_synced_says_when_the_first_state_is_complete(self, store: kv.Client, api: Api, count: int) -> None:
+        for number in range(count):
+            store.put(f"job/{number}", number)
+        changes = api.run(api.store.watch, "job/")
+        store.put("job/later", None)
+        values = []
+        while not changes.synced:
+            values.append(api.next(changes).value)
+        assert values == list(range(count))
+        assert (api.next(changes).key, changes.synced) == ("job/later", True)
+
+
+class TestACrowd:
+    def lines_to_wake(self, count: int) -> int:
+        """Counts the lines that hub and servers run to wake so many waiters, one after the other."""
+        files = {watch_hub.__file__, change_log.__file__, watch_messages.__file__}
+        lines, servers = itertools.count(), WatchedServers()
+
+        def trace(frame: FrameType, event: str, argument: object) -> Any:
+            if frame.f_code.co_filename not in files:
+                return None
+            next(lines)
+            return trace
+
+        async def main(store: kv.Client) -> int:
+            waits = [asyncio.ensure_future(store.aio.wait_for(f"k/{number}")) for number in range(count)]
+            while len(watch_hub.hub_of(store._calls.shared.get())._readers.current) < count:
+                await asyncio.sleep(0.01)
+            before = next(lines)
+            for number, wait in enumerate(waits):
+                await store.aio.put(f"k/{number}", number)
+                assert await wait == number
+            return next(lines) - before
+
+        before = threading.gettrace()
+        threading.settrace(trace)
+        try:
+            with kv.Client("test", timeout_s=60, make_client=lambda: GroupClient("test", servers)) as store:
+                return asyncio.run(main(store))
+        finally:
+            threading.settrace(before)
+
+    def test_four_times_the_waiters_cost_four_times_as_much(self) -> None:
+        assert self.lines_to_wake(400) < 5.5 * self.lines_to_wake(100)
+
+    def test_a_server_that_has_forgotten_the_topics_gets_them_again(
+        self, store: kv.Client, servers: WatchedServers
+    ) -> None:
+        with store.watch("a") as changes:
+            for number in range(3):
+                for watchers in servers.watchers.values():
+                    watchers._remembered.clear()
+                store.put("a", number)
+                change = next(changes)
+                assert (change.value, change.after_gap) == (number, False)
+
+    def test_a_flood_of_other_keys_is_no_gap(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(change_log, "BYTES_MAX", 2_000)
+        with store.watch("a") as changes:
+            until(lambda: any(servers.watchers.values()))
+            for number in range(50):
+                store.put("other", number)
+            store.put("a", 1)
+            assert not next(changes).after_gap
+
+
 class TestWaiting:
+    @pytest.mark.parametrize("timeout_s", [0, 0.001])
+    def test_a_short_wait_finds_what_is_there(
+        self, store: kv.Client, servers: WatchedServers, api: Api, timeout_s: float
+    ) -> None:
+        """The store's answer takes longer than the caller waits for the value."""
+        store.put("a", 1)
+        servers.answering = False
+        threading.Timer(0.05, setattr, [servers, "answering", True]).start()
+        assert api.run(api.store.wait_for, "a", timeout_s=timeout_s) == 1
+
+    def test_the_store_decides_at_the_deadline(self, store: kv.Client, servers: WatchedServers, api: Api) -> None:
+        """The value is written in time, and its notification never arrives."""
+        servers.silence(0, 1, 2)
+
+        def write_after_the_first_read(value: Any) -> bool:
+            if value is None:
+                store.submit_put("a", 1).result(LONG_S)
+            return value is not None
+
+        assert api.run(api.store.wait_for, "a", write_after_the_first_read, timeout_s=0.2) == 1
+
     def test_for_a_key_and_for_a_value(self, store: kv.Client) -> None:
         store.put("ab", "a neighbour")
         threading.Timer(0.05, lambda: [store.put("a", number) for number in range(4)]).start()
@@ -502,12 +665,21 @@ class TestWaiting:
             store.wait_for("a", timeout_s=0.1)
         assert caught.value.outcome == "not_done"
 
-    def test_ends_in_time_also_where_reads_are_not_answered(self, store: kv.Client, servers: WatchedServers) -> None:
+    def test_waits_for_an_answer_as_long_as_the_client_does(self, servers: WatchedServers) -> None:
         servers.answering = False
-        began_s = time.monotonic()
-        with pytest.raises(kv.Timeout):
-            store.wait_for("a", timeout_s=0.2)
-        assert time.monotonic() - began_s < LONG_S / 2
+        with kv.Client("test", timeout_s=0.3, make_client=lambda: GroupClient("test", servers)) as store:
+            began_s = time.monotonic()
+            with pytest.raises((kv.Timeout, kv.NoQuorum)) as caught:
+                store.wait_for("a", timeout_s=0.1)
+        assert 0.25 < time.monotonic() - began_s < LONG_S / 2
+        assert caught.value.outcome == "not_done"
+
+    def test_waits_through_an_outage(self, servers: WatchedServers) -> None:
+        with kv.Client("test", timeout_s=0.1, make_client=lambda: GroupClient("test", servers)) as store:
+            store.put("a", 1, timeout_s=LONG_S)
+            servers.answering = False
+            threading.Timer(0.4, setattr, [servers, "answering", True]).start()
+            assert store.wait_for("a", timeout_s=LONG_S) == 1
 
 
 class TestInACoroutine:
@@ -530,8 +702,6 @@ class TestInACoroutine:
 
     def test_a_blocking_watch_in_a_coroutine_is_refused(self, store: kv.Client) -> None:
         """Also one that reads no state first: it would hold up the loop without an end."""
-        for machine in store._calls.shared.get().servers.group.machines:  # type: ignore[attr-defined]
-            machine.watched()
         since = store.put("a", 1)
 
         async def main() -> None:
@@ -548,7 +718,7 @@ class TestInACoroutine:
 
         async def main() -> None:
             await store.aio.put("a", 1)
-            async with store.aio.watch() as changes:
+            with closing(store.aio.watch()) as changes:
                 for number in (1, 2):
                     servers.answering = False
                     with pytest.raises(TimeoutError):
@@ -586,7 +756,7 @@ class TestAServersSlots:
         confirmations: list[Any] = []
         watchers = change_log.Watchers(machine.watched, confirmations.append, 2)
         for number in range(3):
-            call = watch_messages.WatchCall(bytes([number] * 16), None, True, (b"",))
+            call = watch_messages.WatchCall(bytes([number] * 16), 1, 0, True, (), (b"*",), ())
             watchers.watch(watch_messages.encode_call(call), 0, answers.append)
         assert list(map(watch_messages.decode_answer, answers)) == [watch_messages.Refusal.BUSY]
         for confirmed in confirmations:
@@ -616,6 +786,7 @@ class TestHistory:
     def test_appends_alone_cost_what_they_append(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(change_log, "BYTES_MAX", 100_000)
         limits = Limits()
+        monkeypatch.setattr(change_log, "CHANGE_BYTES", 0)
         machine = KVMachine(limits)
         changes = machine.watched().changes
         machine.apply(1, encode_put("a", encode("x" * 10_000, value_bytes_max=10**6), limits=limits))
