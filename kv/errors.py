@@ -13,7 +13,7 @@ import inspect
 import queue
 from typing import ClassVar, Final, Self
 
-from raft_actors.errors import OperationError, Outcome, StorageError
+from raft_actors.errors import OperationError, Outcome, StorageError, Timeout
 
 KVError = OperationError
 
@@ -134,6 +134,14 @@ class PermitsDiffer(StoreRefusal):
     given: int
 
 
+class GrantsPaused(StoreRefusal, Timeout):
+    """The store was restored or recovered a moment ago. It grants no permit and no claim until the holders from before
+    have had time to notice. A call that may wait long enough waits this out."""
+
+    sentence = "the store was restored or recovered, and grants no permit or claim for {wait_s} s more: try again then"
+    wait_ms: int
+
+
 class TooManyLeases(StoreRefusal):
     sentence = "the store holds {leases_max} leases, which is its limit: use one lease for several keys"
     leases_max: int
@@ -161,6 +169,31 @@ class RateExceeded(StoreRefusal, TimeoutError):
     wait_ms: int
 
 
+class BurstExceeded(StoreRefusal, ValueError):
+    sentence = "{count} tokens cannot be taken at once, for the limiter holds {burst}: take fewer, or raise its burst"
+    count: int
+    burst: int
+
+
+class SettingsDiffer(StoreRefusal):
+    """A handle names a setting for which the store has another value. `stored` and `given` are the values as text."""
+
+    sentence = (
+        "this name has {setting}={stored} in the store, not {given}: leave the argument out, or change it for all "
+        "callers with configure({setting}={given})"
+    )
+    setting: str
+    stored: str
+    given: str
+
+
+class SettingMissing(StoreRefusal):
+    """A handle leaves out a setting that has no default, and the store has no value for it."""
+
+    sentence = "the store has no {setting} for this name: give {setting}=, or store it with configure({setting}=)"
+    setting: str
+
+
 class TooManyLimiters(StoreRefusal):
     sentence = "{limiters_max} rate limiters are in use, which is the limit: let several callers share one"
     limiters_max: int
@@ -184,9 +217,12 @@ class ArgumentInvalid(KVError, ValueError):
     """An argument other than key or value makes no sense; nothing was sent."""
 
 
-class TooManyKeys(ArgumentInvalid):
+class TooManyKeys(StoreRefusal, ArgumentInvalid):
     """A call or a transaction has more keys or items than one call may have; nothing was done. `count_max` is the
     bound."""
+
+    sentence = "one call takes at most {count_max:,} keys or items, and nothing was done: split them over several"
+    count_max: int
 
 
 class ResultTooLarge(KVError, ValueError):

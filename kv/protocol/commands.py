@@ -18,11 +18,13 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.kv.config import Limits
-from raft_actors.kv.errors import HALF_CHARACTER, ArgumentInvalid, CommandMalformed, KeyInvalid
+from raft_actors.kv.errors import HALF_CHARACTER, ArgumentInvalid, CommandMalformed, KeyInvalid, TooManyKeys
 from raft_actors.kv.protocol.encoded import KIND_BYTES, Encoded, is_encoded, pack, pack_many, unpack, unpack_many
 
 CALL_KEYS_MAX: Final = 10_000
-"""Keys or items in one call, for reads and writes alike. Only clients check it: a log may hold larger commands."""
+"""Keys or items in one call, for reads and writes alike. The client checks it, and so does the store."""
+FIELDS_MAX: Final = 16 * CALL_KEYS_MAX
+"""More fields than any call with that many keys has. Decoding stops here: a command of 8 MiB could hold millions."""
 SCAN_LIMIT_DEFAULT: Final = 1000
 """Keys in one page of a reader that goes through all pages."""
 SCAN_LIMIT_MAX: Final = 10_000
@@ -32,15 +34,13 @@ NAME_BYTES_MAX: Final = 1024
 """Limit on the UTF-8 bytes in the name of a lock, semaphore, barrier, queue or rate limiter."""
 HOLDER_BYTES_MAX: Final = 1024
 """Bytes of the description of a lease's holder; more is cut off."""
-BURST_MAX: Final = 1_000_000
-FULL_NS_MAX: Final = 366 * 86_400 * 10**9
-"""The longest time that a rate limiter's bucket may take to fill."""
-WAIT_MS_MAX: Final = 86_400_000
 
 CLOCK_US_MAX: Final = 2**52
 """A time in the year 2112. A later clock reading is wrong, and must not push write numbers close to their limit."""
 LEAP: Final = 2**40
 """More than the number of writes in any one life of a store: 12.7 days in microseconds."""
+PAUSE_MS: Final = 15_000
+"""Log time for which a restored or recovered store grants no permit and no claim: three renewals of any holder."""
 
 
 class Opcode(IntEnum):
@@ -73,6 +73,10 @@ class Opcode(IntEnum):
     QUEUE = 23
     CLAIMED = 24
     UNCLAIM = 25
+
+    CONFIGURE = 76
+    FORGET = 77
+    NAMES = 78
 
 
 class ConditionKind(IntEnum):
@@ -121,12 +125,10 @@ _APPEND: Final = Struct("<BQI")
 """Op, lease, length of the key; then the key and the value."""
 _DELETE: Final = Struct("<Bq")
 """Op, version as for a put; then the key."""
-_SKIP: Final = Struct("<BQQ")
-"""Op, `beyond`, `leap`: see `decode_skip`."""
+_SKIP: Final = Struct("<BQQI")
+"""Op, `beyond`, `leap`, `pause_ms`: see `decode_skip`."""
 _ADD: Final = Struct("<Bq")
 """Op, what is added; then the key."""
-_TAKE: Final = Struct("<BIQII")
-"""Op, token count, ns between two tokens, bucket size, longest wait in ms; then the name."""
 _PUT_OPCODE: Final = Opcode.PUT.value
 _PUT_MANY: Final = bytes((Opcode.PUT_MANY,))
 _COMMIT: Final = bytes((Opcode.COMMIT,))
@@ -228,24 +230,15 @@ def encode_add(key: str, amount: int, *, limits: Limits) -> bytes:
     return _ADD.pack(Opcode.ADD, amount) + _key(key, limits)
 
 
-def encode_take(name: str, count: int, interval_ns: int, burst: int, wait_ms_max: int) -> bytes:
-    """Command that takes tokens from a rate limiter; see `RateTable.take`. Raises `ArgumentInvalid`."""
-    if type(burst) is not int or not 1 <= burst <= BURST_MAX or not 1 <= burst * interval_ns <= FULL_NS_MAX:
-        raise ArgumentInvalid(
-            f"burst={burst!r} must be a whole number from 1 to {BURST_MAX}, and must refill within a year"
-        )
-    if type(count) is not int or not 1 <= count <= burst:
-        raise ArgumentInvalid(f"{count!r} tokens cannot be taken at once: take 1 to burst={burst}")
-    return _TAKE.pack(Opcode.TAKE, count, interval_ns, burst, min(wait_ms_max, WAIT_MS_MAX)) + encode_name(name)
-
-
-def encode_skip(now_us: int, *, from_a_state: bool) -> bytes:
+def encode_skip(now_us: int, *, from_a_state: bool, pause_ms: int = PAUSE_MS) -> bytes:
     """The first command of a store's life: write numbers continue from the clock, in microseconds since 1970.
 
     `from_a_state`: the store starts from an earlier life's state, whose numbers may exceed the clock if a clock is or
-    was wrong. They then leap by a distance that depends on the time, so that two restores of one state differ.
+    was wrong. They then leap by a distance that depends on the time, so that two restores of one state differ. The
+    state's leases end, and nothing is granted for `pause_ms`; 0 is safe only if no earlier holder can still be running.
     """
-    return _SKIP.pack(Opcode.SKIP, min(now_us, CLOCK_US_MAX), LEAP + now_us % LEAP if from_a_state else 0)
+    life = (LEAP + now_us % LEAP, pause_ms) if from_a_state else (0, 0)
+    return _SKIP.pack(Opcode.SKIP, min(now_us, CLOCK_US_MAX), *life)
 
 
 def encode_get(key: str, *, limits: Limits) -> bytes:
@@ -348,6 +341,7 @@ def decode_put_many(command: bytes) -> tuple[list[tuple[bytes, bytes]], int]:
         or not all(map(is_encoded, values))
     ):
         raise CommandMalformed.of()
+    require_count(len(keys))
     return list(zip(keys, values, strict=True)), lease_id
 
 
@@ -360,6 +354,7 @@ def decode_commit(command: bytes) -> tuple[list[EncodedCondition], list[Change],
     asked, changed = fields[:changes_at], fields[changes_at:]
     if len(asked) != changes_at or len(changed) % 3 or 3 * then_count > len(changed):
         raise CommandMalformed.of()
+    require_count(max(condition_count - asked[::3].count(ConditionKind.RANGE_IS), len(set(changed[::3]))))
     conditions = [_condition(*each) for each in zip(asked[::3], asked[1::3], asked[2::3], strict=True)]
     if sum(operand.key_count for _, _, operand in conditions if isinstance(operand, Scanned)) > SCAN_LIMIT_MAX:
         raise CommandMalformed.of()
@@ -410,26 +405,16 @@ def decode_add(command: bytes) -> tuple[bytes, int]:
     return command[_ADD.size :], amount
 
 
-def decode_take(command: bytes) -> tuple[bytes, int, int, int, int]:
-    """Returns the name, token count, ns between two tokens, bucket size, and longest wait in ms."""
-    _, count, interval_ns, burst, wait_ms_max = head_of(_TAKE, command)
-    name = command[_TAKE.size :]
-    is_rate = 1 <= burst <= BURST_MAX and 1 <= burst * interval_ns <= FULL_NS_MAX and 1 <= count <= burst
-    if not is_rate or wait_ms_max > WAIT_MS_MAX or not 1 <= len(name) <= NAME_BYTES_MAX:
-        raise CommandMalformed.of()
-    return name, count, interval_ns, burst, wait_ms_max
-
-
-def decode_skip(command: bytes) -> tuple[int, int]:
+def decode_skip(command: bytes) -> tuple[int, int, int]:
     """Returns which write numbers to skip, so that a new life of the store reuses none of an earlier life (ADR 16).
 
     `beyond`: the next write gets a higher number. `leap`: how many numbers to skip if the store has already reached
-    `beyond`.
+    `beyond`; 0 in a new store. `pause_ms`: see `encode_skip`.
     """
     if len(command) != _SKIP.size:
         raise CommandMalformed.of()
-    _, beyond, leap = _SKIP.unpack(command)
-    return beyond, leap
+    _, beyond, leap, pause_ms = _SKIP.unpack(command)
+    return beyond, leap, pause_ms
 
 
 def decode_get(query: bytes) -> bytes:
@@ -440,6 +425,7 @@ def decode_get_many(query: bytes) -> list[bytes]:
     keys = fields_of(query)
     if not all(type(key) is bytes for key in keys):
         raise CommandMalformed.of()
+    require_count(len(keys))
     return keys
 
 
@@ -463,11 +449,19 @@ def head_of(form: Struct, command: bytes) -> tuple[Any, ...]:
 
 
 def fields_of(command: bytes, *, least: int = 0) -> list[Any]:
-    """All fields of a command without a fixed part. Raises `CommandMalformed`."""
+    """All fields of a command without a fixed part. Raises `CommandMalformed` and `TooManyKeys`."""
     try:
-        fields = unpack_many(command[1:])
+        fields = unpack_many(command[1:], FIELDS_MAX)
     except ValueError:
         raise CommandMalformed.of() from None
     if len(fields) < least:
         raise CommandMalformed.of()
+    if len(fields) == FIELDS_MAX:
+        raise TooManyKeys.of(count_max=CALL_KEYS_MAX)
     return fields
+
+
+def require_count(count: int) -> None:
+    """Raises `TooManyKeys` if a command or query names more keys or items than one call may (hazards.md#large-call)."""
+    if count > CALL_KEYS_MAX:
+        raise TooManyKeys.of(count_max=CALL_KEYS_MAX)

@@ -5,7 +5,6 @@ See also: sending and waiting (raft_actors/client), the bytes themselves (comman
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -15,15 +14,21 @@ from typing import Any, Final, TypeVar
 
 from raft_actors.client.operation import Consistency, Request
 from raft_actors.kv.config import Limits
-from raft_actors.kv.errors import ArgumentInvalid, NotANumber, ResultTooLarge, TooManyKeys, ValueUnreadable
-from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.errors import (
+    ArgumentInvalid,
+    LeaseEnded,
+    NotANumber,
+    NotHeld,
+    ResultTooLarge,
+    TooManyKeys,
+    ValueUnreadable,
+)
+from raft_actors.kv.protocol import commands, names, results
 from raft_actors.kv.protocol import history_rows as rows
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import queues as queue_commands
 from raft_actors.kv.protocol.commands import (
-    BURST_MAX,
     CALL_KEYS_MAX,
-    FULL_NS_MAX,
     SCAN_LIMIT_MAX,
     ConditionKind,
     Opcode,
@@ -31,20 +36,21 @@ from raft_actors.kv.protocol.commands import (
 from raft_actors.kv.protocol.conditions import MISSING, Condition, Missing
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
 from raft_actors.kv.protocol.leases import CONTENDERS_MAX
+from raft_actors.kv.protocol.names import Declared, Named, NameKind, Settings
 from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Claimed, QueueState
+from raft_actors.kv.protocol.rate_limits import encode_take
 from raft_actors.kv.protocol.results import Committed, Contender, Page, WaitPosition
 from raft_actors.kv.protocol.values import decode, encode, plain
 from raft_actors.recording.schema import Row
 
 T = TypeVar("T")
 
-NS_PER_S: Final = 10**9
 FAR_S: Final = 2**53
 """Seconds beyond any lease's TTL. Larger numbers may not even fit in a float."""
 LEASE_TTL_S: Final = 15.0
 """The default TTL of a lease, in seconds."""
 RENEWED_PER_TTL: Final = 3
-"""How many times per TTL a holder renews its lease."""
+"""How many times per TTL a holder renews its lease, at least."""
 NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})
 """No changes."""
 
@@ -91,6 +97,9 @@ class LeaseToken:
 
     def _require_alive(self) -> None:
         """Raises `LeaseEnded` if this process knows that the lease has ended. A mere token cannot know."""
+
+    def _note_refusal(self, refusal: LeaseEnded | NotHeld) -> None:
+        """The store has refused a write that names this lease. A mere token has no use for that."""
 
     def __repr__(self) -> str:
         return f"<kv.{type(self).__name__} {self.id} of group {self.group!r}>"
@@ -155,14 +164,16 @@ class Requests:
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_put(key, encoded, if_version=if_version, lease_id=lease_id, limits=self.limits)
         known = key, encoded, if_version, lease_id
-        return StoreRequest("put", data, results.decode_version, None, rows.written, known, rows.version_columns)
+        decode = _noting(lease, LeaseEnded, results.decode_version)
+        return StoreRequest("put", data, decode, None, rows.written, known, rows.version_columns)
 
     def append(self, key: str, value: Any, lease: LeaseToken | None = None) -> StoreRequest[int]:
         key, encoded = plain(key), self.encode(value)
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_append(key, encoded, lease_id=lease_id, limits=self.limits)
         known = key, encoded, None, lease_id
-        return StoreRequest("append", data, results.decode_version, None, rows.written, known, rows.version_columns)
+        decode = _noting(lease, LeaseEnded, results.decode_version)
+        return StoreRequest("append", data, decode, None, rows.written, known, rows.version_columns)
 
     def delete(self, key: str, if_version: int | None) -> StoreRequest[bool]:
         key, if_version = plain(key), plain(if_version)
@@ -176,7 +187,8 @@ class Requests:
         data = commands.encode_put_many(encoded, lease_id=lease_id, limits=self.limits)
         decode = partial(results.decode_versions, keys=tuple(encoded))
         record = rows.BatchRecord(encoded, bool(lease_id), decode)
-        return StoreRequest("put_many", data, decode, row=record.asked, measure=record.answered)
+        noted = _noting(lease, LeaseEnded, decode)
+        return StoreRequest("put_many", data, noted, row=record.asked, measure=record.answered, count=len(encoded))
 
     def commit(
         self,
@@ -191,7 +203,9 @@ class Requests:
         changes = self._encode_changes(then), self._encode_changes(otherwise)
         check_count(len(each_once([*(key for _, key, _ in conditions), *changes[0], *changes[1]])), "keys")
         leases = {} if lease is None else dict.fromkeys({**changes[0], **changes[1]}, self.lease_id(lease))
-        return self.commit_encoded(conditions, *changes, {}, leases)
+        request = self.commit_encoded(conditions, *changes, {}, leases)
+        request.decode = _noting(lease, LeaseEnded, request.decode)
+        return request
 
     def commit_encoded(
         self,
@@ -207,9 +221,11 @@ class Requests:
         versions = {key: version for kind, key, version in conditions if kind is ConditionKind.VERSION_IS}
         decode = partial(results.decode_committed, then=tuple(then), otherwise=tuple(otherwise))
         record = rows.CommitRecord({**found, **versions}, then, otherwise, bool(leases), decode)
+        count = len(conditions) + len(then) + len(otherwise)
+        count += sum(operand.key_count for _, _, operand in conditions if isinstance(operand, commands.Scanned))
         if then or otherwise:
-            return StoreRequest("commit", data, decode, row=record.asked, measure=record.answered)
-        return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.answered)
+            return StoreRequest("commit", data, decode, row=record.asked, measure=record.answered, count=count)
+        return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.answered, count=count)
 
     def count(self, key: str) -> StoreRequest[int]:
         """A counter's value. Raises `NotANumber`."""
@@ -228,16 +244,20 @@ class Requests:
         data = commands.encode_add(key, amount, limits=self.limits)
         return StoreRequest("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_columns)
 
-    def take(self, name: str, count: int, per_s: float, burst: int | None, wait_s: float) -> StoreRequest[int]:
-        """Request for tokens; its result is the wait in milliseconds. `burst` defaults to one second's worth."""
-        per_s = plain(per_s)
-        if type(per_s) not in (int, float) or not NS_PER_S / FULL_NS_MAX <= per_s <= NS_PER_S:
-            raise ArgumentInvalid(f"per_s={per_s!r} must be a number of tokens a second, and at least one a year")
-        burst = min(max(1, math.ceil(per_s)), BURST_MAX) if burst is None else plain(burst)
-        data = commands.encode_take(
-            plain(name), plain(count), round(NS_PER_S / per_s), burst, math.floor(wait_s * 1000)
-        )
-        return StoreRequest("take", data, results.decode_number)
+    def take(self, name: str, count: int, declared: Declared) -> StoreRequest[int]:
+        """Request for tokens; its result is the number that are left."""
+        return StoreRequest("take", encode_take(name, plain(count), declared), results.decode_number, is_exempt=True)
+
+    def configure(self, kind: NameKind, name: str, changes: Settings) -> StoreRequest[int]:
+        return StoreRequest("configure", names.encode_configure(kind, name, changes), results.decode_number)
+
+    def forget(self, kind: NameKind, name: str) -> StoreRequest[bool]:
+        """Request to remove the settings of a name. Its result says whether there were any."""
+        return StoreRequest("forget", names.encode_forget(kind, name), results.decode_removed, is_exempt=True)
+
+    def names(self, kind: NameKind, prefix: str, start_after: str, limit: int) -> StoreRequest[list[Named]]:
+        query = names.encode_names_query(kind, plain(prefix), start_after, limit)
+        return StoreRequest("names", query, partial(names.decode_names, kind), "linearizable", count=limit)
 
     def grant(self, ttl_s: float, holder: bytes) -> StoreRequest[int]:
         data = lease_commands.encode_grant(self.ttl_ms(ttl_s), holder, limits=self.limits)
@@ -294,6 +314,7 @@ class Requests:
         """Makes the request conditional on `fence` still being held, if a fence is given."""
         if fence is not None:
             request.data = lease_commands.encode_fenced(self.lease_id(fence), request.data)
+            request.decode = _noting(fence, NotHeld, request.decode)
         return request
 
     def end_lease(self, lease_id: int) -> StoreRequest[bool]:
@@ -356,7 +377,13 @@ class Requests:
 
         data, measure = commands.encode_get_many(keys, limits=self.limits), partial(rows.found_columns, decode)
         return StoreRequest(
-            "get_many", data, decode, consistency, partial(dict, consistency=consistency), measure=measure
+            "get_many",
+            data,
+            decode,
+            consistency,
+            partial(dict, consistency=consistency),
+            measure=measure,
+            count=len(keys),
         )
 
     def get_many(self, keys: Iterable[str], consistency: Consistency) -> StoreRequest[dict[str, Any]]:
@@ -368,10 +395,17 @@ class Requests:
     ) -> StoreRequest[Page]:
         """One page of a scan as it came, its values not decoded."""
         prefix, start_after, consistency = plain(prefix), plain(start_after), _checked(consistency)
-        data = commands.encode_scan(prefix, start_after=start_after, limit=plain(limit), limits=self.limits)
+        limit = plain(limit)
+        data = commands.encode_scan(prefix, start_after=start_after, limit=limit, limits=self.limits)
         measure = partial(rows.page_columns, prefix, start_after)
         return StoreRequest(
-            "scan", data, results.decode_page, consistency, partial(dict, consistency=consistency), measure=measure
+            "scan",
+            data,
+            results.decode_page,
+            consistency,
+            partial(dict, consistency=consistency),
+            measure=measure,
+            count=limit,
         )
 
     def scan(
@@ -402,7 +436,9 @@ class Requests:
         def opened(result: bytes) -> dict[str, Any]:
             return {key: self.decode_one_of(key, value) for key, value in found(result).items()}
 
-        return StoreRequest(ask.op, ask.data, opened, ask.read, ask.row, ask.known, ask.measure, found=found)
+        return StoreRequest(
+            ask.op, ask.data, opened, ask.read, ask.row, ask.known, ask.measure, count=ask.count, found=found
+        )
 
     def _encode_condition(self, condition: object) -> tuple[ConditionKind, str, Any]:
         if not isinstance(condition, Condition):
@@ -425,6 +461,24 @@ class Requests:
         if value is MISSING:  # otherwise the marker would be pickled and stored
             raise ArgumentInvalid("kv.MISSING is not a value, only a marker for `commit`: use delete(key)")
         return encode(value, allow_pickle=self.allow_pickle, value_bytes_max=self.limits.value_bytes_max)
+
+
+def _noting(
+    lease: LeaseToken | None, kind: type[LeaseEnded | NotHeld], decode: Callable[[bytes], T]
+) -> Callable[[bytes], T]:
+    """Wraps `decode` so that the lease learns of a refusal of this kind before the caller does."""
+    if lease is None:
+        return decode
+
+    def noted(result: bytes) -> T:
+        try:
+            return decode(result)
+        except (LeaseEnded, NotHeld) as refusal:
+            if type(refusal) is kind:
+                lease._note_refusal(refusal)
+            raise
+
+    return noted
 
 
 def each_once(keys: Iterable[Any]) -> tuple[Any, ...]:
