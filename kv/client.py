@@ -12,7 +12,6 @@ loop's thread), because unpickling runs the writer's code.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Any, Self, TypeVar
 
@@ -430,7 +429,7 @@ class Client:
         Raises:
             Timeout: No such value came in time.
         """
-        until_s = time.monotonic() if timeout_s == 0 else self._calls.until_s(timeout_s)
+        until_s = -math.inf if timeout_s == 0 else self._calls.until_s(timeout_s)
         return await wait_for_value(self._waiter, key, predicate, until_s)
 
     # -- leases, locks and elections ----------------------------------------------------------------------------------

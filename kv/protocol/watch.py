@@ -152,6 +152,8 @@ def decode_call(data: bytes) -> WatchCall:
                 and all(type(topic) is bytes for topic in topics)
             ):
                 return WatchCall(process, number, base, is_fresh, positions, topics[:added_count], topics[added_count:])
+        case _:
+            pass
     raise ValueError("not a valid watch request")
 
 
@@ -170,6 +172,8 @@ def decode_answer(data: bytes) -> WatchAnswer:
         match unpack_many(data[1:]):
             case [int(position)]:
                 return Gone(position)
+            case _:
+                raise ValueError("no position")
     if data[:1] != b"\0":
         return Refusal(data[0] if data else 0)
     match unpack_many(data[1:]):

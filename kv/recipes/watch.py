@@ -7,8 +7,7 @@ A watch starts with the state at one moment. It reads the state page by page, bu
 them on top, up to a write number after the last page (hazards.md#paged-initial-state). Later changes follow. If the
 servers have dropped some of those, the watch reads the state again and reports the differences, deleted keys included,
 as ordinary changes (hazards.md#missed-delete). So a loop that ignores gaps is still correct. A watch that resumes with
-`since` does not know its reader's keys and cannot work out those differences, so there a gap raises `HistoryGone`
-(hazards.md#silent-gap).
+`since` does not know its reader's keys and cannot work out those differences, so there a gap raises `HistoryGone`.
 """
 
 from __future__ import annotations
