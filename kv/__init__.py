@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
     from raft_actors.kv.protocol.queues import QueueItem, QueueState
     from raft_actors.kv.protocol.requests import LeaseToken
-    from raft_actors.kv.protocol.results import Committed, Contender, Holder
+    from raft_actors.kv.protocol.results import Committed, Contender, Holder, Quota
     from raft_actors.kv.protocol.values import decode
     from raft_actors.kv.recipes.barrier import AsyncBarrier, Barrier, BarrierResult
     from raft_actors.kv.recipes.claim import AsyncClaim, Claim
@@ -124,6 +124,7 @@ __all__ = [
     "Queue",
     "QueueItem",
     "QueueState",
+    "Quota",
     "RateExceeded",
     "RateLimiter",
     "ResultTooLarge",
@@ -131,6 +132,7 @@ __all__ = [
     "SessionLost",
     "SnapshotMalformed",
     "Status",
+    "StoreFull",
     "StoreRefusal",
     "Timeout",
     "TooManyKeys",
@@ -190,7 +192,7 @@ _MODULES: Final = {
     "raft_actors.kv.recipes.lock": ("AsyncLock", "AsyncPermit", "AsyncSemaphore", "Lock", "Permit", "Semaphore"),
     "raft_actors.kv.recipes.queue": ("AsyncQueue", "Queue"),
     "raft_actors.kv.recipes.rate_limiter": ("AsyncRateLimiter", "RateLimiter"),
-    "raft_actors.kv.protocol.results": ("Committed", "Holder", "Contender"),
+    "raft_actors.kv.protocol.results": ("Committed", "Holder", "Contender", "Quota"),
     "raft_actors.kv.recipes.transaction": ("AsyncTransaction", "Transaction"),
     "raft_actors.kv.protocol.values": ("decode",),
     "raft_actors.kv.recipes.watch": ("AsyncWatch", "Change", "Watch"),

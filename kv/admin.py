@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -17,7 +18,8 @@ from raft_actors.cluster.membership import Members
 from raft_actors.cluster.options import MEMBERS_DEFAULT, GroupOptions, data_root, run_root
 from raft_actors.cluster.shutdown import stop_group
 from raft_actors.kv.client import Client
-from raft_actors.kv.config import Config, decode_settings
+from raft_actors.kv.config import Config, Limits, decode_settings, without_quota
+from raft_actors.kv.errors import KVError
 from raft_actors.kv.server.actor import KVServer
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.network.actors import head_timeout
@@ -148,7 +150,21 @@ def start(
         began = start_and_write(options, passed, start_timeout_s, on_progress)
         client = connect(name, allow_pickle=allow_pickle, connect_timeout_s=start_timeout_s)
     client.began = began
+    if config is not None and began != "created":
+        warn_of_other_quota(client, config.limits)
     return client
+
+
+def warn_of_other_quota(client: Client, given: Limits) -> None:
+    """Logs a warning if the caller named a quota for an existing store that has another one."""
+    if given != without_quota(given):
+        with suppress(KVError):  # the store has started, and a missing warning must not undo that
+            if (in_force := client.quota().state_bytes_max) != given.state_bytes_max:
+                LOG.warning(
+                    "group=%s keeps its quota of %d bytes: state_bytes_max=%d counts only for a new store; change it "
+                    "with store.set_quota or `raft-kv quota`",
+                    *(client.group, in_force, given.state_bytes_max),
+                )
 
 
 def connect(

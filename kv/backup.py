@@ -24,9 +24,9 @@ from raft_actors.cluster.recovery import plan_recovery as plan_of
 from raft_actors.config import RaftConfig
 from raft_actors.core.types import MemberId
 from raft_actors.errors import BackupForeign, BackupNewer, CannotRecover, ConfigError, UnknownGroup, VersionDiffers
-from raft_actors.kv.admin import A_STORE, connect, store_options
+from raft_actors.kv.admin import A_STORE, connect, store_options, warn_of_other_quota
 from raft_actors.kv.client import Client
-from raft_actors.kv.config import Config, Limits, decode_settings
+from raft_actors.kv.config import Config, Limits, decode_settings, without_quota
 from raft_actors.kv.protocol.encoded import INTERNAL, ITEM, Encoded, Versioned
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.server.queues import parsed
@@ -112,7 +112,7 @@ def restore_snapshot(
         data_dir: Root of the data directories, as in `kv.start`.
         placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
             their addresses.
-        config: The settings, except for size and session limits, which come from the file.
+        config: The settings, except for size and session limits and the quota, which come from the file.
         record_dir: Directory in which the run is recorded, for `analysis`; by default nothing is recorded.
         runtime_env: Ray's runtime environment for the members, which do not inherit this job's.
         allow_pickle: Whether the client may pickle and unpickle values.
@@ -145,7 +145,10 @@ def restore_snapshot(
             runtime_env=runtime_env,
         )
         restore_group(reader, options, on_bytes=progress)
-    return _started(options, allow_pickle, start_timeout_s, "restored")
+    client = _started(options, allow_pickle, start_timeout_s, "restored")
+    if config is not None:
+        warn_of_other_quota(client, config.limits)
+    return client
 
 
 def _started(options: GroupOptions, allow_pickle: bool, timeout_s: float, seeded: str) -> Client:
@@ -168,7 +171,8 @@ def _as_in_the_file(config: Config | None, reader: BackupReader) -> Config:
     """
     limits, sessions = settings_of(reader)
     wanted, default = config or Config(), Config()
-    if wanted.limits not in (limits, default.limits) or wanted.sessions not in (sessions, default.sessions):
+    has_other_limits = without_quota(wanted.limits) not in (without_quota(limits), default.limits)
+    if has_other_limits or wanted.sessions not in (sessions, default.sessions):
         raise ConfigError("the limits of sizes and sessions are those of the file: leave them out of config")
     return replace(wanted, limits=limits, sessions=sessions)
 

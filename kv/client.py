@@ -28,7 +28,7 @@ from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT, encode_name
 from raft_actors.kv.protocol.conditions import Condition
 from raft_actors.kv.protocol.encoded import Versioned
 from raft_actors.kv.protocol.requests import LEASE_TTL_S, NOTHING, LeaseToken, Requests
-from raft_actors.kv.protocol.results import Committed, Contender
+from raft_actors.kv.protocol.results import Committed, Contender, Quota
 from raft_actors.kv.recipes.barrier import AsyncBarrier, Barrier
 from raft_actors.kv.recipes.counter import AsyncCounter, Counter
 from raft_actors.kv.recipes.election import AsyncElection, Election
@@ -36,6 +36,7 @@ from raft_actors.kv.recipes.lease import AsyncLease, HeldLease, Lease, Leases
 from raft_actors.kv.recipes.lock import AsyncLock, AsyncSemaphore, Lock, Semaphore
 from raft_actors.kv.recipes.queue import TRIES, AsyncQueue, Queue
 from raft_actors.kv.recipes.rate_limiter import AsyncRateLimiter, RateLimiter
+from raft_actors.kv.recipes.steps import delete_prefix
 from raft_actors.kv.recipes.transaction import AsyncTransaction, Transaction, transact, transact_async
 from raft_actors.kv.recipes.watch import SILENCE_S, AsyncWatch, Watch, is_there, wait_for_value
 from raft_actors.network.actors import head_timeout
@@ -48,10 +49,12 @@ T = TypeVar("T")
 class Client:
     """A client of one store, from `kv.start` or `kv.connect`. Thread-safe, and can be passed to tasks and actors.
 
-    - One key: `get`, `get_versioned`, `put`, `append`, `delete`.
-    - Several keys: `get_many`, `put_many`, `scan`, `scan_iter`, `transact`, `transaction`, `commit`.
+    - One key: `get`, `get_versioned`, `put`, `append`, `delete`, `contains` (also `key in store`).
+    - Several keys: `get_many`, `put_many`, `scan`, `scan_iter`, `count`, `delete_prefix`, `transact`, `transaction`,
+      `commit`.
     - Coordination: `lock`, `semaphore`, `election`, `barrier`, `lease`, `counter`, `rate_limiter`.
     - Work and changes: `queue`, `watch`, `wait_for`.
+    - The store's size: `quota`, `set_quota`.
 
     Every call takes `timeout_s` (seconds; the client's own by default), and either returns, or raises a `KVError` whose
     `outcome` says whether the operation can still happen. Arguments that the store would refuse are refused before
@@ -158,6 +161,7 @@ class Client:
         value: Any,
         *,
         if_version: int | None = None,
+        ttl_s: float | None = None,
         lease: LeaseToken | None = None,
         fence: LeaseToken | None = None,
         timeout_s: float | None = None,
@@ -168,6 +172,8 @@ class Client:
             key: The key, a str of at least one character.
             value: The value. What the store cannot hold natively is pickled.
             if_version: Write only if the key has this version; 0: only if it is missing.
+            ttl_s: The key expires after at least so many seconds, also if this process ends. `append` and a counter's
+                `add` keep that expiry, and a put without `ttl_s` clears it. With `lease`, the earlier end counts.
             lease: What is written is deleted when this lease ends, unless it was overwritten.
             fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
             timeout_s: Seconds that the call may take; by default the client's.
@@ -177,8 +183,9 @@ class Client:
 
         Raises:
             VersionMismatch: The key has another version than `if_version`.
+            StoreFull: The write would grow the state beyond its quota.
         """
-        return self._requests.fenced(self._requests.put(key, value, if_version, lease), fence), timeout_s
+        return self._requests.fenced(self._requests.put(key, value, if_version, lease, ttl_s), fence), timeout_s
 
     @blocking
     def append(
@@ -190,7 +197,7 @@ class Client:
         fence: LeaseToken | None = None,
         timeout_s: float | None = None,
     ) -> Asked[int]:
-        """Appends str to str, bytes to bytes or list to list. Creates a missing key.
+        """Appends str to str, bytes to bytes or list to list. Creates a missing key. A key keeps its expiry.
 
         Args:
             key: The key, a str of at least one character.
@@ -233,10 +240,61 @@ class Client:
         return self._requests.fenced(self._requests.delete(key, if_version), fence), timeout_s
 
     @blocking
+    def contains(self, key: str, *, timeout_s: float | None = None) -> Asked[bool]:
+        """Returns whether the key exists, without fetching its value. `key in store` does the same.
+
+        Args:
+            key: The key, a str of at least one character.
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        return self._requests.contains(key), timeout_s
+
+    def __contains__(self, key: str) -> bool:
+        return self.contains(key)
+
+    @blocking
+    def count(
+        self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout_s: float | None = None
+    ) -> Asked[int]:
+        """Returns the number of keys at one point in the history. It visits none, so it is quick for any number.
+
+        Args:
+            prefix: Only keys that begin with it.
+            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        return self._requests.count_keys(prefix, consistency), timeout_s
+
+    @blocking
+    async def delete_prefix(
+        self, prefix: str, *, fence: LeaseToken | None = None, timeout_s: float | None = None
+    ) -> int:
+        """Removes the keys with this prefix that exist when it begins. A key that is written meanwhile stays.
+
+        It is not atomic: it goes in steps of at most 10,000 keys, and others see the states between them. Any `KVError`
+        has `done_count`, the keys that are known to be removed; if there are some, its outcome is "unknown". Call it
+        again to go on.
+
+        Args:
+            prefix: The keys begin with it. At least one character.
+            fence: A held lock, permit or claim. Once it is no longer held, a step raises `NotHeld` or `LeaseEnded`.
+            timeout_s: Seconds for all steps together; by default the client's. `math.inf`: as long as it takes.
+
+        Returns:
+            The number of keys removed.
+
+        Raises:
+            ArgumentInvalid: The prefix is empty.
+            Timeout: `timeout_s` is over.
+        """
+        return await delete_prefix(self._waiter, prefix, fence, timeout_s)
+
+    @blocking
     def put_many(
         self,
         values: Mapping[str, Any],
         *,
+        ttl_s: float | None = None,
         lease: LeaseToken | None = None,
         fence: LeaseToken | None = None,
         timeout_s: float | None = None,
@@ -245,6 +303,7 @@ class Client:
 
         Args:
             values: The new value of each key.
+            ttl_s: Each key expires after at least so many seconds, as in `put`.
             lease: What is written is deleted when this lease ends, unless it was overwritten.
             fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
             timeout_s: Seconds that the call may take; by default the client's.
@@ -255,7 +314,7 @@ class Client:
         Raises:
             TooManyKeys: There are more than 10,000 keys.
         """
-        return self._requests.fenced(self._requests.put_many(values, lease), fence), timeout_s
+        return self._requests.fenced(self._requests.put_many(values, lease, ttl_s), fence), timeout_s
 
     @blocking
     def get_many(
@@ -371,6 +430,7 @@ class Client:
         compare: Condition | Iterable[Condition] = (),
         then: Mapping[str, Any] = NOTHING,
         otherwise: Mapping[str, Any] = NOTHING,
+        ttl_s: float | None = None,
         lease: LeaseToken | None = None,
         fence: LeaseToken | None = None,
         timeout_s: float | None = None,
@@ -381,6 +441,7 @@ class Client:
             compare: Conditions such as `kv.version_of("a") == 3` and `kv.value_of("b") != "x"`.
             then: Maps each key to its new value, or to `kv.MISSING` to delete it.
             otherwise: Like `then`.
+            ttl_s: Each key that is written expires after at least so many seconds, as in `put`.
             lease: What is written is deleted when this lease ends, unless it was overwritten.
             fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
             timeout_s: Seconds that the call may take; by default the client's.
@@ -391,7 +452,7 @@ class Client:
         Raises:
             TooManyKeys: There are more than 10,000 keys or conditions.
         """
-        return self._requests.fenced(self._requests.commit(compare, then, otherwise, lease), fence), timeout_s
+        return self._requests.fenced(self._requests.commit(compare, then, otherwise, lease, ttl_s), fence), timeout_s
 
     # -- watching -----------------------------------------------------------------------------------------------------
 
@@ -557,6 +618,31 @@ class Client:
         """
         return RateLimiter(self, name, per_s, burst)
 
+    # -- the quota ----------------------------------------------------------------------------------------------------
+
+    @blocking
+    def quota(self, *, timeout_s: float | None = None) -> Asked[Quota]:
+        """Returns the size of the state and its limit, in bytes.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        return self._requests.quota(), timeout_s
+
+    @blocking
+    def set_quota(self, state_bytes_max: int, *, timeout_s: float | None = None) -> Asked[Quota]:
+        """Changes the quota for all members, at once. It stays through restarts, and backups carry it.
+
+        Args:
+            state_bytes_max: The quota in bytes. If the state is larger already, nothing is removed, and all growth is
+                refused with `StoreFull`.
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Returns:
+            The size of the state, and the new quota.
+        """
+        return self._requests.set_quota(state_bytes_max), timeout_s
+
     # -- the same calls without waiting ---------------------------------------------------------------------------
 
     submit_get = submitted(get)
@@ -568,6 +654,8 @@ class Client:
     submit_commit = submitted(commit)
     submit_get_many = submitted(get_many)
     submit_scan = submitted(scan)
+    submit_contains = submitted(contains)
+    submit_count = submitted(count)
 
     # -- the client itself ----------------------------------------------------------------------------------------
 
@@ -649,6 +737,11 @@ class AsyncClient:
     put_many = awaited(Client.put_many)
     get_many = awaited(Client.get_many)
     scan = awaited(Client.scan)
+    contains = awaited(Client.contains)
+    count = awaited(Client.count)
+    delete_prefix = awaited(Client.delete_prefix)
+    quota = awaited(Client.quota)
+    set_quota = awaited(Client.set_quota)
     commit = awaited(Client.commit)
     wait_for = awaited(Client.wait_for)
     contenders = awaited(Client.contenders)

@@ -6,7 +6,7 @@ Never:  where members run and where their data lies (arguments of `kv.start`); l
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Final
 
 import msgpack
@@ -31,6 +31,9 @@ MACHINE_VERSION: Final = 6
 BATCH_BYTES_LARGEST: Final = 64 * MIB
 """The most that a leader holds uncommitted. A larger batch could never be proposed."""
 
+STATE_BYTES_LARGEST: Final = 2**53
+"""The largest quota. Metrics are floats, which hold no larger number exactly."""
+
 LEASE_TTL_MS_MAX: Final = 86_400_000
 """One day. Anything that must last longer should not be a lease."""
 
@@ -40,7 +43,8 @@ FRAMING_BYTES: Final = 64
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The largest key, value and batch of a store, in bytes, and its shortest lease. Fixed when the store is created.
+    """The largest key, value, batch and state of a store, in bytes, and its shortest lease. Set when the store is
+    created; only the quota can be changed later.
 
     Attributes:
         key_bytes_max: Size of one key, as UTF-8. Default: 64 KiB.
@@ -51,6 +55,9 @@ class Limits:
         lease_ttl_ms_min: Shortest time to live (TTL) of a lease. A holder renews after each third of the TTL, so its
             lease survives a leader change that takes two thirds. With the default timeouts, replacing a frozen leader
             takes up to 3 s. Default: 5,000 ms.
+        state_bytes_max: The quota: the memory that keys, values and queue items may take in each server. Beyond it,
+            growth is refused with `StoreFull`. It counts only for a new store: `Client.set_quota` changes it.
+            Default: 1 GiB.
         machine_version: Version of the commands that the store runs. Leave it as it is. Default: this release's.
 
     Raises:
@@ -64,10 +71,13 @@ class Limits:
     value_bytes_max: int = MIB
     batch_bytes_max: int = 8 * MIB
     lease_ttl_ms_min: int = 5_000
+    state_bytes_max: int = 1024 * MIB
     machine_version: int = MACHINE_VERSION
 
     def __post_init__(self) -> None:
         require_positive(self)
+        if self.state_bytes_max > STATE_BYTES_LARGEST:
+            raise ConfigError(f"state_bytes_max={self.state_bytes_max} must not be above {STATE_BYTES_LARGEST}")
         if self.key_bytes_max + self.value_bytes_max + FRAMING_BYTES > self.batch_bytes_max:
             raise ConfigError(
                 f"batch_bytes_max={self.batch_bytes_max} must be at least key_bytes_max={self.key_bytes_max} plus "
@@ -148,6 +158,11 @@ class Limits:
             raise BatchTooLarge.of(size_bytes=size_bytes, size_bytes_max=self.batch_bytes_max)
 
 
+def without_quota(limits: Limits) -> Limits:
+    """Returns the limits with the default quota, for comparing those that are fixed for a store's life."""
+    return replace(limits, state_bytes_max=Limits().state_bytes_max)
+
+
 def encode_settings(limits: Limits) -> bytes:
     """The limits as the opaque settings of a group's genesis; equal limits give equal bytes."""
     return bytes(msgpack.packb(asdict(limits)))
@@ -198,7 +213,8 @@ class Config:
 
     Attributes:
         raft: Times and sizes of consensus. Default: `RaftConfig()`.
-        limits: Sizes of keys, values and batches. Replicated: fixed when the store is created. Default: `Limits()`.
+        limits: Sizes of keys, values and batches, and the quota. Replicated: set when the store is created.
+            Default: `Limits()`.
         sessions: How much is remembered for exactly-once. Replicated: fixed when the store is created.
             Default: `SessionLimits()`.
         allow_unsafe_data_dir: Accept tmpfs, network file systems and world-writable parents as a place for data.

@@ -176,6 +176,19 @@ class CounterOverflow(StoreRefusal, OverflowError):
     value: int
 
 
+class StoreFull(StoreRefusal):
+    """The write would grow the state beyond its quota. Reads, deletes, leases, locks, claims and acknowledgements go
+    on, and so does any write that frees as much as it takes."""
+
+    sentence = (
+        "the store holds {state_bytes:,} bytes, and {growth_bytes:,} more would exceed its quota of "
+        "{state_bytes_max:,}: delete keys or items, or raise the quota with store.set_quota or `raft-kv quota`"
+    )
+    state_bytes: int
+    growth_bytes: int
+    state_bytes_max: int
+
+
 class CommandMalformed(StoreRefusal, ValueError):
     sentence = "the store does not understand this command: use the version of raft-actors that the store runs"
 

@@ -30,7 +30,7 @@ def plain_calls(ops: pd.DataFrame) -> pd.Series[int] | None:
     """Returns the number of calls per key, if all calls are puts, gets and deletes that have an order. Returns None if
     the other checkers must decide."""
     asked = ops[ops["op"].isin(KEYED) & (ops["consistency"] != "stale").fillna(True).to_numpy(dtype=bool)]
-    others = asked["leased"].notna() | asked["error"].isin(COMPUTED)
+    others = asked["leased"].notna() | asked["expires"].notna() | asked["error"].isin(COMPUTED)
     if not asked["op"].isin(("put", "get", "delete")).all() or others.any() or asked["key"].isna().any():
         return None
     known = asked[asked["status"] == "ok"]

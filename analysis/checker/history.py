@@ -26,6 +26,7 @@ _PUT_MANY: Final = "put_many"
 _COMMIT: Final = "commit"
 _COMPARE: Final = "compare"
 _ADD: Final = "add"
+_DELETE_PREFIX: Final = "delete_prefix"
 _SEVERAL_READ: Final = ("get_many", "scan")
 COMPUTED: Final = ("VersionMismatch", "TypeMismatch")
 """Refusals that the store computed from what a key holds."""
@@ -211,29 +212,33 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
     also counts as finding the history's other keys in its range missing, except keys already gone for good; otherwise a
     queue's calls would be quadratic in its jobs. Stale reads are omitted, because they promise nothing that a history
     could break, and so are operations whose row names no keys: see `unnamed_writes`, `unnamed_reads`. The end of a
-    lease has no row; a call of unknown outcome represents it.
+    lease and the expiry of a key have no row, and a `delete_prefix` names no keys; calls of unknown outcome represent
+    them.
     """
     promised = [row for row in rows if row.get("consistency") != "stale"]
     names = {row["key"] for row in promised if row.get("key") is not None}
     several = (row[column] for row in promised for column in ("parts", "conditions") if row.get(column))
     keys = sorted(names.union(*several))
     gone = _gone(promised)
-    return [
-        call
-        for row in promised
-        for written in _calls(row, keys, gone)
-        for call in (written, *(_ends_of_lease(written) if row.get("leased") else ()))
-    ]
+    updated = {row["key"] for row in promised if row["op"] in (Op.APPEND.value, _ADD)}
+    calls = []
+    for row in promised:
+        for call in _calls(row, keys, gone):
+            calls.append(call)
+            if row.get("leased") or row.get("expires"):
+                calls += _expiry(call, is_inherited=bool(row.get("expires")) and call.key in updated)
+    return calls
 
 
-def _ends_of_lease(call: Call) -> Iterator[Call]:
-    """Models the expiry of a leased write: a delete of that version, which happens at any time or never."""
+def _expiry(call: Call, *, is_inherited: bool) -> Iterator[Call]:
+    """Models the expiry of a write: a delete of that version, which happens at any time or never. `is_inherited`: later
+    appends or adds may keep the expiry, so the delete may meet any version."""
     if (
         call.op in (Op.PUT, Op.APPEND)
         and call.outcome is not Outcome.NOT_DONE
         and isinstance(call.result, Written | None)
     ):
-        version = None if call.result is None else call.result.version
+        version = None if call.result is None or is_inherited else call.result.version
         yield replace(
             call,
             op_id=f"{call.op_id} end of lease",
@@ -268,7 +273,7 @@ def unnamed_reads(rows: Iterable[Mapping[str, Any]]) -> int:
 _OPS: Final = frozenset({_ADD, *(op.value for op in Op)})
 _WRITES: Final = (Op.PUT.value, Op.APPEND.value, _ADD, _PUT_MANY, _COMMIT)
 _SEVERAL: Final = {_PUT_MANY: Op.PUT, **dict.fromkeys(_SEVERAL_READ, Op.GET)}
-KEYED: Final = frozenset({*_OPS, *_SEVERAL, _COMMIT, _COMPARE})
+KEYED: Final = frozenset({*_OPS, *_SEVERAL, _COMMIT, _COMPARE, _DELETE_PREFIX})
 """Operations that read or write keys."""
 _NOT_DONE: Final = Outcome.NOT_DONE.value
 
@@ -319,6 +324,10 @@ def _calls(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int])
     elif row["op"] in (_COMMIT, _COMPARE):
         if outcome is not Outcome.NOT_DONE:
             yield from _committed(row, partial(call, outcome=outcome))
+    elif row["op"] == _DELETE_PREFIX:
+        if outcome is not Outcome.NOT_DONE:
+            for key in _covered(row["scanned"], keys, row["scanned"]["until"]):
+                yield call(op=Op.DELETE, key=key, outcome=Outcome.UNKNOWN, returned=None)
     elif row["op"] in _SEVERAL:
         op = _SEVERAL[row["op"]]
         for key, (version, fingerprint) in (_left_out(row, keys, gone) | (row.get("parts") or {})).items():
@@ -356,15 +365,18 @@ def _left_out(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, in
     scanned, found = row.get("scanned"), row.get("parts")
     if scanned is None or found is None:
         return {}
+    covered_keys = _covered(scanned, keys, max(found) if scanned["more"] else None)
+    return {key: [0, None] for key in covered_keys if gone.get(key, inf) >= row["t_invoke"]}
+
+
+def _covered(scanned: Mapping[str, Any], keys: Sequence[str], last: str | None) -> Iterator[str]:
+    """Yields those of the sorted keys that are in a row's range, which ends at `last` or with its prefix."""
     prefix, start_after = scanned["prefix"], scanned["start_after"]
     begin = bisect_left(keys, prefix)
     if start_after is not None:
         begin = max(begin, bisect_right(keys, start_after))
-    covered_keys = takewhile(lambda key: key.startswith(prefix), (keys[place] for place in range(begin, len(keys))))
-    if scanned["more"]:
-        last = max(found)  # ascending in UTF-8 is ascending as text
-        covered_keys = takewhile(lambda key: key <= last, covered_keys)
-    return {key: [0, None] for key in covered_keys if gone.get(key, inf) >= row["t_invoke"]}
+    end = len(keys) if last is None else bisect_right(keys, last)  # ascending in UTF-8 is ascending as text
+    return takewhile(lambda key: key.startswith(prefix), (keys[place] for place in range(begin, end)))
 
 
 def _result(op: Op, outcome: Outcome, row: Mapping[str, Any]) -> Result | None:

@@ -292,6 +292,6 @@ _NUMBERED: Final = re.compile(r"(.+)-([1-9][0-9]*)")
 """Matches an `op_id` that ends in a sequence number."""
 _COLUMNS: Final = (
     *("op_id", "client", "op", "key", "status", "t_invoke", "t_return", "version", "error"),
-    *("value", "found", "if_version", "consistency", "parts", "scanned", "conditions", "leased"),
+    *("value", "found", "if_version", "consistency", "parts", "scanned", "conditions", "leased", "expires"),
 )
 _JSON_COLUMNS: Final = [each.name for each in OPS.columns if each.kind is ColumnType.DETAILS and each.name in _COLUMNS]

@@ -55,7 +55,7 @@ POLL_S: Final = 0.1
 
 STATUS_COLUMNS: Final = (
     *("id", "node", "state", "role", "term", "leader"),
-    *("commit_index", "last_applied", "log_bytes", "snapshot_index", "snapshot", "uptime_s", "error"),
+    *("commit_index", "last_applied", "state_bytes", "log_bytes", "snapshot_index", "snapshot", "uptime_s", "error"),
 )
 MEMBER_COLUMNS: Final = ("id", "is", "leads", "node", "state", "lag", "silent_ms", "directory_id", "error")
 LIST_COLUMNS: Final = ("name", "members", "running", "leader", "has_quorum")

@@ -17,7 +17,7 @@ from struct import error as StructError
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raft_actors.kv.config import Limits
+from raft_actors.kv.config import STATE_BYTES_LARGEST, Limits
 from raft_actors.kv.errors import HALF_CHARACTER, ArgumentInvalid, CommandMalformed, KeyInvalid
 from raft_actors.kv.protocol.encoded import KIND_BYTES, Encoded, is_encoded, pack, pack_many, unpack, unpack_many
 
@@ -32,6 +32,8 @@ NAME_BYTES_MAX: Final = 1024
 """Limit on the UTF-8 bytes in the name of a lock, semaphore, barrier, queue or rate limiter."""
 HOLDER_BYTES_MAX: Final = 1024
 """Bytes of the description of a lease's holder; more is cut off."""
+KEY_TTL_MS_MAX: Final = 3660 * 86_400_000
+"""The longest time to live of a key: ten years."""
 BURST_MAX: Final = 1_000_000
 FULL_NS_MAX: Final = 366 * 86_400 * 10**9
 """The longest time that a rate limiter's bucket may take to fill."""
@@ -73,6 +75,12 @@ class Opcode(IntEnum):
     QUEUE = 23
     CLAIMED = 24
     UNCLAIM = 25
+    EXPIRING = 60
+    """Wraps a put or a put_many, whose keys then expire. Plain puts stay as short as they can be."""
+    DELETE_PREFIX = 61
+    COUNT = 62
+    QUOTA = 63
+    """The command sets the quota, and the query reads it."""
 
 
 class ConditionKind(IntEnum):
@@ -112,8 +120,8 @@ class Scanned(NamedTuple):
 
 EncodedCondition: TypeAlias = tuple[ConditionKind, bytes, Any]
 """Kind, key or prefix, and what it is compared with: a version, an encoded value, or `Scanned`."""
-Change: TypeAlias = tuple[bytes, bytes | None, int]
-"""A key, its encoded value (None: delete the key), and its lease (0: none)."""
+Change: TypeAlias = tuple[bytes, bytes | None, int, int]
+"""A key, its encoded value (None: delete the key), its lease, and its time to live in ms (0: none)."""
 
 _PUT: Final = Struct("<BqQI")
 """Op, required version of the key (negative: any), lease, length of the key; then key and value."""
@@ -127,6 +135,8 @@ _ADD: Final = Struct("<Bq")
 """Op, what is added; then the key."""
 _TAKE: Final = Struct("<BIQII")
 """Op, token count, ns between two tokens, bucket size, longest wait in ms; then the name."""
+_NUMBER: Final = Struct("<BQ")
+"""Op and one number: a time to live in ms, followed by a command; or a quota in bytes."""
 _PUT_OPCODE: Final = Opcode.PUT.value
 _PUT_MANY: Final = bytes((Opcode.PUT_MANY,))
 _COMMIT: Final = bytes((Opcode.COMMIT,))
@@ -184,10 +194,11 @@ def encode_commit(
     otherwise: Mapping[str, Encoded | None],
     *,
     leases: Mapping[str, int] = MappingProxyType({}),
+    ttls_ms: Mapping[str, int] = MappingProxyType({}),
     limits: Limits,
 ) -> bytes:
     """One atomic command: applies `then` if all conditions hold, else `otherwise`. A value of None deletes the key.
-    `leases` maps a written key to its lease.
+    `leases` maps a written key to its lease, and `ttls_ms` to its time to live.
 
     Raises the errors of `encode_put_many`, and `ArgumentInvalid` for an invalid version. The scanned ranges may hold
     `SCAN_LIMIT_MAX` keys in total.
@@ -202,12 +213,44 @@ def encode_commit(
     for key, value in (*then.items(), *otherwise.items()):
         if value is not None:
             limits.check_value(value.size_bytes)
-        changes += (_key(key, limits), None if value is None else value.data, leases.get(key, 0))
+        changes += (_key(key, limits), None if value is None else value.data, leases.get(key, 0), ttls_ms.get(key, 0))
     # Checked before packing as well, as for put_many.
     limits.check_batch(sum(len(field) for field in (*asked, *changes) if isinstance(field, bytes)))
     command = _COMMIT + pack_many((len(asked) // 3, len(then), *asked, *changes))
     limits.check_batch(len(command))
     return command
+
+
+def encode_expiring(ttl_ms: int, command: bytes) -> bytes:
+    """Wraps a put or a put_many, so that its keys expire `ttl_ms` of log time after it is applied."""
+    return _NUMBER.pack(Opcode.EXPIRING, ttl_ms) + command
+
+
+def encode_delete_prefix(
+    prefix: str, after: bytes | None = None, newest: int | None = None, *, limits: Limits
+) -> bytes:
+    """One step of deleting a prefix. `after` and `newest` come from the result of the step before.
+
+    Raises `ArgumentInvalid`, also for an empty prefix.
+    """
+    encoded = _text("prefix", prefix, limits)
+    if not encoded:
+        raise ArgumentInvalid("an empty prefix would delete every key, and nothing was sent: give a longer one")
+    return bytes((Opcode.DELETE_PREFIX,)) + pack_many((encoded, after, newest))
+
+
+def encode_count(prefix: str, *, limits: Limits) -> bytes:
+    """Raises `ArgumentInvalid`."""
+    return bytes((Opcode.COUNT,)) + _text("prefix", prefix, limits)
+
+
+def encode_quota(state_bytes_max: int) -> bytes:
+    """The command that sets the quota. Raises `ArgumentInvalid`."""
+    if type(state_bytes_max) is not int or not 1 <= state_bytes_max <= STATE_BYTES_LARGEST:
+        raise ArgumentInvalid(
+            f"state_bytes_max={state_bytes_max!r:.80} must be a whole number of bytes from 1 to {STATE_BYTES_LARGEST}"
+        )
+    return _NUMBER.pack(Opcode.QUOTA, state_bytes_max)
 
 
 def encode_name(name: str) -> bytes:
@@ -358,12 +401,12 @@ def decode_commit(command: bytes) -> tuple[list[EncodedCondition], list[Change],
         raise CommandMalformed.of()
     changes_at = 3 * condition_count
     asked, changed = fields[:changes_at], fields[changes_at:]
-    if len(asked) != changes_at or len(changed) % 3 or 3 * then_count > len(changed):
+    if len(asked) != changes_at or len(changed) % 4 or 4 * then_count > len(changed):
         raise CommandMalformed.of()
     conditions = [_condition(*each) for each in zip(asked[::3], asked[1::3], asked[2::3], strict=True)]
     if sum(operand.key_count for _, _, operand in conditions if isinstance(operand, Scanned)) > SCAN_LIMIT_MAX:
         raise CommandMalformed.of()
-    return conditions, _changes(changed[: 3 * then_count]), _changes(changed[3 * then_count :])
+    return conditions, _changes(changed[: 4 * then_count]), _changes(changed[4 * then_count :])
 
 
 def _condition(kind: object, key: object, operand: object) -> EncodedCondition:
@@ -392,16 +435,43 @@ def _scanned(row: bytes) -> Scanned:
 
 
 def _changes(fields: Sequence[Any]) -> list[Change]:
-    keys, values, leases = fields[::3], fields[1::3], fields[2::3]
+    keys, values, leases, ttls_ms = fields[::4], fields[1::4], fields[2::4], fields[3::4]
     if not all(type(key) is bytes for key in keys) or len(set(keys)) != len(keys) or not all(map(is_count, leases)):
         raise CommandMalformed.of()
     if not all(value is None or is_encoded(value) for value in values):
         raise CommandMalformed.of()
-    return list(zip(keys, values, leases, strict=True))
+    if not all(is_count(ttl_ms) and ttl_ms <= KEY_TTL_MS_MAX for ttl_ms in ttls_ms):
+        raise CommandMalformed.of()
+    return list(zip(keys, values, leases, ttls_ms, strict=True))
 
 
 def is_count(number: object) -> bool:
     return type(number) is int and number >= 0
+
+
+def decode_expiring(command: bytes) -> tuple[int, bytes]:
+    """Returns the time to live in ms, and the wrapped put or put_many."""
+    _, ttl_ms = head_of(_NUMBER, command)
+    wrapped = command[_NUMBER.size :]
+    if not 1 <= ttl_ms <= KEY_TTL_MS_MAX or not wrapped or wrapped[0] not in (Opcode.PUT, Opcode.PUT_MANY):
+        raise CommandMalformed.of()
+    return ttl_ms, wrapped
+
+
+def decode_delete_prefix(command: bytes) -> tuple[bytes, bytes | None, int | None]:
+    """Returns the prefix, the key after which this step begins, and the highest version that it removes."""
+    match fields_of(command):
+        case [bytes(prefix), None | bytes() as after, newest] if newest is None or is_count(newest):
+            return prefix, after, newest
+        case _:
+            raise CommandMalformed.of()
+
+
+def decode_quota(command: bytes) -> int:
+    _, state_bytes_max = head_of(_NUMBER, command)
+    if len(command) != _NUMBER.size or not 1 <= state_bytes_max <= STATE_BYTES_LARGEST:
+        raise CommandMalformed.of()
+    return int(state_bytes_max)
 
 
 def decode_add(command: bytes) -> tuple[bytes, int]:

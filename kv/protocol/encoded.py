@@ -134,36 +134,38 @@ class Rope:
     the next, so a value of n bytes has at most about log2(n) pieces."""
     lease_id: int = 0
     """The key's lease; 0: none."""
+    expires_ms: int = 0
+    """The log time at which the key expires; 0: never."""
 
     @staticmethod
-    def of(encoded: bytes, version: int, lease_id: int = 0) -> Rope:
-        return Rope(version, len(encoded) - 1, (encoded,), lease_id)
+    def of(encoded: bytes, version: int, lease_id: int = 0, expires_ms: int = 0) -> Rope:
+        return Rope(version, len(encoded) - 1, (encoded,), lease_id, expires_ms)
 
     @property
     def kind_byte(self) -> int:
         return self.parts[0][0]
 
     def append(self, body: bytes, version: int, lease_id: int = 0) -> Rope:
-        """Returns a new value with `body` appended.
+        """Returns a new value with `body` appended, and the same expiry.
 
         Only parts that are shorter than twice the new end are joined with it. A byte is therefore copied again only
         when the part it lies in has grown by half: the cost per appended byte is logarithmic in what was *appended*
         and free of what stood there before.
         """
         if not body:
-            return Rope(version, self.size_bytes, self.parts, lease_id)
+            return Rope(version, self.size_bytes, self.parts, lease_id, self.expires_ms)
         keep, end_bytes = len(self.parts), len(body)
         while keep and len(self.parts[keep - 1]) < 2 * end_bytes:
             keep -= 1
             end_bytes += len(self.parts[keep])
         end = b"".join((*self.parts[keep:], body)) if keep < len(self.parts) else body
-        return Rope(version, self.size_bytes + len(body), (*self.parts[:keep], end), lease_id)
+        return Rope(version, self.size_bytes + len(body), (*self.parts[:keep], end), lease_id, self.expires_ms)
 
     def join(self) -> Rope:
         """The value in one part; returns itself when it is in one already."""
         if len(self.parts) == 1:
             return self
-        return Rope(self.version, self.size_bytes, (b"".join(self.parts),), self.lease_id)
+        return Rope(self.version, self.size_bytes, (b"".join(self.parts),), self.lease_id, self.expires_ms)
 
 
 # -- rows of fields ---------------------------------------------------------------------------------------------------

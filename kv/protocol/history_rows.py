@@ -27,9 +27,9 @@ _KIND_NAMES: Final = {int(kind): kind.name.lower() for kind in ValueKind}
 # -- one key ----------------------------------------------------------------------------------------------------------
 
 
-def written(key: str, value: Encoded, if_version: int | None, lease_id: int) -> Row:
+def written(key: str, value: Encoded, if_version: int | None, lease_id: int, expires: bool = False) -> Row:
     """Columns of a put or an append."""
-    return {"key": key, "if_version": if_version, **_recorded(value), **_leased(bool(lease_id))}
+    return {"key": key, "if_version": if_version, **_recorded(value), **_lifetime(bool(lease_id), expires)}
 
 
 def read(key: str, consistency: Consistency) -> Row:
@@ -81,6 +81,13 @@ def page_columns(prefix: str, start_after: str | None, result: bytes) -> Row:
     return {"parts": _parts(page.items), "scanned": scanned}
 
 
+def prefix_columns(prefix: str, after: bytes | None, result: bytes | None = None) -> Row:
+    """Columns of a step of `delete_prefix`: the range in which it may remove keys. The result tells where that ends."""
+    last = None if result is None else results.decode_prefix_deleted(result).last
+    start_after, until = (None if key is None else key.decode() for key in (after, last))
+    return {"scanned": {"prefix": prefix, "start_after": start_after, "until": until}}
+
+
 def _parts(found: Mapping[str, Versioned[Encoded] | None]) -> Row | None:
     """Maps each key to its version and fingerprint (0 and None if missing). Returns None if too large for a row."""
     if not _is_recorded(found):
@@ -95,6 +102,7 @@ class BatchRecord:
     values: Mapping[str, Encoded]
     has_lease: bool
     decode: Callable[[bytes], dict[str, int]]
+    expires: bool = False
     _prints: dict[str, str] | None = None
     """Fingerprints by key; None: too large for a row."""
 
@@ -102,7 +110,7 @@ class BatchRecord:
         if _is_recorded(self.values):
             self._prints = {key: _fingerprint(value) for key, value in self.values.items()}
         size = sum(value.size_bytes for value in self.values.values())
-        return {"value_size": size, "parts": self._parts({}), **_leased(self.has_lease)}
+        return {"value_size": size, "parts": self._parts({}), **_lifetime(self.has_lease, self.expires)}
 
     def answered(self, result: bytes) -> Row:
         return {"parts": self._parts(self.decode(result))}
@@ -122,10 +130,11 @@ class CommitRecord:
     otherwise: Mapping[str, Encoded | None]
     has_lease: bool
     decode: Callable[[bytes], Committed]
+    expires: bool = False
 
     def asked(self) -> Row:
         parts = None if self.otherwise else self._parts(self.then, {})
-        return {"conditions": self._conditions(), "parts": parts, **_leased(self.has_lease)}
+        return {"conditions": self._conditions(), "parts": parts, **_lifetime(self.has_lease, self.expires)}
 
     def answered(self, result: bytes) -> Row:
         """Columns of the result. Omits the required versions if a condition failed: they prove nothing then."""
@@ -145,8 +154,8 @@ class CommitRecord:
         }
 
 
-def _leased(has_lease: bool) -> Row:
-    return {"leased": True} if has_lease else {}
+def _lifetime(has_lease: bool, expires: bool) -> Row:
+    return ({"leased": True} if has_lease else {}) | ({"expires": True} if expires else {})
 
 
 def _recorded(value: Encoded) -> Row:

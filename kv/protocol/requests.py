@@ -24,6 +24,7 @@ from raft_actors.kv.protocol.commands import (
     BURST_MAX,
     CALL_KEYS_MAX,
     FULL_NS_MAX,
+    KEY_TTL_MS_MAX,
     SCAN_LIMIT_MAX,
     ConditionKind,
     Opcode,
@@ -32,7 +33,7 @@ from raft_actors.kv.protocol.conditions import MISSING, Condition, Missing
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
 from raft_actors.kv.protocol.leases import CONTENDERS_MAX
 from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Claimed, QueueState
-from raft_actors.kv.protocol.results import Committed, Contender, Page, WaitPosition
+from raft_actors.kv.protocol.results import Committed, Contender, Page, PrefixDeleted, Quota, WaitPosition
 from raft_actors.kv.protocol.values import decode, encode, plain
 from raft_actors.recording.schema import Row
 
@@ -148,13 +149,17 @@ class Requests:
         data = commands.encode_get(key, limits=self.limits)
         return StoreRequest("get", data, decode, consistency, rows.read, (key, consistency), rows.value_columns)
 
-    def put(self, key: str, value: Any, if_version: int | None, lease: LeaseToken | None = None) -> StoreRequest[int]:
+    def put(
+        self, key: str, value: Any, if_version: int | None, lease: LeaseToken | None = None, ttl_s: float | None = None
+    ) -> StoreRequest[int]:
         key, encoded = plain(key), self.encode(value)
         if if_version is not None:
             if_version = plain(if_version)
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_put(key, encoded, if_version=if_version, lease_id=lease_id, limits=self.limits)
-        known = key, encoded, if_version, lease_id
+        if ttl_s is not None:
+            data = commands.encode_expiring(key_ttl_ms(ttl_s), data)
+        known = key, encoded, if_version, lease_id, ttl_s is not None
         return StoreRequest("put", data, results.decode_version, None, rows.written, known, rows.version_columns)
 
     def append(self, key: str, value: Any, lease: LeaseToken | None = None) -> StoreRequest[int]:
@@ -170,12 +175,48 @@ class Requests:
         known = key, if_version
         return StoreRequest("delete", data, results.decode_removed, None, rows.removed, known, rows.removal_columns)
 
-    def put_many(self, values: Mapping[str, Any], lease: LeaseToken | None = None) -> StoreRequest[dict[str, int]]:
+    def delete_prefix(self, prefix: str, before: PrefixDeleted | None) -> StoreRequest[PrefixDeleted]:
+        """Request for one step. `before`: the result of the step before; None for the first."""
+        prefix = plain(prefix)
+        after, newest = (None, None) if before is None else (before.last, before.newest)
+        data = commands.encode_delete_prefix(prefix, after, newest, limits=self.limits)
+        columns = partial(rows.prefix_columns, prefix, after)
+        decode = results.decode_prefix_deleted
+        return StoreRequest(
+            "delete_prefix", data, decode, row=columns, measure=columns, is_exempt=True, count=CALL_KEYS_MAX
+        )
+
+    def count_keys(self, prefix: str, consistency: Consistency) -> StoreRequest[int]:
+        query = commands.encode_count(plain(prefix), limits=self.limits)
+        return StoreRequest(
+            "count", query, results.decode_number, _checked(consistency), partial(dict, consistency=consistency)
+        )
+
+    def contains(self, key: str) -> StoreRequest[bool]:
+        """Request to compare the key's version with 0, so that its value does not travel."""
+        ask = self.commit_encoded([(ConditionKind.VERSION_IS, plain(key), 0)], {}, {}, {}, {})
+        return StoreRequest(
+            ask.op, ask.data, lambda result: not ask.decode(result).held, ask.read, ask.row, measure=ask.measure
+        )
+
+    def quota(self) -> StoreRequest[Quota]:
+        return StoreRequest("quota", bytes((Opcode.QUOTA,)), results.decode_quota, "linearizable")
+
+    def set_quota(self, state_bytes_max: int) -> StoreRequest[Quota]:
+        return StoreRequest(
+            "set_quota", commands.encode_quota(plain(state_bytes_max)), results.decode_quota, is_exempt=True
+        )
+
+    def put_many(
+        self, values: Mapping[str, Any], lease: LeaseToken | None = None, ttl_s: float | None = None
+    ) -> StoreRequest[dict[str, int]]:
         encoded = {plain(key): self.encode(value) for key, value in _items(values)}
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_put_many(encoded, lease_id=lease_id, limits=self.limits)
+        if ttl_s is not None:
+            data = commands.encode_expiring(key_ttl_ms(ttl_s), data)
         decode = partial(results.decode_versions, keys=tuple(encoded))
-        record = rows.BatchRecord(encoded, bool(lease_id), decode)
+        record = rows.BatchRecord(encoded, bool(lease_id), decode, ttl_s is not None)
         return StoreRequest("put_many", data, decode, row=record.asked, measure=record.answered)
 
     def commit(
@@ -184,6 +225,7 @@ class Requests:
         then: Mapping[str, Any],
         otherwise: Mapping[str, Any],
         lease: LeaseToken | None = None,
+        ttl_s: float | None = None,
     ) -> StoreRequest[Committed]:
         """Request for a commit. Its result says whether all conditions held, and gives the new versions."""
         compared = _bounded(compare if isinstance(compare, Iterable) else (compare,), "conditions")
@@ -191,7 +233,8 @@ class Requests:
         changes = self._encode_changes(then), self._encode_changes(otherwise)
         check_count(len(each_once([*(key for _, key, _ in conditions), *changes[0], *changes[1]])), "keys")
         leases = {} if lease is None else dict.fromkeys({**changes[0], **changes[1]}, self.lease_id(lease))
-        return self.commit_encoded(conditions, *changes, {}, leases)
+        ttls_ms = {} if ttl_s is None else dict.fromkeys({**changes[0], **changes[1]}, key_ttl_ms(ttl_s))
+        return self.commit_encoded(conditions, *changes, {}, leases, ttls_ms=ttls_ms)
 
     def commit_encoded(
         self,
@@ -200,13 +243,15 @@ class Requests:
         otherwise: Mapping[str, Encoded | None],
         found: Mapping[str, int],
         leases: Mapping[str, int],
+        *,
+        ttls_ms: Mapping[str, int] = NOTHING,
     ) -> StoreRequest[Committed]:
         """Like `commit`, for encoded values. `found`: the versions that the conditions imply, for the record. `leases`
-        maps a written key to its lease."""
-        data = commands.encode_commit(conditions, then, otherwise, leases=leases, limits=self.limits)
+        maps a written key to its lease, and `ttls_ms` to its time to live."""
+        data = commands.encode_commit(conditions, then, otherwise, leases=leases, ttls_ms=ttls_ms, limits=self.limits)
         versions = {key: version for kind, key, version in conditions if kind is ConditionKind.VERSION_IS}
         decode = partial(results.decode_committed, then=tuple(then), otherwise=tuple(otherwise))
-        record = rows.CommitRecord({**found, **versions}, then, otherwise, bool(leases), decode)
+        record = rows.CommitRecord({**found, **versions}, then, otherwise, bool(leases), decode, bool(ttls_ms))
         if then or otherwise:
             return StoreRequest("commit", data, decode, row=record.asked, measure=record.answered)
         return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.answered)
@@ -425,6 +470,17 @@ class Requests:
         if value is MISSING:  # otherwise the marker would be pickled and stored
             raise ArgumentInvalid("kv.MISSING is not a value, only a marker for `commit`: use delete(key)")
         return encode(value, allow_pickle=self.allow_pickle, value_bytes_max=self.limits.value_bytes_max)
+
+
+def key_ttl_ms(ttl_s: float) -> int:
+    """Converts a key's time to live to milliseconds, rounded up. Raises `ArgumentInvalid`."""
+    ttl_s = plain(ttl_s)
+    if type(ttl_s) not in (int, float) or not 0 < ttl_s <= KEY_TTL_MS_MAX / 1000:
+        raise ArgumentInvalid(
+            f"ttl_s={ttl_s!r:.80} must be seconds above 0 and at most ten years, and nothing was sent: leave it out "
+            "for a key that stays"
+        )
+    return math.ceil(ttl_s * 1000)
 
 
 def each_once(keys: Iterable[Any]) -> tuple[Any, ...]:

@@ -42,6 +42,7 @@ REFUSAL_CODES: Final[dict[int, type[StoreRefusal]]] = {
     17: errors.TooManyLimiters,
     18: errors.NotANumber,
     19: errors.CounterOverflow,
+    40: errors.StoreFull,
 }
 """First byte of a result that is not OK. The numbers are hashed and stored: never give one another meaning."""
 
@@ -130,6 +131,25 @@ class Added(NamedTuple):
     before: int
     """The version that its key had; 0: it was missing."""
     value: int
+
+
+class Quota(NamedTuple):
+    """The size of a store's state and its limit, in bytes."""
+
+    state_bytes: int
+    """The estimated memory that keys, values and queue items take in each server."""
+    state_bytes_max: int
+    """The quota. `state_bytes` may be above it, for example after the quota was lowered."""
+
+
+class PrefixDeleted(NamedTuple):
+    """The result of one step of `delete_prefix`."""
+
+    removed_count: int
+    newest: int
+    """The number of the newest write when the first step began."""
+    last: bytes | None
+    """The key after which the next step begins; None: this was the last step."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -247,6 +267,22 @@ def decode_added(result: bytes) -> Added:
 
 def decode_position(result: bytes) -> WaitPosition:
     return WaitPosition(*_numbers(_POSITION, result))
+
+
+def decode_quota(result: bytes) -> Quota:
+    match fields_of(result):
+        case [int(state_bytes), int(state_bytes_max)]:
+            return Quota(state_bytes, state_bytes_max)
+        case _:
+            raise malformed()
+
+
+def decode_prefix_deleted(result: bytes) -> PrefixDeleted:
+    match fields_of(result):
+        case [int(removed_count), int(newest), None | bytes() as last]:
+            return PrefixDeleted(removed_count, newest, last)
+        case _:
+            raise malformed()
 
 
 def decode_contenders(result: bytes) -> list[Contender]:

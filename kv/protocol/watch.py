@@ -29,7 +29,7 @@ class Kind(IntEnum):
     PUT = 0
     DELETED = 1
     EXPIRED = 2
-    """The key's lease expired. The keys of a released lease count as `DELETED`."""
+    """The key's time to live is over, or its lease expired. The keys of a released lease count as `DELETED`."""
 
 
 class WatchCall(NamedTuple):

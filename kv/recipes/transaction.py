@@ -30,7 +30,7 @@ from raft_actors.kv.calls import Calls, Waiter, awaited, blocking, left_s, run
 from raft_actors.kv.errors import ArgumentInvalid, Conflict, KVError, TooManyKeys, UseAio
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX, ConditionKind, Scanned
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
-from raft_actors.kv.protocol.requests import LeaseToken, check_count, each_once
+from raft_actors.kv.protocol.requests import LeaseToken, check_count, each_once, key_ttl_ms
 from raft_actors.kv.protocol.results import Page, range_of
 from raft_actors.kv.protocol.values import plain
 from raft_actors.retry import Backoff
@@ -97,6 +97,8 @@ class _Transaction:
         self._changes: dict[str, Encoded | None] = {}
         self._leases: dict[str, int] = {}
         """The lease id of each key that is put with a lease."""
+        self._ttls_ms: dict[str, int] = {}
+        """The time to live of each key that is put with one."""
         self._found: dict[str, Versioned[Encoded] | None] = {}
         """What each read or scanned key held. If several reads are in flight, the first answer wins, because the caller
         may already have used it."""
@@ -117,23 +119,28 @@ class _Transaction:
     def _is_open(self) -> bool:
         return self._has_begun and not self._is_over
 
-    def put(self, key: str, value: Any, *, lease: LeaseToken | None = None) -> None:
+    def put(self, key: str, value: Any, *, ttl_s: float | None = None, lease: LeaseToken | None = None) -> None:
         """Set the key when the transaction is committed. Later reads in it find this value.
 
         Args:
             key: The key, a str of at least one character.
             value: The value.
+            ttl_s: The key expires so many seconds after the commit, as in `Client.put`.
             lease: The key is deleted when this lease ends, unless it was overwritten.
         """
         self._require_open()
         key = self._requests.key(key)
         lease_id = 0 if lease is None else self._requests.lease_id(lease)
+        ttl_ms = 0 if ttl_s is None else key_ttl_ms(ttl_s)
         encoded = self._requests.encode(value)
         self._name((key,))
         self._changes[key] = encoded
         self._leases.pop(key, None)
+        self._ttls_ms.pop(key, None)
         if lease_id:
             self._leases[key] = lease_id
+        if ttl_ms:
+            self._ttls_ms[key] = ttl_ms
 
     def delete(self, key: str) -> None:
         """Remove the key when the transaction is committed, if it is there.
@@ -198,7 +205,7 @@ class _Transaction:
         versions = {key: 0 if found is None else found.version for key, found in self._found.items()}
         conditions = [(ConditionKind.VERSION_IS, key, versions[key]) for key in self._read_by_name]
         request = self._requests.commit_encoded(
-            [*conditions, *self._scanned], self._changes, {}, versions, self._leases
+            [*conditions, *self._scanned], self._changes, {}, versions, self._leases, ttls_ms=self._ttls_ms
         )
         committed = await self._call(self._requests.fenced(request, self._fence))
         if not committed.held:

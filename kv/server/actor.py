@@ -10,9 +10,11 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raft_actors.application import settings as application_settings
 from raft_actors.application.actor import CALLS_MAX, ApplicationActor
 from raft_actors.application.client_listener import Method
 from raft_actors.application.reads import settle
@@ -20,8 +22,8 @@ from raft_actors.application.settings import HostLimits
 from raft_actors.client.operation import ClientSession, Request
 from raft_actors.clock import monotonic_ms
 from raft_actors.core.types import MemberId
-from raft_actors.errors import OperationError
-from raft_actors.kv.config import Limits
+from raft_actors.errors import ConfigError, OperationError, VersionDiffers
+from raft_actors.kv.config import Limits, decode_settings, encode_settings, without_quota
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.protocol.encoded import Versioned
 from raft_actors.kv.protocol.requests import Requests
@@ -43,7 +45,7 @@ from raft_actors.protocol.client_messages import (
     encode_query,
     encode_submit,
 )
-from raft_actors.protocol.codec import split_pieces
+from raft_actors.protocol.codec import Malformed, split_pieces
 from raft_actors.protocol.frames import IpcKind
 
 T = TypeVar("T")
@@ -80,6 +82,16 @@ class KVServer(ApplicationActor):
     @staticmethod
     def first_command() -> bytes:
         return commands.encode_skip(_now_us(), from_a_state=True)
+
+    @staticmethod
+    def fixed_settings(settings: bytes) -> bytes:
+        """Leaves the quota out: it is state, and a start's value counts only when the store is created."""
+        try:
+            decoded = application_settings.decode_settings(settings)
+            limits = without_quota(decode_settings(decoded.machine))
+        except (ConfigError, Malformed, VersionDiffers):  # not a store of this version: they differ anyway
+            return settings
+        return application_settings.encode_settings(replace(decoded, machine=encode_settings(limits)))
 
     def preface(self) -> bytes | None:
         """Returns the command that starts a new store's versions above a deleted store's; None once it has begun."""

@@ -1,4 +1,8 @@
-"""The keys of the store with their values, and the one counter that numbers its writes.
+"""The keys of the store with their values and expiries, their size, and the one counter that numbers the writes.
+
+The size is a formula over the keys and values, never a measurement, so that all members refuse the same writes
+(hazards.md#counted-quota). A command that may grow the state adds up `growth_bytes` over its changes, and calls
+`require_room` before it changes anything. `write` itself refuses nothing: a claim or an expiry must pass a full store.
 
 See also: commands and limits (machine.py), when a lease ends (leases.py).
 """
@@ -10,6 +14,8 @@ from typing import Final
 from weakref import ReferenceType, ref
 
 from raft_actors.application.frozen import Frozen, SortedKeys
+from raft_actors.kv.config import STATE_BYTES_LARGEST
+from raft_actors.kv.errors import StoreFull
 from raft_actors.kv.protocol.encoded import INTERNAL, Rope
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, Kind
 from raft_actors.kv.server.change_log import Changed, ChangeLog, Watched
@@ -17,6 +23,23 @@ from raft_actors.kv.server.leases import LeaseTable
 
 NUMBER_MAX: Final = 2**53 - 1
 """Skips stop at this number: larger numbers are not exact as floats, which JavaScript and pandas use."""
+
+KEY_OVERHEAD_BYTES: Final = 330
+"""The memory that a key takes beyond its bytes and its value's: Python's objects, and the slots in the dict and the
+order. `python -m tests.benchmarks.state_size` compares it with a process's growth."""
+EXPIRY_OVERHEAD_BYTES: Final = 90
+"""The memory that an expiry takes beyond the copy of the key in the index."""
+
+STEP_WORK_MAX: Final = 10_000
+"""The work of one step of `delete_prefix`, in the unit of `_work`."""
+WORK_BYTES: Final = 4096
+"""Hashing or freeing this many bytes takes about as long as removing a small key."""
+_TIME_BYTES: Final = 8
+
+
+def counted_bytes(key_bytes: int, body_bytes: int, *, expires: bool = False) -> int:
+    """Returns what a key with a value of this size counts towards the quota."""
+    return KEY_OVERHEAD_BYTES + key_bytes + body_bytes + (EXPIRY_OVERHEAD_BYTES + key_bytes if expires else 0)
 
 
 class Keyspace:
@@ -28,8 +51,14 @@ class Keyspace:
         self.order: Final = SortedKeys(list(self.values))
         self.write_count = write_count
         """Number of the newest write, or the last one that was skipped; 0 before the first."""
-        self.size_bytes = sum(map(len, self.values)) + sum(stored.size_bytes for stored in self.values.values())
-        """Bytes of all keys and values, without Python's overhead."""
+        self.size_bytes = sum(map(_counted, self.values, self.values.values()))
+        """The sum of `counted_bytes` over all keys."""
+        self.size_bytes_max = STATE_BYTES_LARGEST
+        """The quota, which the machine sets."""
+        self._expiries: Final = SortedKeys(
+            sorted(_expiry(key, stored.expires_ms) for key, stored in self.values.items() if stored.expires_ms)
+        )
+        """One entry for each key that expires, the earliest first. A write or a removal takes the key's entry out."""
         self._leases = leases
         for key, stored in self.values.items():
             if stored.lease_id:
@@ -52,29 +81,51 @@ class Keyspace:
             self._changes.skip(before, self.write_count)
         return self.write_count
 
+    # -- the quota --------------------------------------------------------------------------------------------------
+
+    def growth_bytes(self, key: bytes, value: bytes | None, *, expires: bool = False) -> int:
+        """Returns by how much `size_bytes` would change if the key got this encoded value, or with None were
+        removed."""
+        stored = self.values.get(key)
+        after = 0 if value is None else counted_bytes(len(key), len(value) - 1, expires=expires)
+        return after if stored is None else after - _counted(key, stored)
+
+    def require_room(self, growth_bytes: int) -> None:
+        """Raises `StoreFull` if a command with this net effect would grow the state beyond the quota."""
+        if growth_bytes > 0 and self.size_bytes + growth_bytes > self.size_bytes_max:
+            raise StoreFull.of(
+                state_bytes=self.size_bytes, growth_bytes=growth_bytes, state_bytes_max=self.size_bytes_max
+            )
+
     # -- changing ---------------------------------------------------------------------------------------------------
 
-    def write(self, key: bytes, value: bytes, lease_id: int = 0) -> int:
+    def write(self, key: bytes, value: bytes, lease_id: int = 0, expires_ms: int = 0) -> int:
         """Stores the encoded value. Returns the number of this write, which is the key's new version."""
-        self._before_change(key)
+        if self._frozen:
+            self._before_change(key)
         version = self.write_count = self.write_count + 1
         body_bytes = len(value) - 1
         before = self.values.get(key)
         if before is None:
             self.order.add(key)
-            self.size_bytes += len(key) + body_bytes
+            self.size_bytes += KEY_OVERHEAD_BYTES + len(key) + body_bytes
         else:
             self.size_bytes += body_bytes - before.size_bytes
+            if before.expires_ms:
+                self._remove_expiry(key, before.expires_ms)
+        if expires_ms:
+            self._expiries.add(_expiry(key, expires_ms))
+            self.size_bytes += EXPIRY_OVERHEAD_BYTES + len(key)
         if lease_id or (before is not None and before.lease_id):
             self._leases.move(key, 0 if before is None else before.lease_id, lease_id)
-        self.values[key] = stored = Rope(version, body_bytes, (value,), lease_id)
+        self.values[key] = stored = Rope(version, body_bytes, (value,), lease_id, expires_ms)
         if self._changes is not None and key < INTERNAL:
             version_before = 0 if before is None else before.version
             self._changes.add(Changed(version, key, version_before, Kind.PUT, stored, len(key) + len(value)))
         return version
 
     def append(self, key: bytes, body: bytes, lease_id: int) -> int:
-        """Appends `body` to an existing key's value. Returns the new version."""
+        """Appends `body` to an existing key's value. The key keeps its expiry. Returns the new version."""
         self._before_change(key)
         stored = self.values[key]
         self.write_count += 1
@@ -96,7 +147,9 @@ class Keyspace:
             return 0
         self._before_change(key)
         self.write_count += 1
-        self.size_bytes -= len(key) + stored.size_bytes
+        self.size_bytes -= KEY_OVERHEAD_BYTES + len(key) + stored.size_bytes
+        if stored.expires_ms:
+            self._remove_expiry(key, stored.expires_ms)
         del self.values[key]
         self.order.remove(key)
         if stored.lease_id:
@@ -104,6 +157,43 @@ class Keyspace:
         if self._changes is not None and key < INTERNAL:
             self._changes.add(Changed(self.write_count, key, stored.version, kind, None, len(key)))
         return self.write_count
+
+    def remove_prefix(self, prefix: bytes, after: bytes | None, newest: int) -> tuple[int, bytes | None]:
+        """Removes a bounded number of the keys in `walk(prefix, after)`, except those with a version above `newest`.
+
+        Returns how many, and the key after which to go on; None if all were visited.
+        """
+        doomed: list[bytes] = []
+        room, last = STEP_WORK_MAX, None
+        for key in self.walk(prefix, after):
+            stored = self.values[key]
+            if stored.version <= newest:
+                doomed.append(key)
+            room -= _work(key, stored)
+            if room <= 0:
+                last = key
+                break
+        for key in doomed:
+            self.remove(key)
+        return len(doomed), last
+
+    @property
+    def next_due_ms(self) -> int | None:
+        """Log time at which the next key expires; None: no key does."""
+        entry = self._expiries.first()
+        return None if entry is None else int.from_bytes(entry[:_TIME_BYTES], "big")
+
+    def expire(self, now_ms: int, room: int) -> None:
+        """Removes the keys that are due, the longest overdue first, until `room` units of `_work` are used up."""
+        not_due = _expiry(b"", now_ms + 1)
+        while room > 0 and (entry := self._expiries.first()) is not None and entry < not_due:
+            key = entry[_TIME_BYTES:]
+            room -= _work(key, self.values[key])
+            self.remove(key, Kind.EXPIRED)
+
+    def _remove_expiry(self, key: bytes, expires_ms: int) -> None:
+        self._expiries.remove(_expiry(key, expires_ms))
+        self.size_bytes -= EXPIRY_OVERHEAD_BYTES + len(key)
 
     def _before_change(self, key: bytes) -> None:
         """Lets each snapshot that is being read keep what this key holds now."""
@@ -142,6 +232,11 @@ class Keyspace:
         stored = self.values.get(key)
         return 0 if stored is None else stored.version
 
+    def count(self, prefix: bytes) -> int:
+        """Returns the number of clients' keys with this prefix, without visiting them. No byte of UTF-8 is as high as
+        `INTERNAL`, so that byte ends every prefix."""
+        return self.order.count_below(prefix + INTERNAL) - self.order.count_below(prefix)
+
     def joined(self, key: bytes) -> Rope | None:
         """Returns the value in one part, and stores it that way, so that the next read need not join it again."""
         stored = self.values.get(key)
@@ -157,3 +252,17 @@ class Keyspace:
                 return
             if key != after:
                 yield key
+
+
+def _counted(key: bytes, stored: Rope) -> int:
+    return counted_bytes(len(key), stored.size_bytes, expires=stored.expires_ms > 0)
+
+
+def _work(key: bytes, stored: Rope) -> int:
+    """Returns the cost of removing the key: 1 for a small one (hazards.md#million-at-once)."""
+    return 1 + (len(key) + stored.size_bytes) // WORK_BYTES
+
+
+def _expiry(key: bytes, expires_ms: int) -> bytes:
+    """Returns the key's entry in the index of expiries. Entries sort by time, then by key."""
+    return expires_ms.to_bytes(_TIME_BYTES, "big") + key

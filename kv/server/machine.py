@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import chain, islice
 from typing import Any, Final, TypeAlias, assert_never
 
@@ -49,8 +50,8 @@ from raft_actors.kv.protocol.leases import CONTENDERS_MAX
 from raft_actors.kv.protocol.queues import CLAIM_VALUE_BYTES_MAX, DROP_DEAD, RETRY_DEAD, TIDIED_MAX
 from raft_actors.kv.protocol.watch import Kind
 from raft_actors.kv.server.change_log import Watched
-from raft_actors.kv.server.keyspace import Keyspace
-from raft_actors.kv.server.leases import EndedLease, LeaseTable
+from raft_actors.kv.server.keyspace import Keyspace, counted_bytes
+from raft_actors.kv.server.leases import LEASE_KEYS_MAX, EndedLease, LeaseTable
 from raft_actors.kv.server.queues import QueueTable, is_dead, keys_of
 from raft_actors.kv.server.rate_limits import RateTable
 from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, read_snapshot
@@ -58,6 +59,9 @@ from raft_actors.protocol.codec import Malformed, pack_fields
 
 ITEM_OVERHEAD_BYTES: Final = 32
 """Overhead of one key in an answer beyond key and value, rounded up; less than the room that Limits leaves for it."""
+DUE_WORK_MAX: Final = LEASE_KEYS_MAX + 1
+"""Leases and keys that one entry ends or removes before its commands run. The largest lease just fits."""
+_EMPTY_KEY_BYTES: Final = counted_bytes(0, 0)
 
 
 class KVMachine:
@@ -79,6 +83,7 @@ class KVMachine:
     ) -> None:
         self._limits, self._leases, self._rates = limits, leases, rates
         self._keys = Keyspace(leases, write_count, values)
+        self._keys.size_bytes_max = limits.state_bytes_max
         self._queues = QueueTable(self._keys)
 
     @classmethod
@@ -97,13 +102,19 @@ class KVMachine:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all keys and values, without Python's overhead."""
+        """The size of the state as the quota counts it: an estimate of its memory (keyspace.py)."""
         return self._keys.size_bytes
 
     @property
+    def size_bytes_max(self) -> int:
+        """The quota in force."""
+        return self._keys.size_bytes_max
+
+    @property
     def next_due_ms(self) -> int | None:
-        """Log time of the next lease expiry, which needs a log entry (raft_actors/application/machine.py)."""
-        return self._leases.next_due_ms
+        """Log time of the next expiry, which needs a log entry (raft_actors/application/machine.py)."""
+        due_ms = self._leases.next_due_ms, self._keys.next_due_ms
+        return min((each for each in due_ms if each is not None), default=None)
 
     def __len__(self) -> int:
         """Number of keys, and of items in queues."""
@@ -128,10 +139,14 @@ class KVMachine:
     # -- entry points -------------------------------------------------------------------------------------------------
 
     def begin_entry(self, index: int, stamp_ms: int) -> None:
-        """Starts the entry at `index`. Leases that are due by its stamp expire before its commands run."""
+        """Starts the entry at `index`. What is due by its stamp expires before its commands run, within one budget:
+        leases first, keys last. The rest waits for the next entry (hazards.md#million-at-once)."""
         self.now_ms = stamp_ms
+        room = DUE_WORK_MAX
         for ended in self._leases.end_due(stamp_ms):
+            room -= 1 + len(ended.keys)
             self._clear(ended, Kind.EXPIRED)
+        self._keys.expire(stamp_ms, room)
 
     def apply(self, index: int, command: bytes) -> bytes:
         """Result of the next command (kv/protocol/results.py). Never raises on what a client can send.
@@ -160,14 +175,23 @@ class KVMachine:
 
     # -- keys: commands -----------------------------------------------------------------------------------------------
 
-    def _put(self, command: bytes) -> bytes:
+    def _put(self, command: bytes, expires_ms: int = 0) -> bytes:
         key, value, if_version, lease_id = commands.decode_put(command)
         self._check(key, value)
         if if_version is not None:
             self._check_version(key, if_version)
         if lease_id:
             self._leases.check(lease_id, (key,))
-        return results.encode_number(self._keys.write(key, value, lease_id))
+        keys = self._keys
+        # Far from the quota a plain put needs no exact sum: it cannot grow the state by more than this.
+        if expires_ms or keys.size_bytes + len(command) + _EMPTY_KEY_BYTES > keys.size_bytes_max:
+            keys.require_room(keys.growth_bytes(key, value, expires=expires_ms > 0))
+        return results.encode_number(keys.write(key, value, lease_id, expires_ms))
+
+    def _expiring(self, command: bytes) -> bytes:
+        ttl_ms, wrapped = commands.decode_expiring(command)
+        put = self._put if wrapped[0] == Opcode.PUT else self._put_many
+        return put(wrapped, self.now_ms + ttl_ms)
 
     def _append(self, command: bytes) -> bytes:
         key, value, lease_id = commands.decode_append(command)
@@ -181,6 +205,7 @@ class KVMachine:
             self._limits.check_value(stored.size_bytes + len(value) - 1)
         if lease_id:
             self._leases.check(lease_id, (key,))
+        self._keys.require_room(self._keys.growth_bytes(key, value) if stored is None else len(value) - 1)
         if stored is None:
             return results.encode_number(self._keys.write(key, value, lease_id))
         return results.encode_number(self._keys.append(key, value[1:], lease_id))
@@ -192,22 +217,31 @@ class KVMachine:
             self._check_version(key, if_version)
         return results.encode_number(self._keys.remove(key))
 
-    def _put_many(self, command: bytes) -> bytes:
+    def _delete_prefix(self, command: bytes) -> bytes:
+        prefix, after, newest = commands.decode_delete_prefix(command)
+        self._limits.check_key(prefix)  # neither empty nor internal
+        newest = self._keys.write_count if newest is None else newest
+        removed_count, last = self._keys.remove_prefix(prefix, after, newest)
+        return results.encode_fields((removed_count, newest, last))
+
+    def _put_many(self, command: bytes, expires_ms: int = 0) -> bytes:
         items, lease_id = commands.decode_put_many(command)
         self._limits.check_batch(len(command))
         for key, value in items:
             self._check(key, value)
         if lease_id:
             self._leases.check(lease_id, {key for key, _ in items})
+        growth = (self._keys.growth_bytes(key, value, expires=expires_ms > 0) for key, value in dict(items).items())
+        self._keys.require_room(sum(growth))
         first = self._keys.write_count + 1
         for key, value in items:
-            self._keys.write(key, value, lease_id)
+            self._keys.write(key, value, lease_id, expires_ms)
         return results.encode_number(first)
 
     def _commit(self, command: bytes) -> bytes:
         conditions, then, otherwise = commands.decode_commit(command)
         self._limits.check_batch(len(command))
-        for key, value, _ in (*then, *otherwise):
+        for key, value, _, _ in (*then, *otherwise):
             if value is None:
                 self._limits.check_key(key)
             else:
@@ -215,15 +249,19 @@ class KVMachine:
         failed = self._failed(conditions)
         changes = then if failed is None else otherwise
         leased: dict[int, list[bytes]] = {}
-        for key, _, lease_id in changes:
+        for key, _, lease_id, _ in changes:
             if lease_id:
                 leased.setdefault(lease_id, []).append(key)
         for lease_id, keys in leased.items():
             self._leases.check(lease_id, keys)
+        growth = (self._keys.growth_bytes(key, value, expires=ttl_ms > 0) for key, value, _, ttl_ms in changes)
+        self._keys.require_room(sum(growth))
         first = self._keys.write_count + 1
         numbers = [
-            self._keys.remove(key) if value is None else self._keys.write(key, value, lease_id)
-            for key, value, lease_id in changes
+            self._keys.remove(key)
+            if value is None
+            else self._keys.write(key, value, lease_id, ttl_ms and self.now_ms + ttl_ms)
+            for key, value, lease_id, ttl_ms in changes
         ]
         return results.encode_committed(failed, first, (place for place, number in enumerate(numbers) if not number))
 
@@ -261,7 +299,9 @@ class KVMachine:
             raise NotANumber.of(stored=_label(stored.kind_byte) if stored else "nothing")
         if not INT64_MIN <= before + amount <= INT64_MAX:
             raise CounterOverflow.of(value=before)
-        version = self._keys.write(key, int_value(before + amount), 0)
+        value, expires_ms = int_value(before + amount), 0 if stored is None else stored.expires_ms
+        self._keys.require_room(self._keys.growth_bytes(key, value, expires=expires_ms > 0))
+        version = self._keys.write(key, value, 0, expires_ms)
         return results.encode_added(version, 0 if stored is None else stored.version, before + amount)
 
     def _skip(self, command: bytes) -> bytes:
@@ -309,10 +349,25 @@ class KVMachine:
             page.append((key, stored))
         return results.encode_page(page, more)
 
+    def _count(self, query: bytes) -> bytes:
+        if prefix := query[1:]:
+            self._limits.check_key(prefix)
+        return results.encode_number(self._keys.count(prefix))
+
     def _compare(self, query: bytes) -> bytes:
         """Evaluates a commit's conditions, and changes nothing."""
         conditions, _, _ = commands.decode_commit(query)
         return results.encode_committed(self._failed(conditions), self._keys.write_count + 1, ())
+
+    # -- the quota ----------------------------------------------------------------------------------------------------
+
+    def _set_quota(self, command: bytes) -> bytes:
+        self._limits = replace(self._limits, state_bytes_max=commands.decode_quota(command))
+        self._keys.size_bytes_max = self._limits.state_bytes_max
+        return self._quota(command)
+
+    def _quota(self, query: bytes) -> bytes:
+        return results.encode_fields((self._keys.size_bytes, self._keys.size_bytes_max))
 
     # -- leases -------------------------------------------------------------------------------------------------------
 
@@ -471,7 +526,10 @@ class KVMachine:
         leases, rates = self._leases.rows(), self._rates.rows(self.now_ms)
         counts = len(leases), len(rates), len(self._keys.values)
         header: list[Any] = [SNAPSHOT_FORMAT, encode_settings(self._limits), self._keys.write_count, *counts]
-        keys = ((key, stored.version, stored.lease_id, stored.join().parts[0]) for key, stored in frozen.items())
+        keys = (
+            (key, stored.version, stored.lease_id, stored.expires_ms, stored.join().parts[0])
+            for key, stored in frozen.items()
+        )
         return pack_fields(chain.from_iterable(chain((header,), leases, rates, keys)))
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
@@ -513,6 +571,10 @@ _DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
     Opcode.COMMIT: (KVMachine._commit, KVMachine._compare),
     Opcode.ADD: (KVMachine._add, _refuse),
     Opcode.SKIP: (KVMachine._skip, _refuse),
+    Opcode.EXPIRING: (KVMachine._expiring, _refuse),
+    Opcode.DELETE_PREFIX: (KVMachine._delete_prefix, _refuse),
+    Opcode.COUNT: (_refuse, KVMachine._count),
+    Opcode.QUOTA: (KVMachine._set_quota, KVMachine._quota),
     Opcode.GET: (_refuse, KVMachine._get),
     Opcode.GET_MANY: (_refuse, KVMachine._get_many),
     Opcode.SCAN: (_refuse, KVMachine._scan),

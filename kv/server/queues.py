@@ -18,7 +18,7 @@ from raft_actors.kv.errors import Full
 from raft_actors.kv.protocol.encoded import ITEM
 from raft_actors.kv.protocol.queues import TRIES_MAX, Item
 from raft_actors.kv.protocol.watch import QUEUE_NEWS, ROOM_NEWS
-from raft_actors.kv.server.keyspace import Keyspace
+from raft_actors.kv.server.keyspace import Keyspace, counted_bytes
 
 _LIVE, _DEAD = b"\xff", b"\xfe"
 """An item's key is `ITEM`, the queue's name, one of these marks, and the item's number of 8 bytes."""
@@ -65,6 +65,7 @@ class QueueTable:
         queue = self._queues.get(name) or _Queue()
         if count_max and queue.count + len(values) > count_max:
             raise Full.of(count=queue.count, count_max=count_max)
+        self._keys.require_room(sum(counted_bytes(len(_key(name, _LIVE, 0)), len(value) + 1) for value in values))
         if values:
             self._queues[name] = queue
         queue.count += len(values)

@@ -11,7 +11,7 @@ from typing import Final
 
 from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv.config import Limits, decode_settings
-from raft_actors.kv.protocol.encoded import ITEM, Rope, is_encoded
+from raft_actors.kv.protocol.encoded import INTERNAL, ITEM, Rope, is_encoded
 from raft_actors.kv.protocol.leases import PERMITS_MAX
 from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
 from raft_actors.kv.server.queues import is_item
@@ -78,7 +78,10 @@ def _read_lease(reader: FieldReader, write_count: int) -> LeaseRow:
 def _read_items(reader: FieldReader, write_count: int, lease_ids: set[int], count: int) -> Iterator[tuple[bytes, Rope]]:
     before = b""
     for _ in range(count):
-        key, version, lease_id, value = reader.read(bytes), reader.read(int), reader.read(int), reader.read(bytes)
+        key, version, lease_id = reader.read(bytes), reader.read(int), reader.read(int)
+        expires_ms, value = reader.read(int), reader.read(bytes)
+        if expires_ms < 0 or (expires_ms and key >= INTERNAL):
+            raise Malformed("a key's expiry is invalid")
         if lease_id and lease_id not in lease_ids:
             raise Malformed("a key belongs to a lease that is not there")
         if key <= before:
@@ -89,6 +92,6 @@ def _read_items(reader: FieldReader, write_count: int, lease_ids: set[int], coun
             raise Malformed("a value is of no known kind")
         if key.startswith(ITEM) and (not is_item(key) or len(value) < 3):
             raise Malformed("an item that is in no queue")
-        yield key, Rope.of(value, version, lease_id)
+        yield key, Rope.of(value, version, lease_id, expires_ms)
         before = key
     reader.require_end()

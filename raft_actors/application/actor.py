@@ -111,6 +111,7 @@ class ServerRow(TypedDict):
     malformed: int
     """Messages that could not be decoded."""
     state_bytes: int
+    state_bytes_max: int | None
     requests: dict[str, dict[str, Any]]
     """One `RequestTimes.row` per kind of request."""
     gauges: dict[str, int]
@@ -179,6 +180,11 @@ class ApplicationActor:
     def first_command() -> bytes | None:
         """The first command in the log of a group founded from an earlier state (ADR 16), or None."""
         return None
+
+    @staticmethod
+    def fixed_settings(settings: bytes) -> bytes:
+        """Returns a genesis's settings without what the log may change later. A start compares only the rest."""
+        return settings
 
     def preface(self) -> bytes | None:
         """A command that the current state needs applied before the next client command, or None."""
@@ -505,6 +511,7 @@ class ApplicationActor:
             "malformed": self._malformed_count,
             "stall_ms_max": round(self._stalls.ms_max, 1),
             "state_bytes": host.state_bytes if host is not None else 0,
+            "state_bytes_max": host.state_bytes_max if host is not None else None,
             "requests": {kind: times.row() for kind, times in self._times.items()},
             "gauges": self.gauges() if host is not None else {},
             "pid": os.getpid(),

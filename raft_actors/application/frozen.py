@@ -58,6 +58,15 @@ class SortedKeys:
         if not block and number > 0:
             del self._blocks[number], self._bounds[number]
 
+    def first(self) -> bytes | None:
+        """Returns the lowest key, or None if there is none."""
+        return next((block[0] for block in self._blocks[:2] if block), None)
+
+    def count_below(self, key: bytes) -> int:
+        """Returns the number of keys below this one. Costs O(number of blocks)."""
+        number = bisect_right(self._bounds, key) - 1
+        return sum(map(len, self._blocks[:number])) + bisect_left(self._blocks[number], key)
+
     def block_from(self, key: bytes) -> list[bytes]:
         """Returns a copy of up to one block of keys from `key` on, ascending; empty only if there are no such keys."""
         number = bisect_right(self._bounds, key) - 1

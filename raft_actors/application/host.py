@@ -158,6 +158,12 @@ class ApplicationHost:
         return size_bytes if isinstance(size_bytes, int) else 0  # a user's machine may mean something else by it
 
     @property
+    def state_bytes_max(self) -> int | None:
+        """The limit that the machine sets on `state_bytes`; None if it reports none."""
+        size_bytes_max = getattr(self._machine, "size_bytes_max", None)
+        return size_bytes_max if isinstance(size_bytes_max, int) else None
+
+    @property
     def waiting_count(self) -> int:
         """Callers without an answer."""
         return self._proposals.waiting_count + self._reads.waiting_count

@@ -405,6 +405,10 @@ class MemberStatus:
     commit_index: int | None = None
     last_applied: int | None = None
     log_bytes: int | None = None
+    state_bytes: int | None = None
+    """Size of the state, as its machine counts it."""
+    state_bytes_max: int | None = None
+    """The quota of a store."""
     snapshot_index: int | None = None
     """Index of the last entry that its newest snapshot covers; 0: it has none."""
     snapshot: str | None = None
@@ -486,6 +490,8 @@ def status_of(row: MemberAnswers) -> MemberStatus:
         incarnation=peer.get("start_count") or None,
         server_pid=server.get("pid"),
         chain=server.get("chain"),
+        state_bytes=server.get("state_bytes"),
+        state_bytes_max=server.get("state_bytes_max"),
         server_stall_ms_max=server.get("stall_ms_max"),
         **{"node": row.last_node, **columns},
     )

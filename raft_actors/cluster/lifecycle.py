@@ -131,13 +131,15 @@ def _start_or_attach(
             end_keeper(options.group, keeper)
             raise refusal if request == options.request() else _KeeperEnded(f"it refused another start: {refusal}")
         may_refuse = progress["rounds"] <= 1 and not progress["trouble"]  # then nothing runs, with whatever options
-        if not may_refuse and differences({name: given[name] for name in given.keys() - IN_THE_LOG}, running):
-            _check_options(options.group, given, running)
+        if not may_refuse and differences(
+            {name: given[name] for name in given.keys() - IN_THE_LOG}, running, options.application
+        ):
+            _check_options(options, given, running)
         first = first or progress
         if progress["started"]:
             running = _within(keeper.options.remote(), deadline_s, options.group)
             if running["settings"] is not None:  # otherwise the keeper just restarted and has heard from no member
-                _check_options(options.group, given, running)
+                _check_options(options, given, running)
                 if progress["created"] and not (existed and first["started"]):
                     for risk in progress["placement_risks"]:
                         LOG.warning("group=%s %s", options.group, risk)
@@ -159,8 +161,8 @@ def _start_or_attach(
         time.sleep(POLL_S)
 
 
-def _check_options(group: str, given: Mapping[str, Any], running: RunningOptions) -> None:
-    lines = differences(given, running)
+def _check_options(options: GroupOptions, given: Mapping[str, Any], running: RunningOptions) -> None:
+    lines = differences(given, running, options.application)
     if not lines:
         return
     cure = "leave them out to attach to it"
@@ -169,7 +171,7 @@ def _check_options(group: str, given: Mapping[str, Any], running: RunningOptions
     if "members" in given and given["members"] != running["members"]:
         cure += "; `raft-kv member add` and `raft-kv member remove` change its members while it runs"
     raise OptionsDiffer(
-        f"group {group!r} runs with other options ({'; '.join(lines)}): {cure}",
+        f"group {options.group!r} runs with other options ({'; '.join(lines)}): {cure}",
         differences=lines,
     )
 

@@ -39,7 +39,8 @@ METRICS: Final = {
     "raft_applied_index": "Index up to which the member's state machine has applied them.",
     "raft_snapshot_index": "Index up to which the member's newest snapshot reaches.",
     "raft_log_bytes": "Size of the member's log files.",
-    "raft_state_bytes": "Size of the state machine's data, as it says itself.",
+    "raft_state_bytes": "Size of the state, as its machine counts it. For a store: its estimated memory.",
+    "raft_state_bytes_max": "The quota of a store: above it, growth is refused.",
     "raft_memory_bytes": "Resident memory of the member's peer process.",
     "raft_stall_seconds": "Longest time for which the member's peer stood still in the last minute.",
     "raft_calls_open": "Calls to other members without an answer.",
@@ -93,6 +94,8 @@ def samples(rows: list[MemberAnswers]) -> Iterator[Sample]:
                 yield "raft_stall_seconds", member, row.peer["stall_ms_max"] / 1000
         if row.server is not None:
             yield "raft_state_bytes", member, row.server["state_bytes"]
+            if (state_bytes_max := row.server["state_bytes_max"]) is not None:
+                yield "raft_state_bytes_max", member, state_bytes_max
             for what, count in row.server["gauges"].items():
                 yield "raft_state", {**member, "what": what}, count
             for kind, times in row.server["requests"].items():

@@ -194,8 +194,11 @@ def run_root(record_dir: str | None) -> str | None:
     return None if record_dir is None else os.path.abspath(os.path.expanduser(os.path.expandvars(record_dir)))
 
 
-def differences(given: Mapping[str, Any], options: RunningOptions, found_as: str = "running") -> list[str]:
-    """Returns one line for each explicitly given option that differs in the running group, or in the "stored" one."""
+def differences(
+    given: Mapping[str, Any], options: RunningOptions, application: type[Any], found_as: str = "running"
+) -> list[str]:
+    """Returns one line for each explicitly given option that differs in the running group, or in the "stored" one.
+    The `application` says which part of the settings counts."""
     running: Mapping[str, Any] = options
     lines: list[str] = []
     for name, value in given.items():
@@ -205,8 +208,10 @@ def differences(given: Mapping[str, Any], options: RunningOptions, found_as: str
                 for knob in sorted(value)
                 if value[knob] != running["config"].get(knob)
             )
-        elif name == "settings" and value != running[name]:
-            lines.append("settings: the size and session limits differ from those which the group was created with")
+        elif name == "settings":
+            wanted, found = (application.fixed_settings(bytes.fromhex(each or "")) for each in (value, running[name]))
+            if wanted != found:
+                lines.append("settings: the size and session limits differ from those which the group was created with")
         elif value != running[name]:
             lines.append(f"{name}: given {value!r}, {found_as} {running[name]!r}")
     return lines

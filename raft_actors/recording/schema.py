@@ -18,13 +18,14 @@ from typing import Any, Final, Self, TypeAlias
 
 Row: TypeAlias = dict[str, Any]
 
-RUN_FORMAT: Final = 8
+RUN_FORMAT: Final = 9
 """Format of a run directory. Any change to a column raises it, and analysis refuses what is newer than itself.
 
 2: `ops` says what a judge of its history has to know (`value`, `found`, `if_version`, `consistency`, `parts`).
 3: and where a scan looked (`scanned`). 4: a delete that removed something has its number as `version`.
 5: commits, and what they depended on (`conditions`). 6: writes with a lease (`leased`). 7: a line holds columns of many
-rows; calls between processes are recorded (`rpcs`), and more gauges. 8: a fault's `bit` is called `took_effect`."""
+rows; calls between processes are recorded (`rpcs`), and more gauges. 8: a fault's `bit` is called `took_effect`.
+9: writes with a time to live (`expires`), and the range of a `delete_prefix` (`scanned`)."""
 
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
@@ -32,6 +33,7 @@ INT64_MAX: Final = 2**63 - 1
 WRITE_OPS: Final = frozenset(
     {
         *("put", "append", "delete", "put_many", "commit", "add", "take", "submit"),
+        *("delete_prefix", "set_quota"),
         *("grant_lease", "end_lease", "enter", "confirm"),
         *("enqueue", "claim", "ack", "tidy_queue"),
     }
@@ -160,9 +162,11 @@ OPS: Final = FrameSchema(
             "whether what was written goes with a lease: it may be gone later although no row removes it",
             since=6,
         ),
+        _flag("expires", "whether what was written has a time to live, which appends and adds keep", since=9),
         _details(
             "scanned",
-            "where a scan looked: `prefix`, `start_after`, and whether there was `more` behind its last key",
+            "where a scan looked: `prefix`, `start_after`, and whether there was `more` behind its last key;"
+            " of a step of delete_prefix, `until` is its last key",
             since=3,
         ),
     ),

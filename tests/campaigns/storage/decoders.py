@@ -201,7 +201,11 @@ _COMMANDS: Final = (
         limits=_LIMITS,
     ),
 )
+_EXPIRING: Final = commands.encode_expiring(60_000, _COMMANDS[4])
+_DELETE_PREFIX: Final = commands.encode_delete_prefix("key", b"key 1", 2**40, limits=_LIMITS)
+_QUOTA: Final = commands.encode_quota(2**20)
 _QUERIES: Final = (
+    commands.encode_count("k", limits=_LIMITS),
     commands.encode_get("k", limits=_LIMITS),
     commands.encode_get_many(["k", "l", "key 3"], limits=_LIMITS),
     commands.encode_scan("k", start_after="k", limit=3, limits=_LIMITS),
@@ -275,6 +279,7 @@ _RESULTS: Final = (
     results.encode_fields([1, 1, 0, 5, False, 1, b"\x01x", 7, 900, b"me"]),
     results.encode_fields(results.Contender(b"line", 1, 0, 7, 900, b"me")),
     results.encode_fields([7, 8]),
+    results.encode_fields([7, 8, b"k"]),
     *(
         _machine().apply(9, wrong)
         for wrong in (b"", _COMMANDS[1], commands.encode_append("k", _ENCODED[4], limits=_LIMITS))
@@ -329,6 +334,14 @@ _STORE: Final = (
             {key.decode(): Encoded(value) for key, value in items}, lease_id=lease_id, limits=_LIMITS
         ),
         _COMMANDS[4],
+    ),
+    _request_decoder("expiring", commands.decode_expiring, commands.encode_expiring, _EXPIRING),
+    _request_decoder("quota", lambda data: (commands.decode_quota(data),), commands.encode_quota, _QUOTA),
+    Decoder(
+        name="request: delete prefix",
+        decode=commands.decode_delete_prefix,
+        errors=(CommandMalformed,),
+        samples=(_DELETE_PREFIX,),
     ),
     Decoder(name="request: skip", decode=commands.decode_skip, errors=(CommandMalformed,), samples=_COMMANDS[5:6]),
     Decoder(name="request: commit", decode=commands.decode_commit, errors=(CommandMalformed,), samples=_COMMANDS[6:]),
@@ -434,7 +447,9 @@ _STORE: Final = (
         lambda name, items_max: queue_commands.encode_queue_query(name.decode(), items_max),
         queue_commands.encode_queue_query("queue", 9),
     ),
-    Decoder(name="machine, applying", decode=_apply, samples=(*_COMMANDS, *_COORDINATING)),
+    Decoder(
+        name="machine, applying", decode=_apply, samples=(*_COMMANDS, *_COORDINATING, _EXPIRING, _DELETE_PREFIX, _QUOTA)
+    ),
     Decoder(name="machine, asked", decode=_query, samples=_QUERIES),
     Decoder(
         name="snapshot",
@@ -462,6 +477,8 @@ _STORE: Final = (
     _result_decoder("versions", lambda data: results.decode_versions(data, ["k", "l", "m"])),
     _result_decoder("number", results.decode_number),
     _result_decoder("removed", results.decode_removed),
+    _result_decoder("quota", results.decode_quota),
+    _result_decoder("prefix deleted", results.decode_prefix_deleted),
     _result_decoder("committed", lambda data: results.decode_committed(data, ["k", "l"], ["m"])),
     _result_decoder("found", results.decode_found),
     _result_decoder("found_many", lambda data: results.decode_found_many(data, ["k", "l", "key 3"])),

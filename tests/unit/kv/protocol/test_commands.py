@@ -131,13 +131,14 @@ class TestCommandsKeepTheirBytes:
                     {"b": X, "a": None},
                     {"c": X},
                     leases={"b": 7},
+                    ttls_ms={"c": 9},
                     limits=LIMITS,
                 ),
                 b"\x06\x03\x02"
                 + b"\x02\xc4\x01v\x09"
                 + b"\x06\xc4\x01w\xc4\x02\x01x"
                 + b"\x08\xc4\x01p\xc4\x07\x94\xc4\x01a\xc0\x02\x07"
-                + b"\xc4\x01b\xc4\x02\x01x\x07\xc4\x01a\xc0\x00\xc4\x01c\xc4\x02\x01x\x00",
+                + b"\xc4\x01b\xc4\x02\x01x\x07\x00\xc4\x01a\xc0\x00\x00\xc4\x01c\xc4\x02\x01x\x00\x09",
                 decode_commit,
                 (
                     [
@@ -145,8 +146,8 @@ class TestCommandsKeepTheirBytes:
                         (ConditionKind.VALUE_IS, b"w", b"\x01x"),
                         (ConditionKind.RANGE_IS, b"p", Scanned(b"a", None, 2, 7)),
                     ],
-                    [(b"b", b"\x01x", 7), (b"a", None, 0)],
-                    [(b"c", b"\x01x", 0)],
+                    [(b"b", b"\x01x", 7, 0), (b"a", None, 0, 0)],
+                    [(b"c", b"\x01x", 0, 9)],
                 ),
             ),
             (

@@ -22,6 +22,7 @@ from raft_actors.kv.errors import (
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX, encode_delete, encode_get
 from raft_actors.kv.protocol.encoded import Encoded, Versioned, pack, pack_many
 from raft_actors.kv.protocol.results import encode_refusal
+from raft_actors.kv.server.keyspace import KEY_OVERHEAD_BYTES
 from tests.support.kv.store import GONE, Store
 
 SMALL = Limits(key_bytes_max=8, value_bytes_max=20, batch_bytes_max=400)
@@ -71,18 +72,18 @@ class TestSize:
             return store.machine.size_bytes
 
         store.put("ab", "four")
-        assert size() == 6
+        assert size() == 6 + KEY_OVERHEAD_BYTES
         store.put("ab", "x")
         store.append("ab", "yz")
         store.append("c", "d")
-        assert size() == 7
+        assert size() == 7 + 2 * KEY_OVERHEAD_BYTES
         store.put_many({"c": "", "d": "12"})
         with pytest.raises(VersionMismatch):
             store.put("c", "much", if_version=9)
-        assert size() == 9
+        assert size() == 9 + 3 * KEY_OVERHEAD_BYTES
         copy = Store(SMALL)
         copy.machine.restore(map(memoryview, store.machine.snapshot()))
-        assert copy.machine.size_bytes == 9
+        assert copy.machine.size_bytes == size()
         for key in ("ab", "c", "d", "d"):
             store.delete(key)
         assert size() == 0

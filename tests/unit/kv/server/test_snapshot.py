@@ -72,7 +72,7 @@ class TestRoundTrip:
         store = Store(limits)
         store.put("k", "v")
         header = pack_many([SNAPSHOT_FORMAT, encode_settings(limits), 1, 0, 0, 1])
-        assert b"".join(store.snapshot()) == header + b"\xc4\x01k\x01\x00\xc4\x02\x01v"
+        assert b"".join(store.snapshot()) == header + b"\xc4\x01k\x01\x00\x00\xc4\x02\x01v"
 
     def test_how_a_value_was_built_does_not_show(self) -> None:
         one, other = Store(), Store()
@@ -103,8 +103,8 @@ GOOD = [
     *(SNAPSHOT_FORMAT, encode_settings(Limits()), 3, 1, 1, 2),
     *(1, 5_000, 9, b"me", b"line", 1, 0, 0),
     *(b"limiter", 7),
-    *(b"a", 2, 1, b"\x00\xc0"),
-    *(b"b", 3, 0, b"\x01x"),
+    *(b"a", 2, 1, 0, b"\x00\xc0"),
+    *(b"b", 3, 0, 0, b"\x01x"),
 ]
 
 
@@ -147,14 +147,15 @@ class TestDamageChangesNothing:
             with_field(17, 0),
             with_field(18, 2),
             with_field(18, None),
-            with_field(19, b""),
-            with_field(19, b"\x09"),
-            with_field(20, b"0"),
-            with_field(20, b"\xffqueue"),
-            with_field(20, b"\xff" + bytes(10)),
-            with_field(21, None),
-            with_field(23, [1]),
-            with_field(23, b"\x01x") + b"\x01",
+            with_field(19, -1),
+            with_field(20, b""),
+            with_field(20, b"\x09"),
+            with_field(21, b"0"),
+            with_field(21, b"\xffqueue"),
+            with_field(21, b"\xff" + bytes(10)),
+            with_field(22, None),
+            with_field(25, [1]),
+            with_field(25, b"\x01x") + b"\x01",
         ],
     )
     def test_each_field(self, snapshot: bytes) -> None:

@@ -1,0 +1,69 @@
+"""Calls that go through any number of keys in bounded steps, each one command (hazards.md#million-at-once).
+
+See also: what one step does (kv/server/keyspace.py).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+from raft_actors.client.operation import Request
+from raft_actors.client.sender import TIMEOUT_S_MAX
+from raft_actors.errors import Timeout
+from raft_actors.kv.calls import Waiter, left_s
+from raft_actors.kv.errors import KVError
+from raft_actors.kv.protocol.requests import LeaseToken
+from raft_actors.kv.protocol.results import PrefixDeleted
+
+T = TypeVar("T")
+
+
+class Steps:
+    """The deadline and the progress of one call. A failure says how far the call came."""
+
+    def __init__(self, waiter: Waiter, call: str, timeout_s: float | None) -> None:
+        """`call`: the public name, for messages. `timeout_s`: for all steps together. Raises `ConfigError`."""
+        self._waiter = waiter
+        self._call = call
+        self._until_s = waiter.calls.until_s(timeout_s)
+        self._has_begun = False
+        self.done_count = 0
+        """Keys or items that the answered steps dealt with. The caller adds to it."""
+
+    async def take(self, request: Callable[[], Request[T]]) -> T:
+        """Sends one step and returns its result. After any progress, no error has the outcome "not_done"."""
+        try:
+            if self._has_begun and time.monotonic() >= self._until_s:
+                raise Timeout("timeout_s is over: call it again to go on, or give it more time", outcome="not_done")
+            self._has_begun = True
+            return await self._waiter.call(request(), min(left_s(self._until_s), TIMEOUT_S_MAX))
+        except KVError as failure:
+            failure.details["done_count"] = self.done_count
+            if self.done_count:
+                failure.outcome = "unknown"
+                failure.message = f"{self._progress}; its next step failed: {failure.message}"
+            raise
+        except BaseException as interruption:
+            if self.done_count:
+                interruption.add_note(self._progress)
+            raise
+
+    @property
+    def _progress(self) -> str:
+        return f"{self._call} is partly done, for at least {self.done_count:,} keys or items"
+
+
+async def delete_prefix(waiter: Waiter, prefix: str, fence: LeaseToken | None, timeout_s: float | None) -> int:
+    """Implements `Client.delete_prefix`."""
+    requests, steps = waiter.calls.requests, Steps(waiter, "delete_prefix", timeout_s)
+    step: PrefixDeleted | None = None
+
+    def next_step() -> Request[PrefixDeleted]:
+        return requests.fenced(requests.delete_prefix(prefix, step), fence)
+
+    while step is None or step.last is not None:
+        step = await steps.take(next_step)
+        steps.done_count += step.removed_count
+    return steps.done_count
