@@ -43,6 +43,7 @@ REFUSAL_CODES: Final[dict[int, type[StoreRefusal]]] = {
     18: errors.NotANumber,
     19: errors.CounterOverflow,
     40: errors.StoreFull,
+    48: errors.TooManyKeys,
 }
 """First byte of a result that is not OK. The numbers are hashed and stored: never give one another meaning."""
 
