@@ -52,6 +52,7 @@ nav:
   - Guide:
       - guide/index.md
       - guide/keys-and-values.md
+      - guide/expiry-and-quota.md
       - guide/transactions.md
       - guide/locks-and-leases.md
       - guide/queues.md
