@@ -15,15 +15,21 @@ from typing import Any, Final, TypeVar
 
 from raft_actors.client.operation import Consistency, Request
 from raft_actors.kv.config import Limits
-from raft_actors.kv.errors import ArgumentInvalid, NotANumber, ResultTooLarge, TooManyKeys, ValueUnreadable
-from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.errors import (
+    ArgumentInvalid,
+    LeaseEnded,
+    NotANumber,
+    NotHeld,
+    ResultTooLarge,
+    TooManyKeys,
+    ValueUnreadable,
+)
+from raft_actors.kv.protocol import commands, names, results
 from raft_actors.kv.protocol import history_rows as rows
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import queues as queue_commands
 from raft_actors.kv.protocol.commands import (
-    BURST_MAX,
     CALL_KEYS_MAX,
-    FULL_NS_MAX,
     KEY_TTL_MS_MAX,
     SCAN_LIMIT_MAX,
     ConditionKind,
@@ -32,20 +38,21 @@ from raft_actors.kv.protocol.commands import (
 from raft_actors.kv.protocol.conditions import MISSING, Condition, Missing
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
 from raft_actors.kv.protocol.leases import CONTENDERS_MAX
+from raft_actors.kv.protocol.names import Declared, Named, NameKind, Settings
 from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Claimed, QueueState
+from raft_actors.kv.protocol.rate_limits import encode_take
 from raft_actors.kv.protocol.results import Committed, Contender, Page, PrefixDeleted, Quota, WaitPosition
 from raft_actors.kv.protocol.values import decode, encode, plain
 from raft_actors.recording.schema import Row
 
 T = TypeVar("T")
 
-NS_PER_S: Final = 10**9
 FAR_S: Final = 2**53
 """Seconds beyond any lease's TTL. Larger numbers may not even fit in a float."""
 LEASE_TTL_S: Final = 15.0
 """The default TTL of a lease, in seconds."""
 RENEWED_PER_TTL: Final = 3
-"""How many times per TTL a holder renews its lease."""
+"""How many times per TTL a holder renews its lease, at least."""
 NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})
 """No changes."""
 
@@ -92,6 +99,9 @@ class LeaseToken:
 
     def _require_alive(self) -> None:
         """Raises `LeaseEnded` if this process knows that the lease has ended. A mere token cannot know."""
+
+    def _note_refusal(self, refusal: LeaseEnded | NotHeld) -> None:
+        """The store has refused a write that names this lease. A mere token has no use for that."""
 
     def __repr__(self) -> str:
         return f"<kv.{type(self).__name__} {self.id} of group {self.group!r}>"
@@ -160,14 +170,16 @@ class Requests:
         if ttl_s is not None:
             data = commands.encode_expiring(key_ttl_ms(ttl_s), data)
         known = key, encoded, if_version, lease_id, ttl_s is not None
-        return StoreRequest("put", data, results.decode_version, None, rows.written, known, rows.version_columns)
+        decode = _noting(lease, LeaseEnded, results.decode_version)
+        return StoreRequest("put", data, decode, None, rows.written, known, rows.version_columns)
 
     def append(self, key: str, value: Any, lease: LeaseToken | None = None) -> StoreRequest[int]:
         key, encoded = plain(key), self.encode(value)
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_append(key, encoded, lease_id=lease_id, limits=self.limits)
         known = key, encoded, None, lease_id
-        return StoreRequest("append", data, results.decode_version, None, rows.written, known, rows.version_columns)
+        decode = _noting(lease, LeaseEnded, results.decode_version)
+        return StoreRequest("append", data, decode, None, rows.written, known, rows.version_columns)
 
     def delete(self, key: str, if_version: int | None) -> StoreRequest[bool]:
         key, if_version = plain(key), plain(if_version)
@@ -217,7 +229,8 @@ class Requests:
             data = commands.encode_expiring(key_ttl_ms(ttl_s), data)
         decode = partial(results.decode_versions, keys=tuple(encoded))
         record = rows.BatchRecord(encoded, bool(lease_id), decode, ttl_s is not None)
-        return StoreRequest("put_many", data, decode, row=record.asked, measure=record.answered, count=len(encoded))
+        noted = _noting(lease, LeaseEnded, decode)
+        return StoreRequest("put_many", data, noted, row=record.asked, measure=record.answered, count=len(encoded))
 
     def commit(
         self,
@@ -234,7 +247,9 @@ class Requests:
         check_count(len(each_once([*(key for _, key, _ in conditions), *changes[0], *changes[1]])), "keys")
         leases = {} if lease is None else dict.fromkeys({**changes[0], **changes[1]}, self.lease_id(lease))
         ttls_ms = {} if ttl_s is None else dict.fromkeys({**changes[0], **changes[1]}, key_ttl_ms(ttl_s))
-        return self.commit_encoded(conditions, *changes, {}, leases, ttls_ms=ttls_ms)
+        request = self.commit_encoded(conditions, *changes, {}, leases, ttls_ms=ttls_ms)
+        request.decode = _noting(lease, LeaseEnded, request.decode)
+        return request
 
     def commit_encoded(
         self,
@@ -275,16 +290,20 @@ class Requests:
         data = commands.encode_add(key, amount, limits=self.limits)
         return StoreRequest("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_columns)
 
-    def take(self, name: str, count: int, per_s: float, burst: int | None, wait_s: float) -> StoreRequest[int]:
-        """Request for tokens; its result is the wait in milliseconds. `burst` defaults to one second's worth."""
-        per_s = plain(per_s)
-        if type(per_s) not in (int, float) or not NS_PER_S / FULL_NS_MAX <= per_s <= NS_PER_S:
-            raise ArgumentInvalid(f"per_s={per_s!r} must be a number of tokens a second, and at least one a year")
-        burst = min(max(1, math.ceil(per_s)), BURST_MAX) if burst is None else plain(burst)
-        data = commands.encode_take(
-            plain(name), plain(count), round(NS_PER_S / per_s), burst, math.floor(wait_s * 1000)
-        )
-        return StoreRequest("take", data, results.decode_number)
+    def take(self, name: str, count: int, declared: Declared) -> StoreRequest[int]:
+        """Request for tokens; its result is the number that are left."""
+        return StoreRequest("take", encode_take(name, plain(count), declared), results.decode_number, is_exempt=True)
+
+    def configure(self, kind: NameKind, name: str, changes: Settings) -> StoreRequest[int]:
+        return StoreRequest("configure", names.encode_configure(kind, name, changes), results.decode_number)
+
+    def forget(self, kind: NameKind, name: str) -> StoreRequest[bool]:
+        """Request to remove the settings of a name. Its result says whether there were any."""
+        return StoreRequest("forget", names.encode_forget(kind, name), results.decode_removed, is_exempt=True)
+
+    def names(self, kind: NameKind, prefix: str, start_after: str, limit: int) -> StoreRequest[list[Named]]:
+        query = names.encode_names_query(kind, plain(prefix), start_after, limit)
+        return StoreRequest("names", query, partial(names.decode_names, kind), "linearizable", count=limit)
 
     def grant(self, ttl_s: float, holder: bytes) -> StoreRequest[int]:
         data = lease_commands.encode_grant(self.ttl_ms(ttl_s), holder, limits=self.limits)
@@ -341,6 +360,7 @@ class Requests:
         """Makes the request conditional on `fence` still being held, if a fence is given."""
         if fence is not None:
             request.data = lease_commands.encode_fenced(self.lease_id(fence), request.data)
+            request.decode = _noting(fence, NotHeld, request.decode)
         return request
 
     def end_lease(self, lease_id: int) -> StoreRequest[bool]:
@@ -498,6 +518,24 @@ def key_ttl_ms(ttl_s: float) -> int:
             "for a key that stays"
         )
     return math.ceil(ttl_s * 1000)
+
+
+def _noting(
+    lease: LeaseToken | None, kind: type[LeaseEnded | NotHeld], decode: Callable[[bytes], T]
+) -> Callable[[bytes], T]:
+    """Wraps `decode` so that the lease learns of a refusal of this kind before the caller does."""
+    if lease is None:
+        return decode
+
+    def noted(result: bytes) -> T:
+        try:
+            return decode(result)
+        except (LeaseEnded, NotHeld) as refusal:
+            if type(refusal) is kind:
+                lease._note_refusal(refusal)
+            raise
+
+    return noted
 
 
 def each_once(keys: Iterable[Any]) -> tuple[Any, ...]:

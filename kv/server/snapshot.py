@@ -6,16 +6,20 @@ See also: when a snapshot is made, and what becomes of one (machine.py); files (
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv.config import Limits, decode_settings
-from raft_actors.kv.protocol.encoded import INTERNAL, ITEM, Rope, is_encoded
+from raft_actors.kv.protocol import names
+from raft_actors.kv.protocol.commands import is_count
+from raft_actors.kv.protocol.encoded import INT64_MAX, INTERNAL, ITEM, SETTINGS, Rope, is_encoded, pack, unpack
 from raft_actors.kv.protocol.leases import PERMITS_MAX
 from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
+from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queues import is_item
-from raft_actors.kv.server.rate_limits import LIMITERS_MAX
+from raft_actors.kv.server.rate_limits import LIMITERS_MAX, Bucket
 from raft_actors.protocol.codec import FieldReader, Malformed
 
 SNAPSHOT_FORMAT: Final = "raft-actors kv 3"
@@ -27,8 +31,9 @@ class SnapshotContent:
 
     limits: Limits
     write_count: int
+    paused_until_ms: int
     leases: list[LeaseRow]
-    rates: list[tuple[bytes, int]]
+    rates: list[tuple[bytes, Bucket]]
     """Rows of `RateTable`."""
     items: Iterator[tuple[bytes, Rope]]
     """Keys and values, ascending, read lazily; iteration may raise `Malformed`."""
@@ -49,15 +54,16 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
         limits = decode_settings(reader.read(bytes))
     except ConfigError as broken:
         raise Malformed("the limits are invalid") from broken
-    write_count = reader.read(int)
+    write_count, paused_until_ms = reader.read(int), reader.read_count(INT64_MAX)
     lease_count, rate_count = reader.read_count(LEASES_MAX), reader.read_count(LIMITERS_MAX)
     key_count = reader.read_count(write_count)  # every key took at least one write
     leases = [_read_lease(reader, write_count) for _ in range(lease_count)]
     return SnapshotContent(
         limits=limits,
         write_count=write_count,
+        paused_until_ms=paused_until_ms,
         leases=leases,
-        rates=[(reader.read(bytes), reader.read(int)) for _ in range(rate_count)],
+        rates=[_read_bucket(reader) for _ in range(rate_count)],
         items=_read_items(reader, write_count, {lease.lease_id for lease in leases}, key_count),
     )
 
@@ -70,9 +76,24 @@ def _read_lease(reader: FieldReader, write_count: int) -> LeaseRow:
         *(reader.read_count(PERMITS_MAX), reader.read_count(write_count)),
     )
     has_permits = bool(lease.wait_queue) != bool(lease.cohort)
-    if not lease.lease_id or lease.ttl_ms < 1 or lease.deadline_ms < 0 or has_permits != bool(lease.permits):
+    if not lease.lease_id or lease.ttl_ms < 0 or lease.deadline_ms < 0 or has_permits != bool(lease.permits):
         raise Malformed("a lease is invalid")
     return lease
+
+
+def bucket_fields(row: tuple[bytes, Bucket]) -> tuple[bytes, bytes]:
+    name, bucket = row
+    return name, pack(names.encode_settings(bucket.settings), bucket.level, bucket.at_ms)
+
+
+def _read_bucket(reader: FieldReader) -> tuple[bytes, Bucket]:
+    name, row = reader.read(bytes), reader.read(bytes)
+    with suppress(ValueError):
+        data, level, at_ms = unpack(row)
+        settings = names.decode_settings(names.NameKind.RATE_LIMITER, data)
+        if "per_s" in settings and is_count(level) and is_count(at_ms):
+            return names.decode_name(name), Bucket(settings, level, at_ms)
+    raise Malformed("a rate limiter is invalid")
 
 
 def _read_items(reader: FieldReader, write_count: int, lease_ids: set[int], count: int) -> Iterator[tuple[bytes, Rope]]:
@@ -92,6 +113,11 @@ def _read_items(reader: FieldReader, write_count: int, lease_ids: set[int], coun
             raise Malformed("a value is of no known kind")
         if key.startswith(ITEM) and (not is_item(key) or len(value) < 3):
             raise Malformed("an item that is in no queue")
+        if key.startswith(SETTINGS):
+            try:
+                parse_settings(key, value)
+            except ValueError:
+                raise Malformed("the settings of a name are invalid") from None
         yield key, Rope.of(value, version, lease_id, expires_ms)
         before = key
     reader.require_end()

@@ -30,6 +30,7 @@ GROWING: dict[str, Call] = {
     "transact": lambda store: store.transact(lambda t: t.put("new", 1)),
     "a new counter": lambda store: store.counter("new").add(1),
     "a longer count": lambda store: store.counter("count").add(2**40),
+    "configure": lambda store: store.rate_limiter("llm").configure(per_s=5),
     "a queue's put": lambda store: store.queue("jobs").put(3),
     "aio, a queue's put": lambda store: asyncio.run(store.aio.queue("jobs").put(3)),
     "a batch for a new queue": lambda store: store.queue("new").put_nowait_batch([3, 4]),
