@@ -5,6 +5,8 @@ See also: the life of a store (main.py), how a value is written (render.py), fil
 
 from __future__ import annotations
 
+import math
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -40,6 +42,7 @@ from raft_actors.kv.protocol.values import opened
 MISSING: Final = object()
 PRINTED_KEYS_MAX: Final = 200
 """Keys that `scan` prints together. Their values are in memory at once, and each may have a MiB."""
+UNIT_BYTES: Final = {"": 1, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
 
 
 def _value(word: str, is_json: bool, is_bytes: bool) -> Any:
@@ -106,14 +109,17 @@ def get(common: Common, key: str, versioned: bool, raw: bool, stale: bool, allow
 @json_option
 @bytes_option
 @if_version_option
-def put(common: Common, key: str, value: str, is_json: bool, is_bytes: bool, if_version: int | None) -> None:
+@click.option("--ttl", "ttl_s", type=float, metavar="SECONDS", help="The key expires after this time. [default: never]")
+def put(
+    common: Common, key: str, value: str, is_json: bool, is_bytes: bool, if_version: int | None, ttl_s: float | None
+) -> None:
     """Set KEY to VALUE; print its version.
 
     `-` is all of stdin, to its last byte; a dash itself is --json '"-"'.
     """
     parsed = _value(value, is_json, is_bytes)
     with common.store() as store:
-        version = store.put(key, parsed, if_version=if_version)
+        version = store.put(key, parsed, if_version=if_version, ttl_s=ttl_s)
     _show_version(common, key, version)
 
 
@@ -151,6 +157,60 @@ def delete(common: Common, key: str, if_version: int | None) -> None:
     if not deleted:
         raise No(f"no key {key!r} in store {common.name!r}")
     say(f"deleted {key!r}")
+
+
+@click.command("delete-prefix", cls=WordsCommand)
+@command_options
+@click.argument("prefix")
+def delete_prefix(common: Common, prefix: str) -> None:
+    """Remove the keys that start with PREFIX; print how many.
+
+    It goes in steps, for as long as it takes unless --timeout is given. A key that is written meanwhile stays.
+    """
+    with common.store() as store:
+        removed_count = store.delete_prefix(prefix, timeout_s=common.timeout or math.inf)
+    _show_count(common, prefix, removed_count)
+
+
+@click.command(cls=WordsCommand)
+@command_options
+@click.argument("prefix", default="")
+@stale_option
+def count(common: Common, prefix: str, stale: bool) -> None:
+    """Print how many keys start with PREFIX."""
+    with common.store() as store:
+        key_count = store.count(prefix, consistency="stale" if stale else "linearizable")
+    _show_count(common, prefix, key_count)
+
+
+def _show_count(common: Common, prefix: str, key_count: int) -> None:
+    document = {"prefix": prefix, "count": key_count}
+    click.echo(key_count if common.format == "table" else document_text(document, common.format))
+
+
+def _size_bytes(_: click.Context, parameter: click.Parameter, value: str | None) -> int | None:
+    if value is None:
+        return None
+    found = re.fullmatch(rf"([0-9]{{1,16}}(?:\.[0-9]+)?) ?({'|'.join(UNIT_BYTES)})", value)
+    if found is None:
+        raise click.BadParameter("give bytes, or a number with KiB, MiB, GiB or TiB, such as 4GiB", param=parameter)
+    return round(float(found[1]) * UNIT_BYTES[found[2]])
+
+
+@click.command()
+@command_options
+@click.argument("size", required=False, callback=_size_bytes)
+def quota(common: Common, size: int | None) -> None:
+    """Print the size of the state and its quota; with SIZE, such as 4GiB, set the quota first.
+
+    Beyond the quota the store refuses growth. Each member's node needs at least twice as much memory.
+    """
+    with common.store() as store:
+        found = store.quota() if size is None else store.set_quota(size)
+    used_percent = round(100 * found.state_bytes / found.state_bytes_max, 1)
+    click.echo(row_text({**found._asdict(), "used_percent": used_percent}, common.format))
+    if found.state_bytes >= found.state_bytes_max:
+        say("the store is full, and refuses growth: delete keys or items, or raise the quota")
 
 
 @click.command(cls=WordsCommand)
@@ -342,4 +402,4 @@ def _row(contender: Contender) -> dict[str, Any]:
     return {"name": name or None, "state": state, **_holder_row(contender)}
 
 
-COMMANDS: Final = (append, delete, get, put, scan, watch, names, locks, unlock, queue)
+COMMANDS: Final = (append, count, delete, delete_prefix, get, put, quota, scan, watch, names, locks, unlock, queue)

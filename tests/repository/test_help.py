@@ -14,7 +14,7 @@ import pytest
 import raft_actors
 from raft_actors import analysis, kv
 
-FACTORS = {"": 1, "ms": 1, "KiB": 2**10, "MiB": 2**20}
+FACTORS = {"": 1, "ms": 1, "KiB": 2**10, "GiB": 2**30, "MiB": 2**20}
 
 
 @pytest.mark.parametrize("public", [raft_actors, kv, analysis, kv.Client], ids=lambda public: public.__name__)
