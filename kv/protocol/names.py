@@ -105,7 +105,7 @@ def check_settings(kind: NameKind, settings: Settings) -> None:
 
 
 def encode_settings(settings: Settings) -> bytes:
-    """The same settings in any order give the same bytes."""
+    """Equal settings give equal bytes, in whatever order they were named."""
     return bytes(msgpack.packb(dict(sorted(settings.items()))))
 
 

@@ -64,7 +64,10 @@ def test_threads_and_coroutines_are_served_in_order_and_only_the_first_asks(
     store: kv.Client, servers: WatchedServers
 ) -> None:
     store.rate_limiter("x", per_s=1).take()
-    calls = (lambda: store.rate_limiter("x").take(), lambda: asyncio.run(store.aio.rate_limiter("x").take()))
+    calls = (
+        lambda: store.rate_limiter("x").take(timeout_s=LONG_S),
+        lambda: asyncio.run(store.aio.rate_limiter("x").take(timeout_s=LONG_S)),
+    )
     # They name no rate, and the store forgets it whenever the bucket is full.
     with ThreadPoolExecutor(6) as threads:
         takes: list[Future[None]] = []
