@@ -65,7 +65,12 @@ class NameTable:
         """Sets these settings and keeps the others. Writes nothing if nothing changes."""
         before = self.get(name)
         if (settings := {**(before or {}), **changes}) != before:
-            self._keys.write(self._prefix + name, bytes((ValueKind.OTHER,)) + encode_settings(settings))
+            self._keys.write(self._prefix + name, _value(settings))
+
+    def require_room(self, name: bytes, changes: Settings) -> None:
+        """Raises `StoreFull` if `update` would grow the state beyond its quota."""
+        value = _value({**(self.get(name) or {}), **changes})
+        self._keys.require_room(self._keys.growth_bytes(self._prefix + name, value))
 
     def remove(self, name: bytes) -> bool:
         return self._keys.remove(self._prefix + name) > 0
@@ -76,6 +81,10 @@ class NameTable:
         names = {key.removeprefix(self._prefix) for key in keys}
         names.update(name for name in in_use if name > start_after and name.startswith(prefix))
         return heapq.nsmallest(limit, names)
+
+
+def _value(settings: Settings) -> bytes:
+    return bytes((ValueKind.OTHER,)) + encode_settings(settings)
 
 
 def parse_settings(key: bytes, value: bytes) -> tuple[NameKind, bytes, Settings]:

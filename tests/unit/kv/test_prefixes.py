@@ -1,0 +1,129 @@
+"""`delete_prefix`, `count` and `key in store`."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import pickle
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.protocol import results
+from raft_actors.kv.protocol.commands import Opcode
+from raft_actors.kv.protocol.encoded import ITEM, pack_many
+from raft_actors.kv.protocol.requests import Requests
+from raft_actors.kv.server import keyspace
+from tests.support.kv.store import Store
+
+Delete = Callable[..., int]
+
+
+@pytest.fixture(params=["blocking", "aio"])
+def delete_prefix(request: pytest.FixtureRequest, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> Delete:
+    """Deletes in steps of 10 keys, in a store with 25 keys under "run/" and three beside them."""
+    monkeypatch.setattr(keyspace, "STEP_WORK_MAX", 10)
+    store.put_many(dict.fromkeys(["run", "run0", "rum/", *(f"run/{number:02}é" for number in range(25))]))
+    if request.param == "aio":
+        return lambda *arguments, **options: asyncio.run(store.aio.delete_prefix(*arguments, **options))
+    return store.delete_prefix
+
+
+def before_the_second_step(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
+    build, actions = Requests.delete_prefix, [action]
+
+    def delete_prefix(self: Requests, prefix: str, before: Any) -> Any:
+        if before is not None and actions:
+            actions.pop()()
+        return build(self, prefix, before)
+
+    monkeypatch.setattr(Requests, "delete_prefix", delete_prefix)
+
+
+class TestDeletePrefix:
+    def test_removes_these_keys_and_no_others(self, store: kv.Client, delete_prefix: Delete) -> None:
+        store.queue("run/").put(1)
+        assert delete_prefix("run/", timeout_s=math.inf) == 25
+        assert (list(store.scan()), store.queue("run/").qsize()) == (["rum/", "run", "run0"], 1)
+        assert delete_prefix("run/") == 0
+
+    def test_spares_what_is_written_meanwhile(
+        self, store: kv.Client, delete_prefix: Delete, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        written = dict.fromkeys(["run/00é", "run/20é", *(f"run/15/{number:02}" for number in range(30))])
+        before_the_second_step(monkeypatch, lambda: store.submit_put_many(written).result())
+        assert delete_prefix("run/") == 24
+        assert store.scan("run/") == written
+
+    def test_a_timeout_says_how_far_it_came(
+        self, store: kv.Client, delete_prefix: Delete, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        class Clock:
+            """An hour passes with each step."""
+
+            readings = iter(range(3600, 10**6, 3600))
+
+            def monotonic(self) -> float:
+                return time.monotonic() + next(self.readings)
+
+        monkeypatch.setattr("raft_actors.kv.recipes.steps.time", Clock())
+        with pytest.raises(kv.Timeout) as raised:
+            delete_prefix("run/", timeout_s=5400)
+        late = pickle.loads(pickle.dumps(raised.value))
+        assert (late.done_count, late.outcome, store.count("run/")) == (20, "unknown", 5)
+        assert "partly done, for at least 20 keys" in str(late)
+
+    def test_each_step_is_fenced(
+        self, store: kv.Client, delete_prefix: Delete, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        fence = kv.LeaseToken("test", store.lock("lock").acquire().id)
+        before_the_second_step(
+            monkeypatch, lambda: store._calls.submit(store._requests.end_lease(fence.id), None).result()
+        )
+        for expected in ((10, "unknown"), (0, "not_done")):
+            with pytest.raises(kv.NotHeld) as raised:
+                delete_prefix("run/", fence=fence)
+            assert (raised.value.done_count, raised.value.outcome, store.count("run/")) == (*expected, 15)
+
+    def test_ctrl_c_says_how_far_it_came(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        def interrupt() -> None:
+            raise KeyboardInterrupt
+
+        monkeypatch.setattr(keyspace, "STEP_WORK_MAX", 1)
+        store.put_many({"a1": 1, "a2": 2})
+        before_the_second_step(monkeypatch, interrupt)
+        with pytest.raises(KeyboardInterrupt) as raised:
+            store.delete_prefix("a")
+        assert "at least 1 keys" in raised.value.__notes__[0]
+
+    @pytest.mark.parametrize("prefix", ["", None, b"run/", "\ud800"])
+    def test_a_bad_prefix_is_refused(self, store: kv.Client, delete_prefix: Delete, prefix: Any) -> None:
+        with pytest.raises(kv.ArgumentInvalid) as raised:
+            delete_prefix(prefix)
+        assert (raised.value.outcome, store.count()) == ("not_done", 28)
+
+    @pytest.mark.parametrize("prefix", [b"", ITEM])
+    def test_the_store_refuses_a_prefix_that_no_client_sends(self, prefix: bytes) -> None:
+        with pytest.raises(kv.KeyInvalid):
+            results.decode_prefix_deleted(
+                Store().apply(bytes((Opcode.DELETE_PREFIX,)) + pack_many((prefix, None, None)))
+            )
+
+
+def test_count_is_the_length_of_a_scan(store: kv.Client) -> None:
+    store.put_many(dict.fromkeys([*map(str, range(5000)), "1\U0010ffff", "\U0010ffff"]))
+    store.queue("jobs").put(1)
+    store.delete_prefix("2")
+    for prefix in ("", "1", "12", "2", "3", "4999", "5", "x", "\U0010ffff"):
+        assert store.count(prefix) == asyncio.run(store.aio.count(prefix)) == len(store.scan(prefix))
+
+
+def test_a_key_is_in_the_store_whatever_its_value(store: kv.Client) -> None:
+    store.put("none", None)
+    assert ("none" in store, "other" in store) == (True, False)
+    assert (asyncio.run(store.aio.contains("none")), store.submit_contains("other").result()) == (True, False)
+    with pytest.raises(kv.KeyInvalid):
+        store.contains(7)  # type: ignore[arg-type]
