@@ -114,7 +114,7 @@ def restore(common: Common, file: str, **options: Any) -> None:
 @force_option
 @click.option("--backup", type=click.Path(dir_okay=False), help="Read this file of `snapshot save` instead of a store.")
 def dump(common: Common, file: str, force: bool, backup: str | None) -> None:
-    """Write all keys and values, and what is in queues, as lines of text.
+    """Write all keys and values, what is in queues, and stored settings, as lines of text.
 
     FILE is stdout unless it is named. `load` takes the lines, also in later versions. They say what was there at one
     point, with every write acknowledged before, exactly; pickled values stay closed. Keys that go with their process

@@ -5,6 +5,8 @@ See also: the life of a store (main.py), how a value is written (render.py), fil
 
 from __future__ import annotations
 
+import math
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -36,10 +38,12 @@ from raft_actors.kv.protocol.leases import BARRIER, CONTENDERS_MAX
 from raft_actors.kv.protocol.queues import QueueItem
 from raft_actors.kv.protocol.results import Contender
 from raft_actors.kv.protocol.values import opened
+from raft_actors.kv.recipes.queue import Queue
 
 MISSING: Final = object()
 PRINTED_KEYS_MAX: Final = 200
 """Keys that `scan` prints together. Their values are in memory at once, and each may have a MiB."""
+UNIT_BYTES: Final = {"": 1, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
 
 
 def _value(word: str, is_json: bool, is_bytes: bool) -> Any:
@@ -106,14 +110,17 @@ def get(common: Common, key: str, versioned: bool, raw: bool, stale: bool, allow
 @json_option
 @bytes_option
 @if_version_option
-def put(common: Common, key: str, value: str, is_json: bool, is_bytes: bool, if_version: int | None) -> None:
+@click.option("--ttl", "ttl_s", type=float, metavar="SECONDS", help="The key expires after this time. [default: never]")
+def put(
+    common: Common, key: str, value: str, is_json: bool, is_bytes: bool, if_version: int | None, ttl_s: float | None
+) -> None:
     """Set KEY to VALUE; print its version.
 
     `-` is all of stdin, to its last byte; a dash itself is --json '"-"'.
     """
     parsed = _value(value, is_json, is_bytes)
     with common.store() as store:
-        version = store.put(key, parsed, if_version=if_version)
+        version = store.put(key, parsed, if_version=if_version, ttl_s=ttl_s)
     _show_version(common, key, version)
 
 
@@ -151,6 +158,60 @@ def delete(common: Common, key: str, if_version: int | None) -> None:
     if not deleted:
         raise No(f"no key {key!r} in store {common.name!r}")
     say(f"deleted {key!r}")
+
+
+@click.command("delete-prefix", cls=WordsCommand)
+@command_options
+@click.argument("prefix")
+def delete_prefix(common: Common, prefix: str) -> None:
+    """Remove the keys that start with PREFIX; print how many.
+
+    It goes in steps, for as long as it takes unless --timeout is given. A key that is written meanwhile stays.
+    """
+    with common.store() as store:
+        removed_count = store.delete_prefix(prefix, timeout_s=common.timeout or math.inf)
+    _show_count(common, prefix, removed_count)
+
+
+@click.command(cls=WordsCommand)
+@command_options
+@click.argument("prefix", default="")
+@stale_option
+def count(common: Common, prefix: str, stale: bool) -> None:
+    """Print how many keys start with PREFIX."""
+    with common.store() as store:
+        key_count = store.count(prefix, consistency="stale" if stale else "linearizable")
+    _show_count(common, prefix, key_count)
+
+
+def _show_count(common: Common, prefix: str, key_count: int) -> None:
+    document = {"prefix": prefix, "count": key_count}
+    click.echo(key_count if common.format == "table" else document_text(document, common.format))
+
+
+def _size_bytes(_: click.Context, parameter: click.Parameter, value: str | None) -> int | None:
+    if value is None:
+        return None
+    found = re.fullmatch(rf"([0-9]{{1,16}}(?:\.[0-9]+)?) ?({'|'.join(UNIT_BYTES)})", value)
+    if found is None:
+        raise click.BadParameter("give bytes, or a number with KiB, MiB, GiB or TiB, such as 4GiB", param=parameter)
+    return round(float(found[1]) * UNIT_BYTES[found[2]])
+
+
+@click.command()
+@command_options
+@click.argument("size", required=False, callback=_size_bytes)
+def quota(common: Common, size: int | None) -> None:
+    """Print the size of the state and its quota; with SIZE, such as 4GiB, set the quota first.
+
+    Beyond the quota the store refuses growth. Each member's node needs at least twice as much memory.
+    """
+    with common.store() as store:
+        found = store.quota() if size is None else store.set_quota(size)
+    used_percent = round(100 * found.state_bytes / found.state_bytes_max, 1)
+    click.echo(row_text({**found._asdict(), "used_percent": used_percent}, common.format))
+    if found.state_bytes >= found.state_bytes_max:
+        say("the store is full, and refuses growth: delete keys or items, or raise the quota")
 
 
 @click.command(cls=WordsCommand)
@@ -217,7 +278,9 @@ def watch(common: Common, prefix: str, since: int | None, allow_pickle: bool) ->
 
 
 LOCK_COLUMNS: Final = ("name", "state", "since", "host", "process", "label", "ends_in_s", "id")
-ITEM_COLUMNS: Final = ("item", "state", "tries", "value", *LOCK_COLUMNS[2:-1])
+ITEM_COLUMNS: Final = ("item", "state", "tries", "value", "error", *LOCK_COLUMNS[2:-1])
+PURGE_TIMEOUT_S: Final = 600.0
+"""Seconds for going through a whole queue, unless --timeout is given."""
 
 
 @click.command(cls=WordsCommand)
@@ -293,28 +356,51 @@ def unlock(common: Common, lock: str, lease_id: int | None) -> None:
 @click.argument("queue")
 @click.option("--retry-dead", is_flag=True, help="First requeue its dead letters.")
 @click.option("--drop-dead", is_flag=True, help="First delete its dead letters.")
-def queue(common: Common, queue: str, retry_dead: bool, drop_dead: bool) -> None:
-    """What is in QUEUE: dead letters, which were claimed too often, then what waits or is claimed, and by whom.
+@click.option("--item", type=click.IntRange(min=1), help="Retry, drop or show in full only this dead letter.")
+@click.option("--delete", "deletes", is_flag=True, help="Delete the queue with all its items and its settings.")
+def queue(common: Common, queue: str, retry_dead: bool, drop_dead: bool, item: int | None, deletes: bool) -> None:
+    """What is in QUEUE: dead letters with their last errors, then what is claimed and by whom, waits, or is delayed.
 
     The first 1,000 items are listed.
     """
+    if retry_dead + drop_dead + deletes > 1 or (deletes and item is not None):
+        raise click.UsageError("give only one of --retry-dead, --drop-dead and --delete, and no --item with --delete")
+    timeout_s = common.timeout or PURGE_TIMEOUT_S
     with common.store() as store:
-        items = store.queue(queue)
+        jobs = store.queue(queue)
+        if deletes:
+            say(f"{queue!r} is deleted" if jobs.delete(timeout_s=timeout_s) else f"there is no queue {queue!r}")
+            return
         if retry_dead:
-            say(f"{items.retry_dead():,} dead letters of {queue!r} wait again")
-        if drop_dead:
-            say(f"{items.drop_dead():,} dead letters of {queue!r} are gone")
-        state = items.state()
-    say(f"{state.waiting:,} wait, {state.claimed:,} are claimed, {state.dead:,} are dead letters")
+            say(f"{jobs.retry_dead(item, timeout_s=timeout_s):,} dead letters of {queue!r} wait again")
+        elif drop_dead:
+            say(f"{jobs.drop_dead(item, timeout_s=timeout_s):,} dead letters of {queue!r} are gone")
+        elif item is not None:
+            click.echo(json_text(_dead_letter_row(jobs, item)))
+            return
+        state = jobs.state()
+    say(
+        f"{state.waiting:,} wait, {state.claimed:,} are claimed, {state.delayed:,} are delayed, {state.dead:,} are dead "
+        f"letters; {state.consumers:,} consumers and {state.producers:,} producers wait"
+    )
     if state.has_more:
         say(f"the first {len(state.items):,} are shown")
     for part in pages_text([list(map(_item_row, state.items))], common.format, ITEM_COLUMNS, CELL_CHARACTERS_MAX):
         click.echo(part, nl=False)
 
 
+def _dead_letter_row(jobs: Queue, number: int) -> dict[str, Any]:
+    for letter in jobs.dead_letters(start_after=number - 1, limit=1):
+        if letter.number == number:
+            value = noted(opened(letter.encoded))
+            return {"item": number, "tries": letter.tries, "key": letter.key, "error": letter.error, "value": value}
+    raise click.ClickException(f"the queue has no dead letter {number}: list it without --item")
+
+
 def _item_row(item: QueueItem) -> dict[str, Any]:
     value = "more than 4 KiB" if item.value is None else noted(opened(item.value))
-    row = {"item": item.number, "state": item.state, "tries": item.tries, "value": value}
+    row = {"item": item.number, "state": item.state, "tries": item.tries, "value": value, "key": item.key}
+    row |= {"error": item.error, "ends_in_s": round(item.delay_s, 1) if item.state == "delayed" else None}
     return row if item.claim is None else row | _holder_row(item.claim)
 
 
@@ -342,4 +428,4 @@ def _row(contender: Contender) -> dict[str, Any]:
     return {"name": name or None, "state": state, **_holder_row(contender)}
 
 
-COMMANDS: Final = (append, delete, get, put, scan, watch, names, locks, unlock, queue)
+COMMANDS: Final = (append, count, delete, delete_prefix, get, put, quota, scan, watch, names, locks, unlock, queue)

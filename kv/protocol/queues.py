@@ -57,6 +57,16 @@ class NewItem(NamedTuple):
     """Not None: the item is a dead letter."""
 
 
+class ItemDetails(NamedTuple):
+    """What a dump has of an item besides its value, under these names."""
+
+    item_key: str | None = None
+    delay_s: float = 0
+    tries: int = 0
+    error: str | None = None
+    """Not None: the item is a dead letter."""
+
+
 class Enqueue(NamedTuple):
     """Adds all items, or none if there is no room. Its result is the number added: a duplicate is skipped."""
 
@@ -66,7 +76,7 @@ class Enqueue(NamedTuple):
     waiter: int = 0
     """The lease with which the producer has waited; it ends. 0: none."""
     is_forced: bool = False
-    """Whether to ignore `maxsize`, for items that were in the queue before."""
+    """Whether to ignore `maxsize` and the quota, for an item that was taken and has reached no consumer."""
 
 
 class Wait(NamedTuple):

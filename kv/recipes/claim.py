@@ -14,7 +14,7 @@ from typing import Any
 
 from raft_actors.errors import Overloaded, TooManyCallbacks
 from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
-from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, KVError
+from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, KVError, StoreFull
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.names import Declared
 from raft_actors.kv.protocol.queues import UNTRIED, WAITER_TTL_MS, Enqueue, Item, NewItem, Release, text_of
@@ -251,8 +251,9 @@ class HeldClaim(HeldLease):
         self._release = Release(True, delay_ms, (error or "its consumer released it").encode(errors="backslashreplace"))
 
     def plan_failure(self, failure: BaseException) -> None:
-        """Sets how the items return after this exception."""
+        """Sets how the items return after this exception. A full store is no fault of theirs."""
         self.plan_release(None, "".join(traceback.format_exception_only(failure)).strip())
+        self._release = self._release._replace(is_try=not isinstance(failure, StoreFull))
 
     def end_request(self) -> StoreRequest[bool]:
         release = self._release

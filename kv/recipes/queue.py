@@ -14,10 +14,19 @@ from typing import Any
 
 from raft_actors.kv.calls import LoopWaiter, awaited, blocking
 from raft_actors.kv.protocol.encoded import Encoded
-from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Item, PurgeMode, QueueState, text_of
+from raft_actors.kv.protocol.queues import (
+    ITEMS_SHOWN_MAX,
+    TEXT_BYTES_MAX,
+    Item,
+    ItemDetails,
+    PurgeMode,
+    QueueState,
+    text_of,
+)
 from raft_actors.kv.protocol.requests import LEASE_TTL_S, LeaseToken, Requests
 from raft_actors.kv.recipes.claim import AsyncBatchClaim, AsyncClaim, BatchClaim, Claim
 from raft_actors.kv.recipes.queue_calls import QueueCalls
+from raft_actors.kv.recipes.steps import Steps
 
 
 class DeadLetter:
@@ -33,12 +42,14 @@ class DeadLetter:
         """Why its last try failed."""
         self.key = text_of(item.key) or None
         """The `key=` with which it was put."""
-        self._value, self._requests = Encoded(item.value), requests
+        self.encoded = Encoded(item.value)
+        """The item as the store holds it."""
+        self._requests = requests
 
     @property
     def value(self) -> Any:
         """The whole item. It is decoded at each access, so that an unreadable one hides no other."""
-        return self._requests.decode(self._value)
+        return self._requests.decode(self.encoded)
 
     def __repr__(self) -> str:
         return f"<kv.DeadLetter {self.number} after {self.tries} tries: {self.error!r:.200}>"
@@ -111,6 +122,15 @@ class Queue(QueueCalls):
             TooManyKeys: There are more than 10,000 items.
         """
         await self._put(self._requests.new_items(items))
+
+    @blocking
+    async def _load(self, items: Iterable[tuple[Any, ItemDetails]]) -> None:
+        """Appends the items of a dump as they were: delayed, tried before, or dead."""
+        new_items = []
+        for value, (key, delay_s, tries, error) in items:
+            cut = None if error is None else error.encode(errors="backslashreplace")[:TEXT_BYTES_MAX]
+            new_items.append(self._requests.new_item(value, key, delay_s)._replace(tries=tries, error=cut))
+        await self._put(new_items)
 
     # -- taking -------------------------------------------------------------------------------------------------------
 
@@ -278,24 +298,26 @@ class Queue(QueueCalls):
         return [DeadLetter(item, self._requests) for item in await self._dead_letters(start_after, limit)]
 
     @blocking
-    async def retry_dead(self, number: int | None = None) -> int:
+    async def retry_dead(self, number: int | None = None, *, timeout_s: float | None = None) -> int:
         """Requeues dead letters with their tries reset, also beyond `maxsize`. Returns how many.
 
         One whose `key` an unfinished item has stays dead. The call goes in steps, and is not atomic.
 
         Args:
             number: The `number` of one dead letter. None: all that are there when the call begins.
+            timeout_s: Seconds that all steps may take together; by default the client's.
         """
-        return await self._purge(PurgeMode.RETRY_DEAD, number)
+        return await self._purge(Steps(self._waiter, "retry_dead", timeout_s), PurgeMode.RETRY_DEAD, number)
 
     @blocking
-    async def drop_dead(self, number: int | None = None) -> int:
+    async def drop_dead(self, number: int | None = None, *, timeout_s: float | None = None) -> int:
         """Deletes dead letters. Returns how many. The call goes in steps, and is not atomic.
 
         Args:
             number: The `number` of one dead letter. None: all that are there when the call begins.
+            timeout_s: Seconds that all steps may take together; by default the client's.
         """
-        return await self._purge(PurgeMode.DROP_DEAD, number)
+        return await self._purge(Steps(self._waiter, "drop_dead", timeout_s), PurgeMode.DROP_DEAD, number)
 
     # -- the queue itself ---------------------------------------------------------------------------------------------
 
@@ -328,22 +350,29 @@ class Queue(QueueCalls):
         return await self._stored_settings(timeout_s)
 
     @blocking
-    async def clear(self) -> int:
+    async def clear(self, *, timeout_s: float | None = None) -> int:
         """Deletes the items that are there and not claimed, dead letters too. Returns how many.
 
         The call goes in steps, and is not atomic.
+
+        Args:
+            timeout_s: Seconds that all steps may take together; by default the client's.
         """
-        return await self._purge(PurgeMode.DROP_UNCLAIMED)
+        return await self._purge(Steps(self._waiter, "clear", timeout_s), PurgeMode.DROP_UNCLAIMED)
 
     @blocking
-    async def delete(self) -> bool:
+    async def delete(self, *, timeout_s: float | None = None) -> bool:
         """Deletes the queue: all items that are there, then its settings. Returns whether it existed.
 
         The holder of a claimed item gets `ClaimLost`. The call goes in steps, and is not atomic. A later `put` makes
         the queue again.
+
+        Args:
+            timeout_s: Seconds that all steps may take together; by default the client's.
         """
-        count = await self._purge(PurgeMode.DROP_ALL)
-        return await self._waiter.call(self._requests.forget(self._kind, self._name)) or count > 0
+        steps = Steps(self._waiter, "delete", timeout_s)
+        count = await self._purge(steps, PurgeMode.DROP_ALL)
+        return await steps.take(lambda: self._requests.forget(self._kind, self._name)) or count > 0
 
     def shutdown(self, force: bool = False, grace_period_s: float = 5) -> None:
         """Does nothing: unlike Ray's queue, this queue keeps its items for the next user. `delete` removes them.

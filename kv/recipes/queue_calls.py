@@ -45,6 +45,7 @@ from raft_actors.kv.protocol.values import plain
 from raft_actors.kv.protocol.watch import DRAINED_NEWS, turn_news
 from raft_actors.kv.recipes.claim import BaseClaim, HeldClaim
 from raft_actors.kv.recipes.handle import NamedHandle
+from raft_actors.kv.recipes.steps import Steps
 from raft_actors.kv.recipes.subscription import Notifications
 
 C = TypeVar("C", bound=BaseClaim)
@@ -295,10 +296,6 @@ class QueueCalls(NamedHandle):
                 return True
             await self._wait_for_turn(contender)
 
-    async def _load(self, items: Sequence[NewItem]) -> None:
-        """Adds the items of a dump. They were in the queue before, so `maxsize` does not hold them up."""
-        await self._waiter.call(self._requests.enqueue(self._enqueue(items)._replace(is_forced=True)))
-
     # -- reading and purging ------------------------------------------------------------------------------------------
 
     async def _compare_settings(self, until_s: float = NO_WAIT) -> None:
@@ -337,17 +334,17 @@ class QueueCalls(NamedHandle):
             start_after = page[-1].number
         return items
 
-    async def _purge(self, mode: PurgeMode, number: int | None = None) -> int:
+    async def _purge(self, steps: Steps, mode: PurgeMode, number: int | None = None) -> int:
         """Goes step by step through all items that are there now, or the one with this number."""
-        purge, total = Purge(encode_name(self._name), mode), 0
+        purge = Purge(encode_name(self._name), mode)
         if number is not None:
             number = _number("number", number, least=1)
             purge = purge._replace(first=number, last=number)
         while True:
-            purged = await self._waiter.call(self._requests.purge(purge))
-            total += purged.handled
+            purged = await steps.take(functools.partial(self._requests.purge, purge))
+            steps.done_count += purged.handled
             if not purged.first:
-                return total
+                return steps.done_count
             purge = purge._replace(first=purged.first, last=purged.last)
 
     # -- copies -------------------------------------------------------------------------------------------------------

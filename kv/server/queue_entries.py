@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from raft_actors.kv.protocol.encoded import ITEM, ValueKind
 from raft_actors.kv.protocol.names import decode_name
-from raft_actors.kv.server.keyspace import Keyspace
+from raft_actors.kv.server.keyspace import Keyspace, counted_bytes
 
 _END: Final = b"\xff"
 """Ends a queue's name, which is UTF-8 and so has no such byte."""
@@ -73,6 +73,11 @@ class Entry(NamedTuple):
         if self.tag and self.state in UNFINISHED:
             keys.append(_TAKEN + self.name + _END + self.tag)
         return keys
+
+    def size_bytes(self, value: bytes) -> int:
+        """Returns what the entry counts towards the quota, with this encoded value."""
+        indexed = sum(counted_bytes(len(key), 0) for key in self.index_keys()) if self.due_ms or self.tag else 0
+        return counted_bytes(len(self.key()), len(value) - 1) + indexed
 
     def to(self, state: State, due_ms: int = 0) -> Entry:
         """Returns the same entry in another state."""

@@ -48,8 +48,8 @@ TURN_MS: Final = 1_000
 """How long a turn is kept for its waiter."""
 TURNS_MAX: Final = 1_000
 """The most turns that are out in one wait queue, so that no command gives more."""
-DUE_MAX: Final = 2_000
-"""The most entries that one log entry moves because their time has come."""
+DUE_WORK: Final = 4
+"""Moving an entry that is due costs as much as removing so many small keys."""
 SCANNED_PER_MOVE: Final = 32
 """Reading so many waiters costs as much as moving one."""
 ITEM_OVERHEAD_BYTES: Final = 24
@@ -114,9 +114,9 @@ class QueueTable:
             name = enqueue.name
             settings = plan.settings[name] = merged(plan.settings.get(name) or self.settings(name), enqueue.declared)
             items = [item for item in enqueue.items if self._is_new(name, item, taken)]
-            growth[name] += len(items)
+            growth[name] += (count := sum(item.error is None for item in items))
             waiter = None if enqueue.waiter in plan.ended else self._waiter(name, enqueue.waiter)
-            if items and not enqueue.is_forced:
+            if count and not enqueue.is_forced:
                 self._check_room(name, settings.get("maxsize", 0), growth[name], waiter)
             if waiter is not None:
                 plan.ended[enqueue.waiter] = None
@@ -138,6 +138,16 @@ class QueueTable:
         count = _unfinished(counts) + (0 if _had_turn(waiter, PRODUCERS) else counts[PRODUCERS.has_turn])
         if maxsize and count + growth > maxsize:
             raise Full.of(count=count, count_max=maxsize)
+
+    def growth_bytes(self, plan: Plan) -> int:
+        """Returns the plan's net effect on the size of the state."""
+        added = sum(new_entry(name, item, 0, 0).size_bytes(item.value) for name, item in plan.added)
+        removed = sum(entry.size_bytes(self._entries.value(entry)) for entry in plan.removed)
+        return added - removed + sum(self._settings_growth(*each) for each in plan.settings.items())
+
+    def _settings_growth(self, name: bytes, settings: Settings) -> int:
+        """The settings of a queue that has entries count as no growth, so that any consumer can drain a full store."""
+        return 0 if any(self._entries.counts(name)) else self._names.growth_bytes(name, settings)
 
     def apply(self, plan: Plan, now_ms: int) -> None:
         """Carries out a plan. No queue may have changed since `check`."""
@@ -234,21 +244,23 @@ class QueueTable:
         """Log time at which the next delay or turn ends."""
         return self._entries.next_due_ms
 
-    def advance(self, now_ms: int) -> None:
-        """Ends the delays and turns that are due, the longest overdue first. The rest waits for the next log entry."""
-        room, changed = DUE_MAX, dict[bytes, None]()
-        while room > 0 and (entry := self._entries.pop_due(now_ms)) is not None:
+    def advance(self, now_ms: int, room: int) -> int:
+        """Ends the delays and turns that are due, the longest overdue first, as far as the log entry has `room` for the
+        work. Returns the work done, in removed keys."""
+        moved, moved_max, changed = 0, room // DUE_WORK, dict[bytes, None]()
+        while moved < moved_max and (entry := self._entries.pop_due(now_ms)) is not None:
             if entry.state in ITEM_STATES:
                 self._entries.move(entry, entry.to(State.WAITING))
             else:
-                room -= self._evict(entry, room)
-            room -= 1 if entry.name in changed else 2  # each queue may give a turn, too
+                moved += self._evict(entry, moved_max - moved)
+            moved += 1 if entry.name in changed else 2  # each queue may give a turn, too
             changed[entry.name] = None
         for name in changed:
             self.give_turns(name, now_ms)
+        return moved * DUE_WORK
 
     def _evict(self, late: Entry, count_max: int) -> int:
-        """Takes the turn from a waiter, and removes those of its process, which may be dead. Returns the work done."""
+        """Ends a turn, and removes the other waiters of its process, which may be dead. Returns the cost in moves."""
         side = CONSUMERS if late.state == CONSUMERS.has_turn else PRODUCERS
         self._entries.move(late, late.to(State.LATE), self._entries.lease_id(late))
         scanned = self._entries.counts(late.name)[side.waits]
@@ -281,9 +293,9 @@ class QueueTable:
     # -- settings, and `NamedTable` -----------------------------------------------------------------------------------
 
     def check_declared(self, name: bytes, declared: Declared) -> None:
-        """Raises `SettingsDiffer`."""
+        """Raises `SettingsDiffer`, and `StoreFull` if there is no room for a new queue."""
         if declared.settings:
-            merged(self.settings(name), declared)
+            self._keys.require_room(self._settings_growth(name, merged(self.settings(name), declared)))
 
     def declare(self, name: bytes, declared: Declared) -> None:
         """Stores the settings that only the handle has. A consumer that names none creates no queue."""

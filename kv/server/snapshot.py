@@ -14,7 +14,7 @@ from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv.config import Limits, decode_settings
 from raft_actors.kv.protocol import names
 from raft_actors.kv.protocol.commands import is_count
-from raft_actors.kv.protocol.encoded import INT64_MAX, ITEM, SETTINGS, Rope, is_encoded, pack, unpack
+from raft_actors.kv.protocol.encoded import INT64_MAX, INTERNAL, ITEM, SETTINGS, Rope, is_encoded, pack, unpack
 from raft_actors.kv.protocol.leases import PERMITS_MAX
 from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
 from raft_actors.kv.server.names import parse_settings
@@ -99,7 +99,10 @@ def _read_bucket(reader: FieldReader) -> tuple[bytes, Bucket]:
 def _read_items(reader: FieldReader, write_count: int, lease_ids: set[int], count: int) -> Iterator[tuple[bytes, Rope]]:
     before = b""
     for _ in range(count):
-        key, version, lease_id, value = reader.read(bytes), reader.read(int), reader.read(int), reader.read(bytes)
+        key, version, lease_id = reader.read(bytes), reader.read(int), reader.read(int)
+        expires_ms, value = reader.read(int), reader.read(bytes)
+        if expires_ms < 0 or (expires_ms and key >= INTERNAL):
+            raise Malformed("a key's expiry is invalid")
         if lease_id and lease_id not in lease_ids:
             raise Malformed("a key belongs to a lease that is not there")
         if key <= before:
@@ -115,6 +118,6 @@ def _read_items(reader: FieldReader, write_count: int, lease_ids: set[int], coun
                 parse_settings(key, value)
             except ValueError:
                 raise Malformed("the settings of a name are invalid") from None
-        yield key, Rope.of(value, version, lease_id)
+        yield key, Rope.of(value, version, lease_id, expires_ms)
         before = key
     reader.require_end()

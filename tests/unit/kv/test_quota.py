@@ -1,0 +1,130 @@
+"""Beyond its quota a store refuses growth, definitely, and nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.cluster.options import differences
+from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.server.actor import KVServer
+from tests.support.kv.store import Store
+from tests.support.kv.watched import WatchedServers
+
+Call = Callable[[kv.Client], Any]
+
+GROWING: dict[str, Call] = {
+    "put": lambda store: store.put("new", 1),
+    "a longer value": lambda store: store.put("text", "twelve bytes!"),
+    "an expiry": lambda store: store.put("text", "twelve bytes", ttl_s=60),
+    "submit_put": lambda store: store.submit_put("new", 1).result(),
+    "aio.put": lambda store: asyncio.run(store.aio.put("new", 1)),
+    "append": lambda store: store.append("text", "!"),
+    "append to a new key": lambda store: store.append("new", "!"),
+    "put_many": lambda store: store.put_many({"text": "", "new": 1}, ttl_s=60),
+    "commit": lambda store: store.commit(then={"text": kv.MISSING, "new": 1, "other": 2}, ttl_s=60),
+    "transact": lambda store: store.transact(lambda t: t.put("new", 1)),
+    "a new counter": lambda store: store.counter("new").add(1),
+    "a longer count": lambda store: store.counter("count").add(2**40),
+    "configure": lambda store: store.rate_limiter("llm").configure(per_s=5),
+    "a queue's put": lambda store: store.queue("jobs").put(3),
+    "aio, a queue's put": lambda store: asyncio.run(store.aio.queue("jobs").put(3)),
+    "a batch for a new queue": lambda store: store.queue("new").put_nowait_batch([3, 4]),
+}
+NOT_GROWING: dict[str, Call] = {
+    "a value of the same size": lambda store: store.put("text", "TWELVE BYTES"),
+    "one shrinks, one grows": lambda store: store.put_many({"count": "abc", "text": ""}),
+    "a move": lambda store: store.commit(then={"TEXT": "twelve bytes", "text": kv.MISSING}),
+    "a branch that is not taken": lambda store: store.commit(compare=kv.version_of("text") == 0, then={"new": 1}),
+    "add": lambda store: store.counter("count").add(1),
+    "delete": lambda store: store.delete("text"),
+    "delete_prefix": lambda store: store.delete_prefix("t"),
+    "a lease": lambda store: store.lease().end(),
+    "a lock": lambda store: store.lock("lock").acquire().release(),
+    "a semaphore": lambda store: store.semaphore("gpus", permits=2).acquire().release(),
+    "a barrier": lambda store: store.barrier("start", parties=1).wait(),
+    "a limiter": lambda store: store.rate_limiter("llm", per_s=10).take(),
+    "a queue's get": lambda store: store.queue("jobs").get(),
+}
+
+
+@pytest.fixture
+def size_bytes(store: kv.Client) -> int:
+    store.put_many({"text": "twelve bytes", "count": 1})
+    store.queue("jobs").put_nowait_batch([1, 2])
+    return store.quota().state_bytes
+
+
+class TestAFullStore:
+    @pytest.mark.parametrize("call", GROWING)
+    def test_refuses_growth_to_the_byte(
+        self, store: kv.Client, servers: WatchedServers, size_bytes: int, call: str
+    ) -> None:
+        store.set_quota(size_bytes)
+        write_count = servers.group.machines[0].write_count
+        with pytest.raises(kv.StoreFull, match="raise the quota") as raised:
+            GROWING[call](store)
+        full = raised.value
+        assert (full.outcome, full.state_bytes, full.state_bytes_max) == ("not_done", size_bytes, size_bytes)
+        assert servers.group.machines[0].write_count == write_count
+        needed_bytes = size_bytes + full.growth_bytes
+        store.set_quota(needed_bytes - 1)
+        with pytest.raises(kv.StoreFull):
+            GROWING[call](store)
+        store.set_quota(needed_bytes)
+        GROWING[call](store)
+        assert store.quota() == (needed_bytes, needed_bytes)
+
+    @pytest.mark.parametrize("call", NOT_GROWING)
+    def test_takes_what_does_not_grow_it(self, store: kv.Client, size_bytes: int, call: str) -> None:
+        assert asyncio.run(store.aio.set_quota(1)) == (size_bytes, 1)
+        NOT_GROWING[call](store)
+
+    def test_is_drained_by_consumers_and_then_takes_items_again(self, store: kv.Client) -> None:
+        jobs = store.queue("jobs")
+        jobs.put_nowait_batch(range(5))
+        store.set_quota(store.quota().state_bytes)
+        for number in range(5):
+            job = jobs.claim()
+            assert job is not None
+            with job:
+                assert job.value == number
+        jobs.put_nowait_batch(range(5))
+
+
+class TestTheQuotaIsState:
+    def test_a_snapshot_above_the_quota_is_restored_and_refuses_growth(self) -> None:
+        one, other = Store(), Store()
+        one.put_many({"a": 1, "b": 2})
+        results.decode_quota(one.apply(commands.encode_quota(100)))
+        other.machine.restore(map(memoryview, one.snapshot()))
+        assert (other.machine.size_bytes, other.machine.size_bytes_max) == (one.machine.size_bytes, 100)
+        with pytest.raises(kv.StoreFull):
+            other.put("c", 3)
+        assert other.delete("a")
+
+    def test_a_new_store_has_that_of_its_limits(self) -> None:
+        with pytest.raises(kv.StoreFull):
+            Store(kv.Limits(state_bytes_max=1000)).put("a", bytes(1000))
+
+    def test_a_start_compares_the_other_limits_only(self) -> None:
+        def differ(**limits: int) -> bool:
+            stored = kv.Config(limits=kv.Limits(key_bytes_max=9, state_bytes_max=5)).settings().hex()
+            given = kv.Config(limits=kv.Limits(**limits)).settings().hex()
+            return bool(differences({"settings": given}, {"settings": stored}, KVServer))
+
+        assert not differ(key_bytes_max=9, state_bytes_max=6)
+        assert differ(key_bytes_max=8, state_bytes_max=5)
+        assert differences({"settings": kv.Config().settings().hex()}, {"settings": "c1"}, KVServer)
+
+    @pytest.mark.parametrize("state_bytes_max", [0, -1, 1e9, True, None, 2**53 + 1])
+    def test_a_bad_one_is_refused(self, store: kv.Client, state_bytes_max: Any) -> None:
+        with pytest.raises(kv.ArgumentInvalid):
+            store.set_quota(state_bytes_max)
+        with pytest.raises(ValueError, match="state_bytes_max"):
+            kv.Limits(state_bytes_max=state_bytes_max)
+        assert store.quota().state_bytes_max == 2**30
