@@ -369,7 +369,7 @@ class SavedStore:
 
     def items(self) -> Iterator[tuple[str, Versioned[Encoded]]]:
         """Yields keys and values in UTF-8 order, then the items of each queue, then lasting settings: a `maxsize` must
-        not hold up a load. Works only once. May raise `BackupRefused` even at the end, which invalidates all it yielded.
+        not hold up a load. Works only once. May raise `BackupRefused` even at the end, which voids all it yielded.
 
         Skips leased keys: in another store, nothing would remove them when their process ends.
         """

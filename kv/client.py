@@ -608,8 +608,8 @@ class Client:
         """`store.queue("jobs")`: the calls of `ray.util.queue.Queue`; and `claim`, for items that must not be lost with
         their consumer.
 
-        The store keeps the settings. One that is left out has its stored value, or else its default. If one differs from
-        the stored value, the handle's first call raises `SettingsDiffer`; `Queue.configure` changes it.
+        The store keeps the settings. One that is left out has its stored value, or else its default. If one differs
+        from the stored value, the handle's first call raises `SettingsDiffer`; `Queue.configure` changes it.
 
         Args:
             name: Its name in the store, the same in every process.

@@ -380,8 +380,8 @@ def queue(common: Common, queue: str, retry_dead: bool, drop_dead: bool, item: i
             return
         state = jobs.state()
     say(
-        f"{state.waiting:,} wait, {state.claimed:,} are claimed, {state.delayed:,} are delayed, {state.dead:,} are dead "
-        f"letters; {state.consumers:,} consumers and {state.producers:,} producers wait"
+        f"{state.waiting:,} wait, {state.claimed:,} are claimed, {state.delayed:,} are delayed, "
+        f"{state.dead:,} are dead letters; {state.consumers:,} consumers and {state.producers:,} producers wait"
     )
     if state.has_more:
         say(f"the first {len(state.items):,} are shown")

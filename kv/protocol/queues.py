@@ -294,7 +294,8 @@ def decode_granted(result: bytes) -> Granted | None:
             return None
         case [int(lease_id), bool(has_turn), int(item_count), *fields] if lease_id > 0:
             return Granted(lease_id, has_turn, item_count, _items(fields))
-    raise malformed()
+        case _:
+            raise malformed()
 
 
 def decode_items(result: bytes) -> list[Item]:
@@ -316,7 +317,8 @@ def decode_purged(result: bytes) -> Purged:
     match results.fields_of(result):
         case [int(handled), int(first), int(last)]:
             return Purged(handled, first, last)
-    raise malformed()
+        case _:
+            raise malformed()
 
 
 def decode_queue(result: bytes) -> QueueState:
@@ -324,17 +326,20 @@ def decode_queue(result: bytes) -> QueueState:
         case [int(waiting), int(claimed), int(dead), int(delayed), int(consumers), int(producers), int(most), *fields]:
             items = list(map(_queue_item, _rows(fields, 10)))
             return QueueState(waiting, claimed, dead, delayed, consumers, producers, most, items)
-    raise malformed()
+        case _:
+            raise malformed()
 
 
 def _queue_item(row: list[Any]) -> QueueItem:
     match row:
-        case [int(number), str(state), int(tries), value, bytes(key), bytes(error), int(delay_ms), int(), int(), _]:
+        case [int(number), str(state), int(tries), value, bytes(key), bytes(error), int(delay_ms), int(), int(), _] if (
+            value is None or is_encoded(value)
+        ):
             claim = Contender(b"", 0, 0, *row[-3:]) if row[-3] else None
             texts = text_of(key) or None, text_of(error) if state == "dead" else None
-            if value is None or is_encoded(value):
-                return QueueItem(number, state, tries, value and Encoded(value), *texts, delay_ms / 1000, claim)
-    raise malformed()
+            return QueueItem(number, state, tries, value and Encoded(value), *texts, delay_ms / 1000, claim)
+        case _:
+            raise malformed()
 
 
 def text_of(data: bytes) -> str:
@@ -356,7 +361,8 @@ def decode_enqueue(command: bytes) -> Enqueue:
             require_count(len(fields) // len(NewItem._fields))
             items = list(map(_new_item, _rows(fields, len(NewItem._fields))))
             return Enqueue(decode_name(name), _declared(declared), items, waiter, is_forced)
-    raise CommandMalformed.of()
+        case _:
+            raise CommandMalformed.of()
 
 
 def _new_item(row: list[Any]) -> NewItem:
@@ -368,14 +374,13 @@ def _new_item(row: list[Any]) -> NewItem:
 
 
 def decode_claim(command: bytes) -> ClaimItems:
-    match fields_of(command):
-        case [name, declared, int(ttl_ms), int(least), int(most), int(ack), bytes(holder), *fields]:
-            wait = _wait(fields)
-            # A turn stands for one item, so a caller that needs more cannot wait.
-            if 1 <= least <= most <= CALL_KEYS_MAX and not (wait.goes_on and least > 1):
-                holder = holder[:HOLDER_BYTES_MAX]
-                return ClaimItems(decode_name(name), _declared(declared), ttl_ms, least, most, ack, holder, wait)
-    raise CommandMalformed.of()
+    name, declared, ttl_ms, least, most, ack, holder, *fields = fields_of(command, least=7)
+    wait = _wait(fields)
+    if not all(map(_is_within, (ttl_ms, least, most, ack))) or type(holder) is not bytes:
+        raise CommandMalformed.of()
+    if not 1 <= least <= most <= CALL_KEYS_MAX or (wait.goes_on and least > 1):  # a turn stands for one item
+        raise CommandMalformed.of()
+    return ClaimItems(decode_name(name), _declared(declared), ttl_ms, least, most, ack, holder[:HOLDER_BYTES_MAX], wait)
 
 
 def decode_await_room(command: bytes) -> AwaitRoom:
@@ -387,43 +392,50 @@ def _wait(fields: list[Any]) -> Wait:
     match fields:
         case [int(waiter), bytes(process), bool(goes_on)] if len(process) == PROCESS_BYTES:
             return Wait(waiter, process, goes_on)
-    raise CommandMalformed.of()
+        case _:
+            raise CommandMalformed.of()
 
 
 def decode_release(command: bytes) -> tuple[int, Release]:
     match fields_of(command):
-        case [int(lease_id), bool(is_try), delay_ms, error, int(only)] if _is_text(error):
-            if delay_ms is None or _is_within(delay_ms, DELAY_MS_MAX):
-                return lease_id, Release(is_try, delay_ms, error, only)
-    raise CommandMalformed.of()
+        case [int(lease_id), bool(is_try), delay_ms, error, int(only)] if _is_text(error) and (
+            delay_ms is None or _is_within(delay_ms, DELAY_MS_MAX)
+        ):
+            return lease_id, Release(is_try, delay_ms, error, only)
+        case _:
+            raise CommandMalformed.of()
 
 
 def decode_purge(command: bytes) -> Purge:
     match fields_of(command):
         case [name, mode, first, last] if _is_within(mode, max(PurgeMode)) and _is_within(first) and _is_within(last):
             return Purge(decode_name(name), PurgeMode(mode), first, last)
-    raise CommandMalformed.of()
+        case _:
+            raise CommandMalformed.of()
 
 
 def decode_queue_query(query: bytes) -> tuple[bytes, int]:
     match fields_of(query):
         case [name, items_max] if _is_within(items_max, ITEMS_SHOWN_MAX):
             return decode_name(name), items_max
-    raise CommandMalformed.of()
+        case _:
+            raise CommandMalformed.of()
 
 
 def decode_claimed_query(query: bytes) -> tuple[int, int]:
     match fields_of(query):
         case [int(lease_id), int(start_after)]:
             return lease_id, start_after
-    raise CommandMalformed.of()
+        case _:
+            raise CommandMalformed.of()
 
 
 def decode_dead_query(query: bytes) -> tuple[bytes, int, int]:
     match fields_of(query):
         case [name, start_after, limit] if _is_within(start_after) and _is_within(limit, ITEMS_SHOWN_MAX):
             return decode_name(name), start_after, limit
-    raise CommandMalformed.of()
+        case _:
+            raise CommandMalformed.of()
 
 
 def encode_granted(granted: Granted | None) -> bytes:

@@ -61,11 +61,11 @@ def _process_id(pid: int) -> bytes:
     return os.urandom(PROCESS_BYTES)
 
 
-class Empty(errors.Empty, ray.util.queue.Empty):
+class Empty(errors.Empty, ray.util.queue.Empty):  # type: ignore[misc]  # Ray has no types
     """What a queue's calls raise, so that Ray's class catches it too. kv/errors.py has to load without Ray."""
 
 
-class Full(errors.Full, ray.util.queue.Full):
+class Full(errors.Full, ray.util.queue.Full):  # type: ignore[misc]
     """Like `Empty`."""
 
 
@@ -224,7 +224,8 @@ class QueueCalls(NamedHandle):
         items: list[Item] = []
         while len(items) < held.count:
             request = self._requests.claimed(held.id, items[-1].number if items else 0, held.count)
-            items += await self._waiter.call(request, self._answer_s(until_s))
+            page = await self._waiter.call(request, self._answer_s(until_s))
+            items += page
         return items
 
     async def _get(self, count: int, until_s: float = NO_WAIT) -> list[Any]:

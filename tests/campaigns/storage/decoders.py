@@ -47,6 +47,7 @@ from raft_actors.kv.protocol import watch as watch_messages
 from raft_actors.kv.protocol.commands import ConditionKind, Scanned
 from raft_actors.kv.protocol.encoded import Encoded, Rope, pack, pack_many, unpack, unpack_many
 from raft_actors.kv.protocol.names import Declared, NameKind
+from raft_actors.kv.protocol.queues import NewItem
 from raft_actors.kv.protocol.values import decode as decode_value
 from raft_actors.kv.protocol.values import encode as encode_value
 from raft_actors.kv.server import change_log
@@ -265,11 +266,19 @@ _TAKE: Final = rate_limits.encode_take("limiter", 2, Declared({"per_s": 2.5, "bu
 _CONFIGURE: Final = names.encode_configure(NameKind.RATE_LIMITER, "limiter", {"per_s": 7})
 _FORGET: Final = names.encode_forget(NameKind.RATE_LIMITER, "limiter")
 _NAMES: Final = names.encode_names_query(NameKind.RATE_LIMITER, "l", "la", 10)
-_ENQUEUE: Final = queue_commands.encode_enqueue("queue", _ENCODED[:3], 9, limits=_LIMITS)
-_CLAIM: Final = queue_commands.encode_claim("queue", 15_000, 5, 0, b"me", limits=_LIMITS)
-_PURGE: Final = queue_commands.encode_purge("queue", queue_commands.DROP_ALL)
+_QUEUE: Final = b"queue", Declared({"maxsize": 9, "backoff_s": (1, 2)}, True)
+_NEW_ITEMS: Final = [NewItem(b"\x01x"), NewItem(b"\x02y", b"key", 500), NewItem(b"\x01z", b"", 5, 5, b"error")]
+_WAIT: Final = queue_commands.Wait(7, b"process!", True)
+_ENQUEUE: Final = queue_commands.encode_enqueue(queue_commands.Enqueue(*_QUEUE, _NEW_ITEMS), limits=_LIMITS)
+_CLAIM: Final = queue_commands.encode_claim(
+    queue_commands.ClaimItems(*_QUEUE, 15_000, 1, 5, 0, b"me", _WAIT), limits=_LIMITS
+)
+_AWAIT_ROOM: Final = queue_commands.encode_await_room(queue_commands.AwaitRoom(*_QUEUE, _WAIT))
+_RELEASE: Final = queue_commands.encode_release(7, queue_commands.Release(True, 500, b"error", 5))
+_PURGE: Final = queue_commands.encode_purge(queue_commands.Purge(b"queue", queue_commands.PurgeMode.DROP_ALL))
+_ITEM: Final = queue_commands.Item(5, 1, b"key", b"", b"\x01x")
 _MEET: Final = lease_commands.encode_enter("line", 15_000, 1, b"me", is_barrier=True, limits=_LIMITS)
-_COORDINATING: Final = (_GRANT, _ENTER, _MEET, _ADD, _TAKE, _ENQUEUE, _CLAIM, _PURGE)
+_COORDINATING: Final = (_GRANT, _ENTER, _MEET, _ADD, _TAKE, _ENQUEUE, _CLAIM, _AWAIT_ROOM, _RELEASE, _PURGE)
 _CHANGED: Final = change_log.Changed(8, b"k", 7, watch_messages.Kind.PUT, Rope.of(b"\x01x", 8), 3)
 
 _REFUSED: Final = (StoreRefusal, AnswerMalformed)
@@ -279,8 +288,10 @@ _RESULTS: Final = (
     results.encode_committed(2, 9, []),
     results.encode_position(7, 1, 2, 0),
     results.encode_added(8, 7, -3),
-    queue_commands.encode_claimed(7, queue_commands.Item(5, 1, b"\x01x")),
-    results.encode_fields([1, 1, 0, 5, False, 1, b"\x01x", 7, 900, b"me"]),
+    queue_commands.encode_granted(queue_commands.Granted(7, False, 1, [_ITEM])),
+    queue_commands.encode_items([_ITEM]),
+    results.encode_fields(queue_commands.Purged(2, 7, 9)),
+    results.encode_fields([1, 1, 0, 0, 2, 0, 9, 5, "claimed", 1, b"\x01x", b"key", b"", 0, 7, 900, b"me"]),
     results.encode_fields(results.Contender(b"line", 1, 0, 7, 900, b"me")),
     results.encode_fields([7, 8]),
     results.encode_fields([7, 8, b"k"]),
@@ -443,27 +454,45 @@ _STORE: Final = (
     _request_decoder(
         "enqueue",
         queue_commands.decode_enqueue,
-        lambda name, count_max, values: queue_commands.encode_enqueue(
-            name.decode(), map(Encoded, values), count_max, limits=_LIMITS
-        ),
+        lambda *fields: queue_commands.encode_enqueue(queue_commands.Enqueue(*fields), limits=_LIMITS),
         _ENQUEUE,
     ),
     _request_decoder(
         "claim",
         queue_commands.decode_claim,
-        lambda name, ttl_ms, tries, done, holder: queue_commands.encode_claim(
-            name.decode(), ttl_ms, tries, done, holder, limits=_LIMITS
-        ),
+        lambda *fields: queue_commands.encode_claim(queue_commands.ClaimItems(*fields), limits=_LIMITS),
         _CLAIM,
     ),
     _request_decoder(
-        "purge", queue_commands.decode_purge, lambda name, how: queue_commands.encode_purge(name.decode(), how), _PURGE
+        "await room",
+        queue_commands.decode_await_room,
+        lambda *fields: queue_commands.encode_await_room(queue_commands.AwaitRoom(*fields)),
+        _AWAIT_ROOM,
+    ),
+    _request_decoder("release", queue_commands.decode_release, queue_commands.encode_release, _RELEASE),
+    _request_decoder(
+        "purge",
+        queue_commands.decode_purge,
+        lambda *fields: queue_commands.encode_purge(queue_commands.Purge(*fields)),
+        _PURGE,
     ),
     _request_decoder(
         "queue",
         queue_commands.decode_queue_query,
-        lambda name, items_max: queue_commands.encode_queue_query(name.decode(), items_max),
-        queue_commands.encode_queue_query("queue", 9),
+        queue_commands.encode_queue_query,
+        queue_commands.encode_queue_query(b"queue", 9),
+    ),
+    _request_decoder(
+        "claimed",
+        queue_commands.decode_claimed_query,
+        queue_commands.encode_claimed_query,
+        queue_commands.encode_claimed_query(7, 5),
+    ),
+    _request_decoder(
+        "dead letters",
+        queue_commands.decode_dead_query,
+        queue_commands.encode_dead_query,
+        queue_commands.encode_dead_query(b"queue", 5, 9),
     ),
     Decoder(
         name="machine, applying", decode=_apply, samples=(*_COMMANDS, *_COORDINATING, _EXPIRING, _DELETE_PREFIX, _QUOTA)
@@ -503,7 +532,9 @@ _STORE: Final = (
     _result_decoder("page", results.decode_page),
     _result_decoder("standing", results.decode_position),
     _result_decoder("added", results.decode_added),
-    _result_decoder("claimed", queue_commands.decode_claimed),
+    _result_decoder("granted", queue_commands.decode_granted),
+    _result_decoder("items", queue_commands.decode_items),
+    _result_decoder("purged", queue_commands.decode_purged),
     _result_decoder("queue", queue_commands.decode_queue),
     _result_decoder("places", results.decode_contenders),
     _result_decoder("ended", results.decode_ended),

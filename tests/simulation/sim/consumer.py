@@ -14,9 +14,17 @@ from raft_actors.client.operation import Operation, OperationKind, Result
 from raft_actors.errors import OperationError
 from raft_actors.kv.errors import ClaimLost
 from raft_actors.kv.protocol.commands import Opcode
-from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.leases import encode_for_lease
-from raft_actors.kv.protocol.queues import TRIES_MAX, decode_claimed, encode_claim, encode_enqueue
+from raft_actors.kv.protocol.names import Declared
+from raft_actors.kv.protocol.queues import (
+    TRIES_MAX,
+    ClaimItems,
+    Enqueue,
+    NewItem,
+    decode_granted,
+    encode_claim,
+    encode_enqueue,
+)
 from raft_actors.kv.protocol.results import decode_number, decode_version
 from tests.simulation.sim.lease_holder import LIMITS, TTL_MS
 
@@ -25,7 +33,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-NAME: Final = "queue"
+NAME: Final = b"queue"
+DECLARED: Final = Declared({"tries": TRIES_MAX}, is_first_use=True)
 PAUSE_US: Final = (20_000, 400_000)
 """Between two things that a consumer does."""
 PUTS: Final = 0.4
@@ -66,7 +75,9 @@ class Consumer:
             self._put_count += 1
             item = b"\x01%s %d" % (self._client.name.encode(), self._put_count)
             self._queues.putting(item)
-            self._ask(encode_enqueue(NAME, [Encoded(item)], 0, limits=LIMITS), partial(self._was_put, item))
+            self._ask(
+                encode_enqueue(Enqueue(NAME, DECLARED, [NewItem(item)]), limits=LIMITS), partial(self._was_put, item)
+            )
         elif self.item is not None and rng.random() < FORGETS:
             self.item = None
         elif not self._waits:
@@ -81,7 +92,7 @@ class Consumer:
             self._ask(encode_for_lease(Opcode.ACKNOWLEDGE, lease_id), partial(self._acknowledged, done))
             return
         sent_ms, seen = self._client.clock.now_ms(), self._queues.done_count
-        claim = encode_claim(NAME, TTL_MS, TRIES_MAX, lease_id if done else 0, b"", limits=LIMITS)
+        claim = encode_claim(ClaimItems(NAME, DECLARED, TTL_MS, ack=lease_id if done else 0), limits=LIMITS)
         self._ask(claim, partial(self._claimed, done, sent_ms, seen))
 
     def _ask(self, command: bytes, told: partial[None]) -> None:
@@ -120,9 +131,9 @@ class Consumer:
 
     def _claimed(self, done: bytes | None, sent_ms: int, seen: int, answer: Result) -> None:
         self._waits = False
-        if (claimed := self._hear(done, answer, decode_claimed)) is None:
+        if (claimed := self._hear(done, answer, decode_granted)) is None:
             return
-        assert claimed.value is not None, "the items of this world are small"
-        self._lease_id, self._until_ms, self.item = claimed.lease_id, sent_ms + TTL_MS, claimed.value.data
+        assert claimed.items, "the items of this world are small"
+        self._lease_id, self._until_ms, self.item = claimed.lease_id, sent_ms + TTL_MS, claimed.items[0].value
         if self.is_sure:
             self._queues.claimed(self, seen)

@@ -28,13 +28,13 @@ class Remembers:
         self._end = end
 
     def queue(self, name: str) -> SimpleNamespace:
-        def put_nowait_batch(items: list[object]) -> None:
+        def load(items: list[tuple[object, object]]) -> None:
             assert not self.open, "an item may need the keys that are under way"
             if (failure := self._end(name)) is not None:
                 raise failure
-            self.queues.setdefault(name, []).append(items)
+            self.queues.setdefault(name, []).append([value for value, _ in items])
 
-        return SimpleNamespace(put_nowait_batch=put_nowait_batch)
+        return SimpleNamespace(_load=load)
 
     def submit_put_many(
         self, values: Mapping[str, object], *, timeout_s: float | None = None

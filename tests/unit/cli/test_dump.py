@@ -11,14 +11,14 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raft_actors.application.host import STATE_FORMAT
-from raft_actors.kv.backup import QueueName, SavedStore
+from raft_actors.kv.backup import QueueName, SavedStore, SettingsName
 from raft_actors.kv.cli.input_files import BadLine, FileLayout, InputFile, dump_lines
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.config import encode_settings
-from raft_actors.kv.protocol.queues import encode_claim, encode_enqueue
 from raft_actors.protocol.codec import pack_fields
 from raft_actors.storage.backups import BackupReader
 from tests.support.kv.backups import LIMITS, saved, settings_of
+from tests.support.kv.queues import QueueStore
 from tests.support.kv.store import Store, to_encoded
 
 HOST_PART = [STATE_FORMAT, 5, 1, bytes(16), bytes(16), 0, bytes(16), -1, 0]
@@ -53,7 +53,7 @@ class TestLines:
         header, *keys, end = dump_lines(SavedStore(BackupReader(backup)))
         limits = {name: getattr(LIMITS, name) for name in ("key_bytes_max", "value_bytes_max", "batch_bytes_max")}
         assert json.loads(header) == {
-            "raft-kv dump": 1,
+            "raft-kv dump": 2,
             "store": "old",
             "index": 5,
             "newest_version": 5,
@@ -65,12 +65,12 @@ class TestLines:
 
     def test_have_what_is_in_queues_and_no_key_of_a_lease(self, tmp_path: Path) -> None:
         """Elsewhere nothing would remove the key of a process that ends, and work would be lost."""
-        store = Store(LIMITS)
+        store = QueueStore(LIMITS)
         store.put("engines/3", "address", lease=store.grant())
         store.put("a", 1)
         for name, values in {"mail": ["x"], "jobs": [1, {2}]}.items():
-            store.apply(encode_enqueue(name, map(to_encoded, values), 0, limits=LIMITS))
-        store.apply(encode_claim("jobs", 10_000, 5, 0, b"", limits=LIMITS))
+            store.enqueue(*values, name=name)
+        store.claim(name="jobs", tries=2)
         state = b"".join([*pack_fields(HOST_PART), *store.snapshot()])
         text = run("--backup", saved(tmp_path, settings_of(encode_settings(LIMITS)), state)).stdout
         reading = InputFile(io.BytesIO(text.encode()), FileLayout(input_format=None), "in")
@@ -80,6 +80,8 @@ class TestLines:
             (QueueName, "jobs", to_encoded(1)),
             (QueueName, "jobs", to_encoded({2})),
             (QueueName, "mail", to_encoded("x")),
+            (SettingsName, "jobs", to_encoded({"tries": 2})),
+            (SettingsName, "mail", to_encoded({})),
         ]
         assert (reading.keys, reading.queued_count) == ({"a"}, 3)
 
@@ -96,7 +98,7 @@ class TestLines:
             (lambda lines: lines[:-1], "cut off"),
             (lambda lines: [*lines[:-1], lines[-1][:5]], "not JSON"),
             (lambda lines: [*lines, *lines], "after the end"),
-            (lambda lines: [lines[0].replace("1", "2", 1), *lines[1:]], "upgrade raft-actors"),
+            (lambda lines: [lines[0].replace("2", "3", 1), *lines[1:]], "upgrade raft-actors"),
         ],
         ids=["last line", "last bytes", "twice", "newer"],
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -17,68 +16,19 @@ from raft_actors.kv.errors import (
     LeaseEnded,
     NotANumber,
 )
-from raft_actors.kv.protocol.commands import Opcode, encode_add, encode_get, encode_put
-from raft_actors.kv.protocol.encoded import Encoded
-from raft_actors.kv.protocol.leases import encode_for_lease
+from raft_actors.kv.protocol.commands import encode_add, encode_get, encode_put
+from raft_actors.kv.protocol.encoded import ITEM, Encoded
 from raft_actors.kv.protocol.queues import (
-    DROP_ALL,
-    DROP_DEAD,
-    RETRY_DEAD,
-    Claimed,
-    QueueState,
-    decode_claimed,
+    PurgeMode,
+    decode_items,
     decode_queue,
-    encode_claim,
-    encode_enqueue,
-    encode_purge,
+    encode_claimed_query,
     encode_queue_query,
 )
-from raft_actors.kv.protocol.results import Added, decode_added, decode_found, decode_number, decode_version
+from raft_actors.kv.protocol.results import Added, decode_added, decode_version
 from raft_actors.kv.protocol.values import decode
+from tests.support.kv.queues import OVER_MS, QueueStore, value_of
 from tests.support.kv.store import GENEROUS, Store, to_encoded
-
-TTL_MS = 10_000
-OVER_MS = 10_300
-
-
-class QueueStore(Store):
-    """A store with queues."""
-
-    def enqueue(self, *values: Any, name: str = "q", count_max: int = 0) -> int:
-        return decode_version(self.apply(encode_enqueue(name, map(to_encoded, values), count_max, limits=GENEROUS)))
-
-    def claim(self, done: int = 0, *, name: str = "q", tries: int = 3) -> Claimed | None:
-        return decode_claimed(self.apply(encode_claim(name, TTL_MS, tries, done, b"me", limits=GENEROUS)))
-
-    def take(self) -> Any:
-        """The value of an item that is done at once."""
-        claimed = self.claim()
-        if claimed is None:
-            return None
-        self.acknowledge(claimed.lease_id)
-        return value_of(claimed)
-
-    def acknowledge(self, lease_id: int) -> None:
-        assert decode_number(self.apply(encode_for_lease(Opcode.ACKNOWLEDGE, lease_id))) > 0
-
-    def purge(self, how: int, name: str = "q") -> int:
-        return decode_number(self.apply(encode_purge(name, how)))
-
-    def state(self, name: str = "q") -> QueueState:
-        return decode_queue(self.machine.query(encode_queue_query(name)))
-
-    def copy(self) -> QueueStore:
-        """A member that has restored the snapshot."""
-        copy = QueueStore()
-        copy.machine.restore(map(memoryview, self.snapshot()))
-        copy.pass_time(self.machine.now_ms)
-        return copy
-
-
-def value_of(claimed: Claimed | None) -> Any:
-    assert claimed is not None
-    assert claimed.value is not None
-    return decode(claimed.value)
 
 
 @pytest.fixture
@@ -104,8 +54,7 @@ class TestAQueue:
         assert store.state()[:3] == (0, 1, 0)
         assert second is not None
         store.acknowledge(second.lease_id)
-        assert len(store.machine) == 0
-        assert store.machine.size_bytes == 0
+        assert not list(store.machine._keys.walk(ITEM, None))
 
     def test_the_item_of_a_claim_that_ends_comes_first_again(self, store: QueueStore) -> None:
         store.enqueue("a", "b", "c")
@@ -116,7 +65,7 @@ class TestAQueue:
         store.end(given_back.lease_id)
         store.pass_time(OVER_MS)
         again = store.claim()
-        assert (value_of(again), again and again.tries) == ("a", 2)
+        assert (value_of(again), again and again.items[0].tries) == ("a", 2)
         assert value_of(store.claim()) == "b"
 
     def test_a_late_acknowledgement_does_not_count(self, store: QueueStore) -> None:
@@ -143,18 +92,17 @@ class TestAQueue:
         store.enqueue("poison", "a")
         for tries in (1, 2):
             claimed = store.claim(tries=2)
-            assert (value_of(claimed), claimed and claimed.tries) == ("poison", tries)
+            assert (value_of(claimed), claimed and claimed.items[0].tries) == ("poison", tries)
             assert claimed is not None
             store.end(claimed.lease_id)
         assert store.take() == "a"
         assert store.claim() is None
         (dead,) = store.state().items
         assert (dead.state, dead.tries, dead.value) == ("dead", 2, to_encoded("poison"))
-        with pytest.raises(Full):
-            store.enqueue("b", count_max=1)
-        assert store.purge(RETRY_DEAD) == 1
+        store.enqueue("b", maxsize=1)  # a dead letter takes no room
+        assert store.purge(PurgeMode.RETRY_DEAD).handled == 1
         claimed = store.claim()
-        assert (value_of(claimed), claimed and claimed.tries) == ("poison", 1)
+        assert (value_of(claimed), claimed and claimed.items[0].tries) == ("poison", 1)
 
     def test_forgets_what_it_is_told_to(self, store: QueueStore) -> None:
         store.enqueue("dead", "claimed", "a", "b")
@@ -162,39 +110,39 @@ class TestAQueue:
         assert dead is not None
         store.end(dead.lease_id)
         claimed = store.claim()
-        assert store.purge(DROP_DEAD) == 1
+        assert store.purge(PurgeMode.DROP_DEAD).handled == 1
         assert store.state()[:3] == (2, 1, 0)
-        assert store.purge(DROP_ALL) == 2
-        assert store.purge(DROP_ALL) == 0
+        assert store.purge(PurgeMode.DROP_UNCLAIMED).handled == 2
+        assert store.purge(PurgeMode.DROP_UNCLAIMED).handled == 0
         assert claimed is not None
         store.acknowledge(claimed.lease_id)
-        assert len(store.machine) == 0
+        assert not list(store.machine._keys.walk(ITEM, None))
 
     def test_members_drop_the_same_dead_letters(self, store: QueueStore, monkeypatch: pytest.MonkeyPatch) -> None:
         """They die in another order than they came; a snapshot holds them in that of their keys."""
-        monkeypatch.setattr("raft_actors.kv.server.machine.TIDIED_MAX", 1)
+        monkeypatch.setattr("raft_actors.kv.server.queues.PURGED_MAX", 1)
         store.enqueue("a", "b")
         for claimed in reversed([store.claim(tries=1), store.claim(tries=1)]):
             assert claimed is not None
             store.end(claimed.lease_id)
         copy = store.copy()
-        assert (store.purge(DROP_DEAD), copy.purge(DROP_DEAD)) == (1, 1)
+        assert (store.purge(PurgeMode.DROP_DEAD).handled, copy.purge(PurgeMode.DROP_DEAD).handled) == (1, 1)
         assert [decode(item.value) for item in store.state().items if item.value] == ["b"]
         assert copy.snapshot() == store.snapshot()
 
     def test_tells_how_many_it_has_without_showing_them(self, store: QueueStore) -> None:
         """Who asks again and again whether a queue is empty must not be sent megabytes."""
         store.enqueue("a", "b")
-        state = decode_queue(store.machine.query(encode_queue_query("q", 0)))
-        assert state == (2, 0, 0, [])
+        state = decode_queue(store.machine.query(encode_queue_query(b"q", 0)))
+        assert (state.waiting, state.items) == (2, [])
         assert len(store.state().items) == 2
 
     def test_takes_all_or_none_beyond_its_bound(self, store: QueueStore) -> None:
-        store.enqueue("a", count_max=2)
+        store.enqueue("a", maxsize=2)
         with pytest.raises(Full) as full:
-            store.enqueue("b", "c", count_max=2)
+            store.enqueue("b", "c", maxsize=2)
         assert (full.value.count, full.value.count_max) == (1, 2)
-        store.enqueue("b", count_max=2)
+        store.enqueue("b", maxsize=2)
         assert (store.take(), store.take(), store.take()) == ("a", "b", None)
 
     def test_a_large_value_is_read_afterwards(self, store: QueueStore) -> None:
@@ -202,13 +150,12 @@ class TestAQueue:
         store.enqueue("x" * 5000)
         claimed = store.claim()
         assert claimed is not None
-        assert claimed.value is None
-        found = decode_found(store.machine.query(encode_for_lease(Opcode.CLAIMED, claimed.lease_id)))
-        assert found is not None
-        assert decode(found.value) == "x" * 5000
+        assert (claimed.item_count, claimed.items) == (1, [])
+        (found,) = decode_items(store.machine.query(encode_claimed_query(claimed.lease_id, 0)))
+        assert decode(Encoded(found.value)) == "x" * 5000
         store.pass_time(OVER_MS)
         with pytest.raises(ClaimLost):
-            decode_found(store.machine.query(encode_for_lease(Opcode.CLAIMED, claimed.lease_id)))
+            decode_items(store.machine.query(encode_claimed_query(claimed.lease_id, 0)))
 
     def test_no_client_sees_or_touches_its_keys(self, store: QueueStore) -> None:
         store.put("a", 1)

@@ -1,0 +1,90 @@
+"""One machine's queues, spoken to in Python values."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raft_actors.kv.protocol import queues
+from raft_actors.kv.protocol.commands import Opcode
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.leases import encode_for_lease
+from raft_actors.kv.protocol.names import Declared
+from raft_actors.kv.protocol.queues import Granted, NewItem, PurgeMode, QueueState, Release, Wait
+from raft_actors.kv.protocol.results import decode_number
+from raft_actors.kv.protocol.values import decode
+from tests.support.kv.store import GENEROUS, Store, to_encoded
+
+TTL_MS = 10_000
+OVER_MS = 10_300
+
+
+def enqueue_of(*values: Any, name: str = "q", key: str = "", delay_ms: int = 0, **settings: Any) -> queues.Enqueue:
+    items = [NewItem(to_encoded(value).data, key.encode(), delay_ms) for value in values]
+    return queues.Enqueue(name.encode(), Declared(settings, True), items)
+
+
+def value_of(granted: Granted | None) -> Any:
+    assert granted is not None
+    (item,) = granted.items
+    return decode(Encoded(item.value))
+
+
+class QueueStore(Store):
+    """A store with queues."""
+
+    def enqueue(self, *values: Any, waiter: int = 0, **options: Any) -> int:
+        command = queues.encode_enqueue(enqueue_of(*values, **options)._replace(waiter=waiter), limits=GENEROUS)
+        return decode_number(self.apply(command))
+
+    def claim(
+        self, ack: int = 0, *, name: str = "q", most: int = 1, wait: Wait | None = None, **settings: Any
+    ) -> Granted | None:
+        command = queues.ClaimItems(
+            name.encode(), Declared(settings, True), TTL_MS, 1, most, ack, b"me", wait or Wait()
+        )
+        return queues.decode_granted(self.apply(queues.encode_claim(command, limits=GENEROUS)))
+
+    def claimed(self, **options: Any) -> int:
+        """The lease of a claim that must get an item."""
+        granted = self.claim(**options)
+        assert granted is not None
+        assert granted.item_count
+        return granted.lease_id
+
+    def wait(self, process: int = 0, waiter: int = 0, *, name: str = "q") -> int:
+        """The lease of a consumer that must wait."""
+        granted = self.claim(name=name, wait=Wait(waiter, process.to_bytes(8), True))
+        assert granted is not None
+        assert not granted.item_count
+        return granted.lease_id
+
+    def await_room(self, process: int = 0, waiter: int = 0, *, goes_on: bool = True) -> Granted | None:
+        asked = queues.AwaitRoom(b"q", Declared({}, True), Wait(waiter, process.to_bytes(8), goes_on))
+        return queues.decode_granted(self.apply(queues.encode_await_room(asked)))
+
+    def take(self) -> Any:
+        """The value of an item that is done at once."""
+        claimed = self.claim()
+        if claimed is None:
+            return None
+        self.acknowledge(claimed.lease_id)
+        return value_of(claimed)
+
+    def acknowledge(self, lease_id: int) -> None:
+        assert decode_number(self.apply(encode_for_lease(Opcode.ACKNOWLEDGE, lease_id))) > 0
+
+    def release(self, lease_id: int, release: Release) -> None:
+        decode_number(self.apply(queues.encode_release(lease_id, release)))
+
+    def purge(self, mode: PurgeMode, *numbers: int) -> queues.Purged:
+        return queues.decode_purged(self.apply(queues.encode_purge(queues.Purge(b"q", mode, *numbers))))
+
+    def state(self, name: str = "q") -> QueueState:
+        return queues.decode_queue(self.machine.query(queues.encode_queue_query(name.encode())))
+
+    def copy(self) -> QueueStore:
+        """A member that has restored the snapshot."""
+        copy = QueueStore()
+        copy.machine.restore(map(memoryview, self.snapshot()))
+        copy.machine.now_ms = self.machine.now_ms
+        return copy
