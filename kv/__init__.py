@@ -105,6 +105,7 @@ __all__ = [
     "Full",
     "GrantsPaused",
     "HeadUnreachable",
+    "HistoryGone",
     "Holder",
     "KVError",
     "KeyInvalid",

@@ -43,6 +43,7 @@ REFUSAL_CODES: Final[dict[int, type[StoreRefusal]]] = {
     18: errors.NotANumber,
     19: errors.CounterOverflow,
     20: errors.GrantsPaused,
+    36: errors.HistoryGone,
     40: errors.StoreFull,
     50: errors.SettingsDiffer,
     51: errors.SettingMissing,
