@@ -32,6 +32,13 @@ groups:
         annotations:
           summary: "The log of member {{ $labels.member }} of store {{ $labels.group }} has {{ $value | humanize1024 }}B: no snapshot shortens it."
           action: "raft-kv --name {{ $labels.group }} status --format json shows snapshot_error. Writes are refused at log_bytes_max."
+      - alert: RaftStoreNearlyFull
+        expr: max by (group) (ray_raft_state_bytes) / max by (group) (ray_raft_state_bytes_max) > 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Store {{ $labels.group }} uses {{ $value | humanizePercentage }} of its quota: at 100% it refuses growth."
+          action: "Delete keys, items or dead letters, or raise the quota: raft-kv --name {{ $labels.group }} quota SIZE."
       - alert: RaftNotReported
         expr: max by (group) (ray_raft_members offset 10m) unless max by (group) (ray_raft_members)
         for: 1m

@@ -4,6 +4,20 @@ evaluation_interval: 15s
 tests:
   - interval: 15s
     input_series:
+      - {series: 'ray_raft_state_bytes{group="a",member="0"}', values: "900x40"}
+      - {series: 'ray_raft_state_bytes_max{group="a",member="0"}', values: "1000x20 2000x20"}
+      - {series: 'ray_raft_state_bytes{group="no quota",member="0"}', values: "900x40"}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: RaftStoreNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: warning, group: a}
+            exp_annotations:
+              summary: "Store a uses 90% of its quota: at 100% it refuses growth."
+              action: "Delete keys, items or dead letters, or raise the quota: raft-kv --name a quota SIZE."
+      - {eval_time: 6m, alertname: RaftStoreNearlyFull, exp_alerts: []}
+  - interval: 15s
+    input_series:
       - {series: 'ray_raft_has_quorum{group="a",WorkerId="1"}', values: "1x8 0x8 _x40"}
       - {series: 'ray_raft_has_quorum{group="a",WorkerId="2"}', values: "_x20 1x40"}
     alert_rule_test:

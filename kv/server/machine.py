@@ -330,7 +330,8 @@ class KVMachine:
     def _check(self, key: bytes, value: bytes) -> None:
         if key not in self._keys.values or key >= INTERNAL:  # a stored key of a client was checked when it was new
             self._limits.check_key(key)
-        self._limits.check_value(len(value) - 1)
+        if len(value) > self._limits.value_bytes_max:  # saves a call for each put
+            self._limits.check_value(len(value) - 1)
 
     def _check_version(self, key: bytes, if_version: int) -> None:
         current = self._keys.version(key)

@@ -76,8 +76,10 @@ class _Server:
         return answers
 
     def remove_keys(self) -> None:
-        """Lets the keys expire together, and deletes by prefix those that do not."""
+        """Lets the keys expire together, and deletes by prefix those that do not. The first entry also carries the
+        largest write, which is the most work that an entry can have."""
         self.stamp_ms += TTL_S * 1000
+        self.apply(REQUESTS.put_many({f"key/{number}": number for number in range(commands.CALL_KEYS_MAX)}).data)
         while self.machine.next_due_ms is not None:
             self.apply()
         step = None

@@ -82,6 +82,13 @@ async def keys(store: Noted) -> None:
     assert await first(await store.scan_iter("k/")) == ("k/a", "12")
     assert (await store.commit(compare=[kv.version_of("k/d") == 0, kv.value_of("k/b") == 1], then={"k/d": 3})).held
     assert await store.delete("k/c")
+    await store.put("gone/soon", 1, ttl_s=0.05)
+    assert await store.wait_for("gone/soon", lambda value: value is None) is None  # in an idle store
+    await store.put("gone/now", 1)
+    assert (await store.contains("gone/now"), await store.count("gone/")) == (True, 1)
+    assert await store.delete_prefix("gone/") == 1
+    quota = await store.quota()
+    assert await store.set_quota(quota.state_bytes_max) == quota
     assert await store.wait_for("k/d") == 3
     watch = await store.watch("k/d")
     assert (await first(watch.real)).value == 3
@@ -158,6 +165,7 @@ async def futures(store: Noted) -> None:
     assert await store.submit_get("f/a") == (await store.submit_get_versioned("f/a")).value == "12"
     assert await store.submit_put_many({"f/b": 1})
     assert await store.submit_delete("f/a")
+    assert (await store.submit_contains("f/a"), await store.submit_count("f/")) == (False, 1)
     assert (await store.submit_commit(then={"f/c": 2})).held
     assert await store.submit_get_many(["f/b", "f/c"]) == await store.submit_scan("f/") == {"f/b": 1, "f/c": 2}
 
@@ -203,6 +211,11 @@ def test_each_call_of_an_operator(group_name: str, data_dir: str, tmp_path: Path
         await members.remove(1)
         assert [line.id for line in await members.list()] == [0, 2]
         assert (await admin.status(group_name)).has_quorum
+        await store.put("expiring", 1, ttl_s=3600)
+        await store.set_quota(1)
+        other_quota = kv.Config(raft=FAST, limits=kv.Limits(state_bytes_max=10**6))
+        assert kv.start(group_name, data_dir=data_dir, config=other_quota).quota().state_bytes_max == 1
+        assert any(each.state_bytes and each.state_bytes_max == 1 for each in kv.status(group_name).members)
         await admin.save_snapshot(group_name, backup)
         await admin.shutdown(group_name)
         plan = await admin.plan_recovery(group_name, 2, data_dir=data_dir)
@@ -211,6 +224,9 @@ def test_each_call_of_an_operator(group_name: str, data_dir: str, tmp_path: Path
         await admin.shutdown(group_name, delete_data=True)
         restored = await admin.restore_snapshot(backup, group_name, members=1, data_dir=data_dir, config=CONFIG)
         assert await restored.get("k", timeout_s=PATIENCE_S) == {1, 2}
+        assert await restored.contains("expiring")
+        with pytest.raises(kv.StoreFull):
+            await restored.put("more", 1)
 
     run_blocking(tour())
     functions = {f"{kv.__name__}.{name}" for name in kv.__all__ if inspect.isfunction(getattr(kv, name))}

@@ -90,6 +90,32 @@ class TestWhatTheJudgesGet:
         assert not parquet or analysis.close_run(run)
         assert checked(run).judgement is judgement
 
+    @pytest.mark.parametrize(("column", "judgement"), [("expires", Judgement.OK), ("leased", Judgement.ILLEGAL)])
+    def test_an_append_keeps_an_expiry_but_no_lease(self, tmp_path: Path, column: str, judgement: Judgement) -> None:
+        rows = [PUT | {column: True}, op("append", 10, version=2, value=B), op("get", 20, found=False)]
+        assert checked(recorded(tmp_path / "run", rows)).judgement is judgement
+
+    @pytest.mark.parametrize(("rows", "judgement"), [([], Judgement.OK), ([AGAIN], Judgement.ILLEGAL)])
+    def test_a_key_may_expire_until_it_is_put_again(
+        self, tmp_path: Path, rows: list[Row], judgement: Judgement
+    ) -> None:
+        rows = [PUT | {"expires": True}, *rows, op("get", 20, found=False)]
+        assert checked(recorded(tmp_path / "run", rows)).judgement is judgement
+
+    @pytest.mark.parametrize(
+        ("other", "judgement"),
+        [
+            ({}, Judgement.OK),
+            *(
+                ({name: key}, Judgement.ILLEGAL)
+                for name, key in (("prefix", "l"), ("start_after", "k"), ("until", "j"))
+            ),
+        ],
+    )
+    def test_a_key_may_go_with_its_prefix(self, tmp_path: Path, other: Row, judgement: Judgement) -> None:
+        step = op("delete_prefix", 10, None, scanned={"prefix": "k", "start_after": None, "until": None} | other)
+        assert checked(recorded(tmp_path / "run", [PUT, step, op("get", 20, found=False)])).judgement is judgement
+
     def test_the_end_of_a_lease_does_not_explain_every_missing_key(self, tmp_path: Path) -> None:
         on_missing = op("commit", 20, None, found=True, conditions={"k": 0}, parts={"j": [4, A]})
         rows = [PUT | {"leased": True}, AGAIN, on_missing, op("get", 30, version=2, value=B, found=True)]

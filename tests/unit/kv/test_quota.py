@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
+from click.testing import CliRunner, Result
 
 from raft_actors import kv
 from raft_actors.cluster.options import differences
+from raft_actors.kv.cli.main import cli
+from raft_actors.kv.cli.options import Common
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.server.actor import KVServer
+from tests.benchmarks import state_size
+from tests.support.kv.clocks import Clocks
 from tests.support.kv.store import Store
 from tests.support.kv.watched import WatchedServers
 
@@ -128,3 +135,29 @@ class TestTheQuotaIsState:
         with pytest.raises(ValueError, match="state_bytes_max"):
             kv.Limits(state_bytes_max=state_bytes_max)
         assert store.quota().state_bytes_max == 2**30
+
+
+def test_the_size_is_within_a_factor_of_the_growth_of_a_process() -> None:
+    factors = {row["kind"]: row["factor"] for row in state_size.measure_apart(list(state_size.KINDS), 50_000)}
+    assert all(1 / 1.5 <= factor <= 1.5 for factor in factors.values()), factors
+
+
+def test_the_command_line(store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(*words: str) -> Result:
+        return CliRunner().invoke(cli, words)
+
+    monkeypatch.setattr(Common, "store", lambda *_, **__: nullcontext(store))
+    for words in (("a/1", "x"), ("a/2", "x"), ("b", "x", "--ttl", "1")):
+        assert run("put", *words).exit_code == 0
+    shown = json.loads(run("quota", "0.5KiB", "--format", "json").stdout)
+    assert (shown["state_bytes"], shown["state_bytes_max"]) == store.quota() == (store.quota().state_bytes, 512)
+    assert "the store is full" in run("quota").stderr
+    assert "raise the quota" in run("put", "c", "x").stderr
+    assert [run(*words).exit_code for words in (("quota", "4 bananas"), ("quota", "0"), ("delete-prefix", ""))] == [
+        2,
+        1,
+        1,
+    ]
+    assert run("count").stdout == "3\n"
+    clocks.pass_time(1, awake=False)
+    assert (run("delete-prefix", "a/").stdout, run("count").stdout) == ("2\n", "0\n")
