@@ -46,7 +46,7 @@ from raft_actors.process import (
 )
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attached, ClusterId, Epoch, Restore, listener_address
-from raft_actors.protocol.batches import Unreadable
+from raft_actors.protocol.batches import Unreadable, raw_batch
 from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
@@ -55,6 +55,7 @@ from raft_actors.protocol.client_messages import (
     Unknown,
     decode_query,
     decode_submit,
+    encode_submit,
 )
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import IpcKind
@@ -205,6 +206,13 @@ class ApplicationActor:
             self._spawn(self._snapshots.meet_peer())
             self._spawn(self._keep_running(self._peer_end.know_others_for_ever))
             self._spawn(self._attach_for_ever())
+
+    async def stamp_log(self, timeout_ms: int) -> None:
+        """Before a shutdown: commit an entry without commands, if this member leads and anything is due. The next start
+        knows log time only from the log (core/log_time.py)."""
+        if self._host is not None and self._host.next_due_ms() is not None:
+            attempt = time.monotonic_ns()  # all batches without a session have one key, apart from this number
+            await self._submit(encode_submit(raw_batch([]), timeout_ms=timeout_ms, attempt=attempt, is_urgent=True))
 
     async def _keep_running(self, for_ever: Callable[[], Awaitable[None]]) -> None:
         while True:

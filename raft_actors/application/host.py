@@ -162,6 +162,12 @@ class ApplicationHost:
         """Callers without an answer."""
         return self._proposals.waiting_count + self._reads.waiting_count
 
+    def next_due_ms(self) -> int | None:
+        """The log time at which the machine next needs an entry; None if nothing is due."""
+        due_ms = getattr(self._machine, "next_due_ms", None)
+        is_time = type(due_ms) is int and 0 <= due_ms <= COUNT_MAX  # a user's machine may mean something else by it
+        return due_ms if is_time else None
+
     def checkpoints(self) -> tuple[Checkpoint, ...]:
         """The state chains kept for comparison with other members, oldest first."""
         return self._chain.checkpoints(LogIndex(0), self.applied_index)
@@ -213,7 +219,7 @@ class ApplicationHost:
             applied_index=self.applied_index,
             chain=self._chain.value,
             checkpoints=self._chain.checkpoints(request.first_index, last_index),
-            next_due_ms=self._next_due_ms(),
+            next_due_ms=self.next_due_ms(),
         )
 
     def term_lost(self, notice: TermLost) -> None:
@@ -332,11 +338,6 @@ class ApplicationHost:
             if size_bytes >= ANSWER_BYTES_MAX:
                 break
         return QueryDone(results=join_pieces(results), failed=tuple(failed), applied_index=self.applied_index)
-
-    def _next_due_ms(self) -> int | None:
-        due_ms = getattr(self._machine, "next_due_ms", None)
-        is_time = type(due_ms) is int and 0 <= due_ms <= COUNT_MAX  # a user's machine may mean something else by it
-        return due_ms if is_time else None
 
     def _run(self, index: LogIndex, commands: list[bytes]) -> bytes:
         """Apply the commands to the machine and return their results (`sessions.Run`)."""

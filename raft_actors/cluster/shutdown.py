@@ -39,6 +39,8 @@ LOG: Final = logging.getLogger("raft_actors.cluster")
 
 POLL_S: Final = 0.05
 ASK_TIMEOUT_S: Final = 5.0
+STAMP_S: Final = 1.0
+"""Seconds that the leader gets to log the time. If it cannot, deadlines move by the time since the last entry."""
 END_FAULTS_S: Final = 15.0
 """Seconds that the fault injector gets to end its active faults, even on silent machines, and to record them."""
 NAME_WAIT_S: Final = 10.0
@@ -121,10 +123,12 @@ def end_keeper(group: str, keeper: Any) -> None:
 
 def _end_members(group: str, timeout_s: float) -> list[str]:
     """Kills the actors of all members. Returns a message for each member that did not shut down cleanly."""
-    for member_id in members_with_actors(group):
-        server = find_actor(server_name(group, member_id))
-        if server is not None:
-            ray.kill(server, no_restart=True)
+    found = (find_actor(server_name(group, member_id)) for member_id in members_with_actors(group))
+    servers = [server for server in found if server is not None]
+    stamped = (begin(server, "stamp_log", int(STAMP_S * 1000)) for server in servers)
+    wait_for_all([ref for ref in stamped if ref is not None], STAMP_S)
+    for server in servers:
+        ray.kill(server, no_restart=True)
     return _kill_peers(peers_of(group), timeout_s)
 
 

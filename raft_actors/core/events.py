@@ -58,6 +58,8 @@ class HeartbeatDue:
     now_ms: int
     entry_due_ms: int | None = None
     """Log time at which the state machine needs another entry, of any content; None if nothing is due."""
+    served_ms: int | None = None
+    """When this member's server last showed that it takes commands; None if it has not, or is gone (log_time.py)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,8 +1,8 @@
 """Log time: milliseconds that pass for the whole group, whichever member leads it (hazards.md#session-eviction,
-hazards.md#idle-log-time, hazards.md#stalled-group).
+hazards.md#idle-log-time, hazards.md#stalled-group, hazards.md#stalled-servers).
 
-Here:   how a leader counts it, what others keep of it, and the argument for both.
-Never:  which messages carry it (AppendEntries and InstallSnapshot), what is due at which time (the state machine).
+This file says how a leader counts it and what others keep of it, and has the argument for both. AppendEntries and
+InstallSnapshot carry it, and the state machine decides what is due at which time.
 
 Entries are stamped with log time, and expiry goes by those stamps. So a stall must not count as time in which clients
 could have renewed their leases.
@@ -13,16 +13,23 @@ could have renewed their leases.
   stamped. A new leader continues from that time if its last entry is unchanged, else from its last entry's stamp.
 - *Time that is needed is logged.* While something is due, the leader of an idle store appends an empty entry every
   `KEPT_MS`: the next leader may have heard nothing from it, and then knows only the log. (Time stands still only if
-  every leadership is shorter than that, and each new leader heard nothing from its predecessor.)
+  every leadership is shorter than that, and each new leader heard nothing from its predecessor.) An orderly shutdown
+  logs the time once more (application/actor.py).
 - *A gap between two clock readings counts for at most `election_timeout_ms_min`.* Four or more heartbeats fall in that
   time, so a longer gap means that the leader was paused or not serving. This covers a pause of the leader alone, of a
   single-member group, and of all members together: after such a pause the leader may process a majority's replies
   before it reads the clock, and nothing else shows that time was lost.
 - *Time advances until `election_timeout_ms_min` after a majority last answered*, then stops until a majority answers
   again. That wait is never counted. (A leader that no majority answers for `check_quorum_ms` steps down.)
+- *Time advances until `SERVED_MS` after the leader's server last showed that it takes commands* (peer/feed.py), for a
+  renewal reaches the log only through that server. A server shows nothing while it is stopped, dead, detached,
+  restoring, replaying the log, busy with one entry, or waiting for entries that hung disks do not commit. A new leader
+  counts nothing until a heartbeat reports a sign, so elections among members without servers add no time. This wait is
+  never counted either.
 
-So each stall, of any member, costs lease holders at most `election_timeout_ms_min` of their remaining time. A lower cap
-would make log time lag when heartbeats are late only because the machine is busy.
+So a stall of peers costs lease holders at most `election_timeout_ms_min` of their remaining time, and a stall of
+servers at most `SERVED_MS` from the last sign. Lower caps would make log time lag only because the machine is busy.
+Time that was not counted is never made up: every TTL, delay and refill is a lower limit in real time.
 
 Between two entries, log time never advances more than real time (hazards.md#idle-log-time). The invariant: a leader's
 log time exceeds its last entry's stamp by at most the real time since that entry was stamped. This holds at the
@@ -42,6 +49,9 @@ from raft_actors.core.types import EntryId
 
 KEPT_MS: Final = 2_000
 """Interval at which the leader of an idle store logs the time while something is due."""
+SERVED_MS: Final = 1_000
+"""How long a sign of the leader's server keeps log time moving. An idle server is probed about twice in that time. With
+slow heartbeats it is probed less often, so `election_timeout_ms_min` applies if that is longer."""
 
 
 def hear_log_time(state: State, last: EntryId, log_time_ms: int) -> None:
@@ -69,5 +79,9 @@ def count_log_time(state: State, leading: Leading, now_ms: int) -> None:
     gap_max_ms = state.settings.election_timeout_ms_min
     answered_ms = majority_reached(per_voter(state, leading, now_ms, lambda progress: progress.last_answer_ms))
     counts_until_ms = min(now_ms, answered_ms + gap_max_ms)
+    served_until_ms = (
+        leading.counted_ms if leading.served_ms is None else leading.served_ms + max(SERVED_MS, gap_max_ms)
+    )
+    counts_until_ms = min(counts_until_ms, served_until_ms)
     state.log_time_ms += min(max(0, counts_until_ms - leading.counted_ms), gap_max_ms)
     leading.counted_ms = now_ms

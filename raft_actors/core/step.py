@@ -91,8 +91,8 @@ def _dispatch(state: State, event: Event, out: list[Effect]) -> None:
             _request_lost(state, rpc_id)
         case ElectionTimedOut(generation=generation, now_ms=now_ms):
             election.election_timed_out(state, generation, now_ms, out)
-        case HeartbeatDue(now_ms=now_ms, entry_due_ms=entry_due_ms):
-            _beat(state, now_ms, entry_due_ms, out)
+        case HeartbeatDue(now_ms=now_ms, entry_due_ms=entry_due_ms, served_ms=served_ms):
+            _beat(state, now_ms, entry_due_ms, served_ms, out)
         case Durable(seq=seq, now_ms=now_ms):
             persistence.write_done(state, seq)
             election.own_vote_durable(state, now_ms, out)
@@ -129,12 +129,13 @@ def _dispatch(state: State, event: Event, out: list[Effect]) -> None:
             assert_never(event)
 
 
-def _beat(state: State, now_ms: int, entry_due_ms: int | None, out: list[Effect]) -> None:
+def _beat(state: State, now_ms: int, entry_due_ms: int | None, served_ms: int | None, out: list[Effect]) -> None:
     """Handle a heartbeat interval: a candidate retries lost requests; a leader checks its quorum, then broadcasts."""
     election.ask_again(state, out)
     if state.leading is not None:
         election.check_quorum(state, state.leading, now_ms, out)
     if state.leading is not None:  # check quorum may have made us step down
+        state.leading.served_ms = served_ms
         replication.append_when_due(state, state.leading, entry_due_ms, now_ms, out)
         replication.broadcast(state, state.leading, now_ms, out)
         transfer.hand_over(state, state.leading, now_ms, out, again=True)

@@ -186,7 +186,8 @@ class PeerEngine:
     def heartbeat_due(self) -> None:
         """Handle the end of a heartbeat interval. Earlier jobs in the inbox may have changed the leadership."""
         due_ms = self.feed.entry_due_ms(self.state.log.last.index)
-        self.handle(events.HeartbeatDue(now_ms=self._clock.now_ms(), entry_due_ms=due_ms))
+        served_ms = None if self.chains.in_doubt else self.feed.served_ms  # in doubt, renewals are refused too
+        self.handle(events.HeartbeatDue(now_ms=self._clock.now_ms(), entry_due_ms=due_ms, served_ms=served_ms))
 
     def election_due(self) -> None:
         """Fire the election timer if it is still due; earlier jobs in the inbox may have moved the deadline."""
@@ -292,7 +293,7 @@ class PeerEngine:
         if answer is None:
             self.feed.lost(call_id, now_ms)
             return
-        news = self.feed.answered(call_id, answer, now_ms)
+        news = self.feed.answered(call_id, answer, self.state.log.last.index, now_ms)
         if isinstance(news, application_messages.Stopped):
             self._ports.failed(f"the state machine stopped at index {news.index}: {news.why}")
         else:

@@ -1,9 +1,14 @@
 """Delivers committed entries to the application in order (Ruaft's apply daemon), and tracks whether it is alive.
 
-Never:  what applying means (raft_actors/application/host.py on the other side).
+See also: what applying means (raft_actors/application/host.py on the other side).
 
 The application is a separate process that can crash independently. It attaches with a random epoch; calls of earlier
 epochs are ignored. At most two calls are in flight, so that one is in transit while the other is applied.
+
+Log time moves only while the leader's application takes commands (core/log_time.py). The application shows that by an
+answer that reaches the entry which was the log's last at its previous sign. An idle application answers probes, and a
+busy one has no moving target to catch up with. But there is no sign while it works through a long backlog, or while
+entries cannot be committed: its few proposals in flight then hold up all later commands.
 """
 
 from __future__ import annotations
@@ -64,6 +69,10 @@ class ApplicationFeed:
         self._absent_since_ms: int | None = now_ms
         self._due_ms: int | None = None
         self.applied_index = LogIndex(0)
+        self.served_ms: int | None = None
+        """When the attached application last showed that it takes commands; None if it has not."""
+        self._target_index: LogIndex | None = None
+        """The applied index that is its next sign; None before its first answer."""
 
     def absent_ms(self, now_ms: int) -> int:
         """Returns how long the application has been detached or has left a call unanswered; 0 if neither."""
@@ -77,13 +86,13 @@ class ApplicationFeed:
         self.next_index = LogIndex(applied_index + 1)
         self._under_way.clear()
         self._proposals.clear()
-        self._absent_since_ms = self._due_ms = None
+        self._absent_since_ms = self._due_ms = self.served_ms = self._target_index = None
         self.applied_index = applied_index
 
     def detach(self, now_ms: int) -> None:
         """The application is gone; it comes back with another epoch."""
         if self.epoch is not None:
-            self.epoch = None
+            self.epoch = self.served_ms = None
             self._under_way.clear()
             self._proposals.clear()
             self._absent_since_ms = now_ms
@@ -135,14 +144,20 @@ class ApplicationFeed:
             proposals={index: number for index, number in self._proposals.items() if first_index <= index < behind},
         )
 
-    def answered(self, call_id: int, answer: ApplyAnswer, now_ms: int) -> tuple[Checkpoint, ...] | Stopped:
-        """Handle an answer. Returns its checkpoints, or `Stopped` if the machine raised and this member must fail."""
+    def answered(
+        self, call_id: int, answer: ApplyAnswer, last_index: LogIndex, now_ms: int
+    ) -> tuple[Checkpoint, ...] | Stopped:
+        """Handle an answer. Returns its checkpoints, or `Stopped` if the machine raised and this member must fail.
+
+        `last_index`: the end of the log.
+        """
         if call_id not in self._under_way:
             return ()  # a stale call, such as one of an earlier epoch
         del self._under_way[call_id]
         match answer:
             case Applied(applied_index=applied_index, checkpoints=checkpoints, next_due_ms=due_ms):
                 self.applied_index, self._due_ms = max(self.applied_index, applied_index), due_ms
+                self._note_progress(last_index, now_ms)
                 for index in [index for index in self._proposals if index <= applied_index]:
                     del self._proposals[index]
                 return checkpoints
@@ -154,6 +169,12 @@ class ApplicationFeed:
             case Stopped():
                 return answer
         return ()
+
+    def _note_progress(self, last_index: LogIndex, now_ms: int) -> None:
+        if self._target_index is None or self._target_index > last_index:  # a follower's log may have been truncated
+            self._target_index = last_index
+        if self.applied_index >= self._target_index:
+            self.served_ms, self._target_index = now_ms, last_index
 
     def lost(self, call_id: int, now_ms: int) -> None:
         """Handle a failed call: the application counts as dead until it attaches again."""

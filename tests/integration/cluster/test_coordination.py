@@ -56,6 +56,9 @@ class Holder:
     def fence(self) -> int:
         return self.held.fence
 
+    def has_all(self) -> bool:
+        return self.held.alive and self.term.alive and self.item.alive
+
     def write(self, key: str) -> str:
         """What becomes of a write with the fence: by a holder that looks at the clock, and by one that does not."""
         token: Any = kv.LeaseToken(NAME, self.held.id)
@@ -137,6 +140,44 @@ class TestAHolder:
             seen = [next(watch) for _ in range(5)]
             assert [change.value for change in seen] == [0, 0, 1, 1, None]
             assert [change.version for change in seen] == sorted({change.version for change in seen})
+
+    def test_keeps_what_it_has_while_all_servers_stand_still(self, store: kv.Client) -> None:
+        """hazards.md#stalled-servers. A holder that consults its clock meanwhile cannot know that, and gives up."""
+        store.queue("stalled").put("job")
+        holder = Holder.remote("stalled")
+        ray.get(holder.pid.remote(), timeout=SLOW_S)
+        doubting = store.lock("stalled/doubting", ttl_s=TTL_S).acquire()
+        servers = [psutil.Process(each.server_pid) for each in eventually(lambda: all_running(NAME))]
+        try:
+            for server in servers:
+                server.suspend()
+            time.sleep(3 * TTL_S)
+            assert not doubting.alive
+        finally:
+            for server in servers:
+                server.resume()
+        with store.lock("stalled/doubting", timeout_s=SLOW_S):  # so a whole lease has run out since
+            assert store.get("stalled/alive", timeout_s=SLOW_S) == 1
+            assert ray.get(holder.has_all.remote(), timeout=SLOW_S)
+            assert ray.get(holder.write.remote("stalled/result"), timeout=SLOW_S) == ""
+        ray.kill(holder)
+
+
+class TestAShutdown:
+    def test_logs_the_time(self, group_name: str, data_dir: str) -> None:
+        """Seen by a lease that nobody renews: the entries of an idle store are 2 s apart, and the first is not due."""
+
+        def remaining_ms(client: kv.Client) -> int:
+            (lease,) = client.contenders()
+            return lease.remaining_ms
+
+        with kv.start(group_name, members=1, data_dir=data_dir) as client:
+            client._calls.wait(client._calls.requests.grant(600, b""), SLOW_S)
+            granted_ms = remaining_ms(client)
+            time.sleep(0.5)
+            kv.shutdown(group_name)
+        with kv.start(group_name, members=1, data_dir=data_dir) as client:
+            assert remaining_ms(client) < granted_ms - 250
 
 
 class TestMany:

@@ -252,6 +252,11 @@ class Nemesis(Moments):
         """The same, of an application."""
         self._pause(self._member().server)
 
+    def pause_servers(self) -> None:
+        """The same, of all applications at once: their peers go on, and no renewal reaches the log."""
+        for member in self._world.members.values():
+            self._pause(member.server)
+
     def pause_client(self) -> None:
         """The same, of a client."""
         self._pause(self._rng.choice(self._world.clients))

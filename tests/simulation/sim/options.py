@@ -46,6 +46,7 @@ FAULTS: Final = (
     "power_cut_all",
     "pause_peer",
     "pause_server",
+    "pause_servers",
     "pause_client",
     "replace_client",
     "stall_disk",

@@ -75,7 +75,27 @@ class WatchedEngine(PeerEngine):
     def __init__(self, process: PeerProcess, **parts: Any) -> None:
         self._process = process
         self._world = process.member.world
+        self._answered_ms: int | None = None
+        """When the server last answered an apply call."""
         super().__init__(**parts)
+
+    def applied(self, call_id: int, answer: application_messages.ApplyAnswer | None) -> None:
+        if answer is not None:
+            self._answered_ms = self.now_ms()
+        super().applied(call_id, answer)
+
+    def heartbeat_due(self) -> None:
+        """Checks that a leader counts no time in which its server has been silent for long."""
+        leading, before_ms = self.state.leading, self.state.log_time_ms
+        silence_ms_max = max(1_000, self.state.settings.election_timeout_ms_min)
+        is_unserved = leading is not None and (
+            self._answered_ms is None or leading.counted_ms >= self._answered_ms + silence_ms_max
+        )
+        super().heartbeat_due()
+        if is_unserved:
+            self._world.watch.count("log time stood still without a server")
+            if self.state.log_time_ms != before_ms:
+                raise Violation("log time needs a server", f"{self._process.name} counted while its server was silent")
 
     def handle(self, event: Event) -> None:
         if type(event) is SnapshotStored:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from tests.simulation.sim.member import Member
 
 MUST_BE_SEEN: Final = (
+    "log time stood still without a server",
     "uncommitted tail truncated",
     "torn tail dropped",
     "damaged log met",

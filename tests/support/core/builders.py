@@ -167,7 +167,7 @@ class Peer:
         return self.do(ElectionTimedOut(now_ms=self.now_ms, generation=self.state.timer_generation))
 
     def beat(self, *, entry_due_ms: int | None = None) -> list[Effect]:
-        return self.do(HeartbeatDue(now_ms=self.now_ms, entry_due_ms=entry_due_ms))
+        return self.do(HeartbeatDue(now_ms=self.now_ms, entry_due_ms=entry_due_ms, served_ms=self.now_ms))
 
     def sync(self, seq: int | None = None) -> list[Effect]:
         """The disk has finished everything, or everything up to `seq`."""

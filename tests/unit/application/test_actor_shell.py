@@ -241,6 +241,33 @@ class TestALongApplyCall:
         story(scenario)
 
 
+class TestBeforeAShutdown:
+    class Timed(Journal):
+        next_due_ms = 60_000
+
+    def test_the_time_is_logged_if_anything_is_due(self) -> None:
+        async def scenario(pair: Pair) -> None:
+            peer, request = await pair.attached()
+            for index in (1, 2):
+                stamped = asyncio.create_task(pair.actor.stamp_log(LONG_MS))
+                proposal = await peer.take(IpcKind.PROPOSE_URGENTLY)
+                assert not stamped.done()
+                empty = Committed(Command(data=proposal.payload), proposal=proposal.number)
+                assert isinstance(await peer.apply(apply_request(index, empty, epoch=request.epoch)), Applied)
+                await stamped
+
+        story(scenario, self.Timed)
+
+    def test_nothing_is_written_otherwise(self) -> None:
+        async def scenario(pair: Pair) -> None:
+            peer, _ = await pair.attached()
+            await pair.actor.stamp_log(1)
+            pair.actor._link.close()
+            assert await peer.ended()
+
+        story(scenario)
+
+
 class TestCommands:
     def test_a_batch_is_one_proposal_and_has_one_answer(self) -> None:
         async def told(pair: Pair) -> None:

@@ -278,7 +278,7 @@ class CoreWorld(Checked):
             for one in self.members:
                 self.sync(one, self.rng.randint(0, len(one.writes)))
         elif chance < 0.81:
-            self.do(self.a_leader_or(member), HeartbeatDue(now_ms=self.now_ms))
+            self.do(self.a_leader_or(member), HeartbeatDue(now_ms=self.now_ms, served_ms=self.now_ms))
         elif chance < 0.86:
             early = self.rng.random() < 0.1
             ready = [one for one in self.members if one.timer is not None and (early or one.timer[1] <= self.now_ms)]
@@ -360,7 +360,7 @@ class CoreWorld(Checked):
         """One heartbeat without faults; returns who leads, or would soonest."""
         self.now_ms += 60
         for member in self.members:
-            self.do(member, HeartbeatDue(now_ms=self.now_ms))
+            self.do(member, HeartbeatDue(now_ms=self.now_ms, served_ms=self.now_ms))
             if member.timer is not None and member.timer[1] <= self.now_ms:
                 self.time_out(member)
         self.until_quiet()

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from raft_actors.core.effects import DropReason
 from raft_actors.core.entries import COUNT_MAX, Noop
+from raft_actors.core.events import HeartbeatDue
 from raft_actors.core.log_time import KEPT_MS
 from raft_actors.core.messages import AppendEntries, InstallSnapshot
 from raft_actors.core.types import EntryId, LogIndex
@@ -85,8 +86,15 @@ class TestNewLeader:
         peer.ask(append(1, EntryId(1, 1), log_time_ms=700))
         elected(peer)
         assert peer.newest_append(1).log_time_ms == 700
+        peer.beat()
         peer.wait(50).propose()
         assert peer.state.log.last_stamp_ms == 750
+
+    def test_it_counts_nothing_until_its_server_has_shown_that_it_takes_commands(self) -> None:
+        peer = leader(log=(entry(1, 1, stamp_ms=30),))
+        peer.wait(50).propose()
+        peer.wait(50).do(HeartbeatDue(now_ms=peer.now_ms, served_ms=None))
+        assert peer.state.log_time_ms == 30
 
     def test_what_it_heard_with_another_last_entry_counts_for_nothing(self) -> None:
         peer = follower(log=(entry(1, 1, stamp_ms=30),), commit=1)

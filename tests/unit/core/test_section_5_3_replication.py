@@ -106,6 +106,7 @@ class TestProposing:
         peer = leader(log=(entry(1, 1, stamp_ms=70_000),))
         noop = peer.state.log.entry_at(2)
         assert (noop.payload, noop.stamp_ms) == (Noop(), 70_000)
+        peer.beat()
         peer.wait(250).propose()
         peer.wait(0).propose()
         assert [peer.state.log.entry_at(index).stamp_ms for index in (3, 4)] == [70_250, 70_250]

@@ -12,6 +12,7 @@ from tests.support.core.builders import entry
 
 EPOCH, OTHER = Epoch(b"e" * 16), Epoch(b"f" * 16)
 SIX = [entry(1, index) for index in range(1, 7)]
+LAST = LogIndex(len(SIX))
 TWO_ENTRIES_BYTES = 2 * SIX[0].size_bytes
 
 
@@ -49,7 +50,7 @@ class TestOrder:
         feed = feed_of()
         first = next_call(feed)
         next_call(feed)
-        assert feed.answered(first.call_id, applied(2), 0) == ()
+        assert feed.answered(first.call_id, applied(2), LAST, 0) == ()
         assert feed.applied_index == 2
         assert place(next_call(feed)) == (5, 2)
 
@@ -72,8 +73,8 @@ class TestOrder:
     def test_answers_in_the_wrong_order_do_not_go_back(self) -> None:
         feed = feed_of()
         first, second = next_call(feed), next_call(feed)
-        feed.answered(second.call_id, applied(4), 0)
-        feed.answered(first.call_id, applied(2), 0)
+        feed.answered(second.call_id, applied(4), LAST, 0)
+        feed.answered(first.call_id, applied(2), LAST, 0)
         assert feed.applied_index == 4
 
 
@@ -81,9 +82,9 @@ class TestGap:
     def test_it_is_sent_again_from_where_the_application_is(self) -> None:
         feed = feed_of()
         first, second = next_call(feed), next_call(feed)
-        feed.answered(second.call_id, Gap(applied_index=LogIndex(0)), 0)
+        feed.answered(second.call_id, Gap(applied_index=LogIndex(0)), LAST, 0)
         assert place(next_call(feed)) == (1, 2)
-        feed.answered(first.call_id, applied(2), 0)
+        feed.answered(first.call_id, applied(2), LAST, 0)
         assert feed.applied_index == 0, "the call before the gap counts for nothing"
 
 
@@ -92,7 +93,7 @@ class TestEpochs:
         feed = feed_of()
         call = next_call(feed)
         feed.attach(OTHER, LogIndex(0))
-        feed.answered(call.call_id, applied(2), 0)
+        feed.answered(call.call_id, applied(2), LAST, 0)
         assert feed.applied_index == 0
         assert next_call(feed).epoch == OTHER
 
@@ -110,7 +111,7 @@ class TestEpochs:
         if how == "lost":
             feed.lost(call.call_id, 100)
         else:
-            feed.answered(call.call_id, WrongEpoch(), 100)
+            feed.answered(call.call_id, WrongEpoch(), LAST, 100)
         assert feed.epoch is None
         assert nothing(feed)
         assert feed.absent_ms(350) == 250
@@ -120,12 +121,12 @@ class TestEpochs:
     def test_a_stopped_machine_is_told(self) -> None:
         feed = feed_of()
         stopped = Stopped(index=LogIndex(1), why="KeyError")
-        assert feed.answered(next_call(feed).call_id, stopped, 0) == stopped
+        assert feed.answered(next_call(feed).call_id, stopped, LAST, 0) == stopped
 
     def test_checkpoints_are_passed_on(self) -> None:
         feed = feed_of()
         checkpoint = Checkpoint(index=LogIndex(2), chain=b"c")
-        assert feed.answered(next_call(feed).call_id, applied(2, checkpoint), 0) == (checkpoint,)
+        assert feed.answered(next_call(feed).call_id, applied(2, checkpoint), LAST, 0) == (checkpoint,)
 
 
 class TestProposals:
@@ -140,10 +141,10 @@ class TestProposals:
     def test_it_names_them_again_where_the_application_asks_for_the_entries_again(self) -> None:
         feed = feed_of()
         feed.appended(LogIndex(1), 41)
-        feed.answered(next_call(feed).call_id, Gap(applied_index=LogIndex(0)), 0)
+        feed.answered(next_call(feed).call_id, Gap(applied_index=LogIndex(0)), LAST, 0)
         call = next_call(feed)
         assert call.proposals == {1: 41}
-        feed.answered(call.call_id, applied(2), 0)
+        feed.answered(call.call_id, applied(2), LAST, 0)
         assert feed.leadership_ended() is None, "applied is applied"
 
     def test_none_of_a_leadership_that_ended_and_the_application_hears_which(self) -> None:
@@ -183,11 +184,39 @@ class TestAbsence:
         assert call is not None
         assert place(call) == (7, 0)
         assert feed.probe(2 * PROBE_INTERVAL_MS) is None, "one at a time"
-        feed.answered(call.call_id, applied(6), 2 * PROBE_INTERVAL_MS)
+        feed.answered(call.call_id, applied(6), LAST, 2 * PROBE_INTERVAL_MS)
         assert feed.probe(2 * PROBE_INTERVAL_MS) is not None
 
     def test_nobody_is_asked_who_is_not_attached(self) -> None:
         assert ApplicationFeed(now_ms=0, bytes_max=1).probe(10 * PROBE_INTERVAL_MS) is None
+
+
+class TestSignsThatItTakesCommands:
+    def test_there_is_none_until_a_backlog_is_applied(self) -> None:
+        feed, signs = feed_of(), []
+        for index in (2, 4, 6):
+            feed.answered(next_call(feed).call_id, applied(index), LAST, 100 * index)
+            signs.append(feed.served_ms)
+        assert signs == [None, None, 600]
+
+    def test_a_busy_one_need_not_reach_the_end_of_a_growing_log(self) -> None:
+        feed, signs = feed_of(), []
+        for index in (2, 4, 6):
+            feed.answered(next_call(feed).call_id, applied(index), LogIndex(index + 2), 100 * index)
+            signs.append(feed.served_ms)
+        assert signs == [None, 400, 600]
+
+    def test_truncated_entries_are_not_waited_for(self) -> None:
+        feed = feed_of()
+        feed.answered(next_call(feed).call_id, applied(2), LAST, 100)
+        feed.answered(next_call(feed).call_id, applied(4), LogIndex(4), 200)
+        assert feed.served_ms == 200
+
+    def test_they_end_with_the_attachment(self) -> None:
+        feed = feed_of(4)
+        feed.answered(next_call(feed).call_id, applied(6), LAST, 100)
+        feed.detach(150)
+        assert feed.served_ms is None
 
 
 class TestWhatItWaitsFor:
@@ -196,13 +225,17 @@ class TestWhatItWaitsFor:
         feed = feed_of()
         call = next_call(feed)
         assert feed.entry_due_ms(LogIndex(0)) is None
-        feed.answered(call.call_id, Applied(applied_index=LogIndex(2), chain=b"", checkpoints=(), next_due_ms=700), 0)
+        feed.answered(
+            call.call_id, Applied(applied_index=LogIndex(2), chain=b"", checkpoints=(), next_due_ms=700), LAST, 0
+        )
         assert feed.entry_due_ms(LogIndex(2)) == 700
         assert feed.entry_due_ms(LogIndex(3)) is None
 
     def test_is_forgotten_with_the_application(self) -> None:
         feed = feed_of()
         call = next_call(feed)
-        feed.answered(call.call_id, Applied(applied_index=LogIndex(2), chain=b"", checkpoints=(), next_due_ms=700), 0)
+        feed.answered(
+            call.call_id, Applied(applied_index=LogIndex(2), chain=b"", checkpoints=(), next_due_ms=700), LAST, 0
+        )
         feed.attach(OTHER, LogIndex(2))
         assert feed.entry_due_ms(LogIndex(2)) is None
