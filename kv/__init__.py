@@ -47,9 +47,10 @@ if TYPE_CHECKING:
     from raft_actors.kv.protocol.commands import ConditionKind
     from raft_actors.kv.protocol.conditions import MISSING, Condition, value_of, version_of
     from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
+    from raft_actors.kv.protocol.names import Named
     from raft_actors.kv.protocol.queues import QueueItem, QueueState
     from raft_actors.kv.protocol.requests import LeaseToken
-    from raft_actors.kv.protocol.results import Committed, Contender, Holder
+    from raft_actors.kv.protocol.results import Committed, Contender, Holder, Quota
     from raft_actors.kv.protocol.values import decode
     from raft_actors.kv.recipes.barrier import AsyncBarrier, Barrier, BarrierResult
     from raft_actors.kv.recipes.claim import AsyncClaim, Claim
@@ -82,6 +83,7 @@ __all__ = [
     "Barrier",
     "BarrierResult",
     "BatchTooLarge",
+    "BurstExceeded",
     "Cancelled",
     "Change",
     "Claim",
@@ -101,6 +103,7 @@ __all__ = [
     "Empty",
     "Encoded",
     "Full",
+    "GrantsPaused",
     "HeadUnreachable",
     "Holder",
     "KVError",
@@ -115,6 +118,7 @@ __all__ = [
     "Limits",
     "Lock",
     "LogFull",
+    "Named",
     "NoQuorum",
     "NotANumber",
     "NotHeld",
@@ -124,13 +128,17 @@ __all__ = [
     "Queue",
     "QueueItem",
     "QueueState",
+    "Quota",
     "RateExceeded",
     "RateLimiter",
     "ResultTooLarge",
     "Semaphore",
     "SessionLost",
+    "SettingMissing",
+    "SettingsDiffer",
     "SnapshotMalformed",
     "Status",
+    "StoreFull",
     "StoreRefusal",
     "Timeout",
     "TooManyKeys",
@@ -180,6 +188,7 @@ _MODULES: Final = {
     "raft_actors.kv.protocol.conditions": ("Condition", "MISSING", "value_of", "version_of"),
     "raft_actors.kv.config": ("Config", "Limits"),
     "raft_actors.kv.protocol.encoded": ("Encoded", "ValueKind", "Versioned"),
+    "raft_actors.kv.protocol.names": ("Named",),
     "raft_actors.kv.protocol.queues": ("QueueItem", "QueueState"),
     "raft_actors.kv.protocol.requests": ("LeaseToken",),
     "raft_actors.kv.recipes.lease": ("AsyncLease", "Lease"),
@@ -190,7 +199,7 @@ _MODULES: Final = {
     "raft_actors.kv.recipes.lock": ("AsyncLock", "AsyncPermit", "AsyncSemaphore", "Lock", "Permit", "Semaphore"),
     "raft_actors.kv.recipes.queue": ("AsyncQueue", "Queue"),
     "raft_actors.kv.recipes.rate_limiter": ("AsyncRateLimiter", "RateLimiter"),
-    "raft_actors.kv.protocol.results": ("Committed", "Holder", "Contender"),
+    "raft_actors.kv.protocol.results": ("Committed", "Holder", "Contender", "Quota"),
     "raft_actors.kv.recipes.transaction": ("AsyncTransaction", "Transaction"),
     "raft_actors.kv.protocol.values": ("decode",),
     "raft_actors.kv.recipes.watch": ("AsyncWatch", "Change", "Watch"),

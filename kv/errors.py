@@ -13,7 +13,7 @@ import inspect
 import queue
 from typing import ClassVar, Final, Self
 
-from raft_actors.errors import OperationError, Outcome, StorageError
+from raft_actors.errors import OperationError, Outcome, StorageError, Timeout
 
 KVError = OperationError
 
@@ -134,6 +134,14 @@ class PermitsDiffer(StoreRefusal):
     given: int
 
 
+class GrantsPaused(StoreRefusal, Timeout):
+    """The store was restored or recovered a moment ago. It grants no permit and no claim until the holders from before
+    have had time to notice. A call that may wait long enough waits this out."""
+
+    sentence = "the store was restored or recovered, and grants no permit or claim for {wait_s} s more: try again then"
+    wait_ms: int
+
+
 class TooManyLeases(StoreRefusal):
     sentence = "the store holds {leases_max} leases, which is its limit: use one lease for several keys"
     leases_max: int
@@ -161,6 +169,31 @@ class RateExceeded(StoreRefusal, TimeoutError):
     wait_ms: int
 
 
+class BurstExceeded(StoreRefusal, ValueError):
+    sentence = "{count} tokens cannot be taken at once, for the limiter holds {burst}: take fewer, or raise its burst"
+    count: int
+    burst: int
+
+
+class SettingsDiffer(StoreRefusal):
+    """A handle names a setting for which the store has another value. `stored` and `given` are the values as text."""
+
+    sentence = (
+        "this name has {setting}={stored} in the store, not {given}: leave the argument out, or change it for all "
+        "callers with configure({setting}={given})"
+    )
+    setting: str
+    stored: str
+    given: str
+
+
+class SettingMissing(StoreRefusal):
+    """A handle leaves out a setting that has no default, and the store has no value for it."""
+
+    sentence = "the store has no {setting} for this name: give {setting}=, or store it with configure({setting}=)"
+    setting: str
+
+
 class TooManyLimiters(StoreRefusal):
     sentence = "{limiters_max} rate limiters are in use, which is the limit: let several callers share one"
     limiters_max: int
@@ -174,6 +207,19 @@ class NotANumber(StoreRefusal, TypeError):
 class CounterOverflow(StoreRefusal, OverflowError):
     sentence = "the counter is {value}, and would leave the range of 64 bits: begin another one"
     value: int
+
+
+class StoreFull(StoreRefusal):
+    """The write would grow the state beyond its quota. Reads, deletes, leases, locks, claims and acknowledgements go
+    on, and so does any write that frees as much as it takes."""
+
+    sentence = (
+        "the store holds {state_bytes:,} bytes, and {growth_bytes:,} more would exceed its quota of "
+        "{state_bytes_max:,}: delete keys or items, or raise the quota with store.set_quota or `raft-kv quota`"
+    )
+    state_bytes: int
+    growth_bytes: int
+    state_bytes_max: int
 
 
 class CommandMalformed(StoreRefusal, ValueError):

@@ -40,12 +40,13 @@ from raft_actors.kv.errors import (
     ValueTooLarge,
     ValueUnreadable,
 )
-from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.protocol import commands, names, rate_limits, results
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import queues as queue_commands
 from raft_actors.kv.protocol import watch as watch_messages
 from raft_actors.kv.protocol.commands import ConditionKind, Scanned
 from raft_actors.kv.protocol.encoded import Encoded, Rope, pack, pack_many, unpack, unpack_many
+from raft_actors.kv.protocol.names import Declared, NameKind
 from raft_actors.kv.protocol.values import decode as decode_value
 from raft_actors.kv.protocol.values import encode as encode_value
 from raft_actors.kv.server import change_log
@@ -201,7 +202,11 @@ _COMMANDS: Final = (
         limits=_LIMITS,
     ),
 )
+_EXPIRING: Final = commands.encode_expiring(60_000, _COMMANDS[4])
+_DELETE_PREFIX: Final = commands.encode_delete_prefix("key", b"key 1", 2**40, limits=_LIMITS)
+_QUOTA: Final = commands.encode_quota(2**20)
 _QUERIES: Final = (
+    commands.encode_count("k", limits=_LIMITS),
     commands.encode_get("k", limits=_LIMITS),
     commands.encode_get_many(["k", "l", "key 3"], limits=_LIMITS),
     commands.encode_scan("k", start_after="k", limit=3, limits=_LIMITS),
@@ -256,7 +261,10 @@ def _known_kind(data: bytes) -> bytes:
 _GRANT: Final = lease_commands.encode_grant(15_000, b"me", limits=_LIMITS)
 _ENTER: Final = lease_commands.encode_enter("line", 15_000, 2, b"me", resize=True, limits=_LIMITS)
 _ADD: Final = commands.encode_add("n", -3, limits=_LIMITS)
-_TAKE: Final = commands.encode_take("limiter", 2, 10**8, 5, 900)
+_TAKE: Final = rate_limits.encode_take("limiter", 2, Declared({"per_s": 2.5, "burst": 5}, is_first_use=True))
+_CONFIGURE: Final = names.encode_configure(NameKind.RATE_LIMITER, "limiter", {"per_s": 7})
+_FORGET: Final = names.encode_forget(NameKind.RATE_LIMITER, "limiter")
+_NAMES: Final = names.encode_names_query(NameKind.RATE_LIMITER, "l", "la", 10)
 _ENQUEUE: Final = queue_commands.encode_enqueue("queue", _ENCODED[:3], 9, limits=_LIMITS)
 _CLAIM: Final = queue_commands.encode_claim("queue", 15_000, 5, 0, b"me", limits=_LIMITS)
 _PURGE: Final = queue_commands.encode_purge("queue", queue_commands.DROP_ALL)
@@ -275,6 +283,7 @@ _RESULTS: Final = (
     results.encode_fields([1, 1, 0, 5, False, 1, b"\x01x", 7, 900, b"me"]),
     results.encode_fields(results.Contender(b"line", 1, 0, 7, 900, b"me")),
     results.encode_fields([7, 8]),
+    results.encode_fields([7, 8, b"k"]),
     *(
         _machine().apply(9, wrong)
         for wrong in (b"", _COMMANDS[1], commands.encode_append("k", _ENCODED[4], limits=_LIMITS))
@@ -329,6 +338,14 @@ _STORE: Final = (
             {key.decode(): Encoded(value) for key, value in items}, lease_id=lease_id, limits=_LIMITS
         ),
         _COMMANDS[4],
+    ),
+    _request_decoder("expiring", commands.decode_expiring, commands.encode_expiring, _EXPIRING),
+    _request_decoder("quota", lambda data: (commands.decode_quota(data),), commands.encode_quota, _QUOTA),
+    Decoder(
+        name="request: delete prefix",
+        decode=commands.decode_delete_prefix,
+        errors=(CommandMalformed,),
+        samples=(_DELETE_PREFIX,),
     ),
     Decoder(name="request: skip", decode=commands.decode_skip, errors=(CommandMalformed,), samples=_COMMANDS[5:6]),
     Decoder(name="request: commit", decode=commands.decode_commit, errors=(CommandMalformed,), samples=_COMMANDS[6:]),
@@ -403,11 +420,24 @@ _STORE: Final = (
     ),
     _request_decoder(
         "take",
-        commands.decode_take,
-        lambda name, count, interval_ns, burst, wait_ms: commands.encode_take(
-            name.decode(), count, interval_ns, burst, wait_ms
-        ),
+        rate_limits.decode_take,
+        lambda name, count, declared: rate_limits.encode_take(name.decode(), count, declared),
         _TAKE,
+    ),
+    _request_decoder(
+        "configure",
+        names.decode_configure,
+        lambda kind, name, changes: names.encode_configure(kind, name.decode(), changes),
+        _CONFIGURE,
+    ),
+    _request_decoder(
+        "forget", names.decode_forget, lambda kind, name: names.encode_forget(kind, name.decode()), _FORGET
+    ),
+    _request_decoder(
+        "names",
+        names.decode_names_query,
+        lambda kind, prefix, after, limit: names.encode_names_query(kind, prefix.decode(), after.decode(), limit),
+        _NAMES,
     ),
     _request_decoder(
         "enqueue",
@@ -434,7 +464,9 @@ _STORE: Final = (
         lambda name, items_max: queue_commands.encode_queue_query(name.decode(), items_max),
         queue_commands.encode_queue_query("queue", 9),
     ),
-    Decoder(name="machine, applying", decode=_apply, samples=(*_COMMANDS, *_COORDINATING)),
+    Decoder(
+        name="machine, applying", decode=_apply, samples=(*_COMMANDS, *_COORDINATING, _EXPIRING, _DELETE_PREFIX, _QUOTA)
+    ),
     Decoder(name="machine, asked", decode=_query, samples=_QUERIES),
     Decoder(
         name="snapshot",
@@ -462,6 +494,8 @@ _STORE: Final = (
     _result_decoder("versions", lambda data: results.decode_versions(data, ["k", "l", "m"])),
     _result_decoder("number", results.decode_number),
     _result_decoder("removed", results.decode_removed),
+    _result_decoder("quota", results.decode_quota),
+    _result_decoder("prefix deleted", results.decode_prefix_deleted),
     _result_decoder("committed", lambda data: results.decode_committed(data, ["k", "l"], ["m"])),
     _result_decoder("found", results.decode_found),
     _result_decoder("found_many", lambda data: results.decode_found_many(data, ["k", "l", "key 3"])),

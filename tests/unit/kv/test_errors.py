@@ -81,6 +81,7 @@ class TestEveryError:
 class TestRefusalsTravelInResults:
     def test_every_refusal_has_one_code(self) -> None:
         assert len(REFUSAL_CODES) == len(REFUSALS)
+        assert REFUSAL_CODES.keys() <= set(range(1, 256))
         assert set(REFUSAL_CODES.values()) == set(REFUSALS)
 
     @pytest.mark.parametrize("cls", REFUSALS, ids=lambda cls: cls.__name__)

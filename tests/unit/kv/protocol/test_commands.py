@@ -131,13 +131,14 @@ class TestCommandsKeepTheirBytes:
                     {"b": X, "a": None},
                     {"c": X},
                     leases={"b": 7},
+                    ttls_ms={"c": 9},
                     limits=LIMITS,
                 ),
                 b"\x06\x03\x02"
                 + b"\x02\xc4\x01v\x09"
                 + b"\x06\xc4\x01w\xc4\x02\x01x"
                 + b"\x08\xc4\x01p\xc4\x07\x94\xc4\x01a\xc0\x02\x07"
-                + b"\xc4\x01b\xc4\x02\x01x\x07\xc4\x01a\xc0\x00\xc4\x01c\xc4\x02\x01x\x00",
+                + b"\xc4\x01b\xc4\x02\x01x\x07\x00\xc4\x01a\xc0\x00\x00\xc4\x01c\xc4\x02\x01x\x00\x09",
                 decode_commit,
                 (
                     [
@@ -145,8 +146,8 @@ class TestCommandsKeepTheirBytes:
                         (ConditionKind.VALUE_IS, b"w", b"\x01x"),
                         (ConditionKind.RANGE_IS, b"p", Scanned(b"a", None, 2, 7)),
                     ],
-                    [(b"b", b"\x01x", 7), (b"a", None, 0)],
-                    [(b"c", b"\x01x", 0)],
+                    [(b"b", b"\x01x", 7, 0), (b"a", None, 0, 0)],
+                    [(b"c", b"\x01x", 0, 9)],
                 ),
             ),
             (
@@ -171,9 +172,9 @@ class TestCommandsKeepTheirBytes:
             (encode_for_lease(Opcode.END_LEASE, 7), b"\x09\x07\0\0\0\0\0\0\0", decode_for_lease, 7),
             (
                 encode_skip(7, from_a_state=True),
-                b"\x05" + b"\x07\0\0\0\0\0\0\0" + b"\x07\0\0\0\0\x01\0\0",
+                b"\x05" + b"\x07\0\0\0\0\0\0\0" + b"\x07\0\0\0\0\x01\0\0" + b"\x98\x3a\x00\x00",
                 decode_skip,
-                (7, LEAP + 7),
+                (7, LEAP + 7, 15_000),
             ),
         ],
     )
