@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Iterable
 from typing import Any
 
 from raft_actors.kv.calls import LoopWaiter, awaited, blocking
+from raft_actors.kv.errors import UseAio
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.queues import (
     ITEMS_SHOWN_MAX,
@@ -282,8 +283,14 @@ class Queue(QueueCalls):
 
     @property
     def maxsize(self) -> int:
-        """The most unfinished items, read from the store; 0: no bound."""
-        return self._calls.run(self._maxsize())
+        """The most unfinished items, read from the store; 0: no bound. In an event loop, which must not block, it is
+        the number that this handle names."""
+        try:
+            return self._calls.run(self._maxsize())
+        except UseAio:
+            if "maxsize" not in self._settings:
+                raise
+            return int(self._settings["maxsize"])
 
     # -- dead letters -------------------------------------------------------------------------------------------------
 

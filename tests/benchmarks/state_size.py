@@ -24,6 +24,7 @@ from raft_actors.kv.protocol.requests import Requests, StoreRequest
 from raft_actors.kv.server import change_log
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.process import freeze_what_lasts
+from tests.support.kv.queues import enqueue_of
 
 FACTOR_MAX: Final = 1.5
 BATCH_COUNT: Final = 100
@@ -48,7 +49,7 @@ KINDS: Final = {
     "small keys": Kind(1, lambda first: REQUESTS.put_many(_keys(first, first))),
     "expiring keys": Kind(1, lambda first: REQUESTS.put_many(_keys(first, first), ttl_s=TTL_S)),
     "10 kB values": Kind(0.03, lambda first: REQUESTS.put_many(_keys(first, bytes(10_000)))),
-    "queue items": Kind(1, lambda first: REQUESTS.enqueue("jobs", range(first, first + BATCH_COUNT), 0)),
+    "queue items": Kind(1, lambda first: REQUESTS.enqueue(enqueue_of(*range(first, first + BATCH_COUNT), name="jobs"))),
 }
 
 

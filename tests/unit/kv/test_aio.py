@@ -21,7 +21,7 @@ from raft_actors.kv.client import AsyncClient, Client
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import KeyInvalid, TypeMismatch, VersionMismatch
 from raft_actors.kv.protocol.encoded import Versioned
-from raft_actors.kv.protocol.queues import CLAIM_VALUE_BYTES_MAX
+from raft_actors.kv.protocol.queues import INLINE_BYTES_MAX
 from raft_actors.kv.server.machine import KVMachine
 from tests.support.client.interrupts import ctrl_c_at_each_line
 from tests.support.client.world import FakeGroup, FakeServers
@@ -263,9 +263,9 @@ def test_what_became_of_one_request_is_not_said_of_the_whole_call(
     """An item that is too large for the answer to its claim is asked for, and that request was sent."""
     ask = store._requests.claimed
 
-    def hold(_: object, lease_id: int) -> Any:
+    def hold(_: object, *asked: int) -> Any:
         servers.holding = True
-        return ask(lease_id)
+        return ask(*asked)
 
     async def main() -> None:
         waiting = asyncio.create_task(store.aio.queue("x").claim())
@@ -278,7 +278,7 @@ def test_what_became_of_one_request_is_not_said_of_the_whole_call(
         servers.holding = False
         servers.release()
 
-    store.queue("x").put(bytes(CLAIM_VALUE_BYTES_MAX + 1))
+    store.queue("x").put(bytes(INLINE_BYTES_MAX + 1))
     monkeypatch.setattr(type(store._requests), "claimed", hold)
     asyncio.run(main())
 

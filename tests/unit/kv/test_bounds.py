@@ -18,6 +18,7 @@ from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.leases import CONTENDERS_MAX
 from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, encode_enqueue
 from raft_actors.kv.protocol.results import decode_version
+from tests.support.kv.queues import enqueue_of
 from tests.support.kv.store import GENEROUS, Store, to_encoded
 
 
@@ -72,7 +73,7 @@ class TestACallHasAtMostTenThousandKeys:
     def test_the_store_refuses_more_items_too(self) -> None:
         store, values = Store(), [to_encoded(1)] * (CALL_KEYS_MAX + 1)
         with pytest.raises(kv.TooManyKeys):
-            decode_version(store.apply(encode_enqueue("jobs", values, 0, limits=GENEROUS)))
+            decode_version(store.apply(encode_enqueue(enqueue_of(*values), limits=GENEROUS)))
         assert len(store.machine) == 0
 
 

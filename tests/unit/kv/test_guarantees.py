@@ -66,7 +66,7 @@ def test_without_a_timeout_a_wait_takes_the_clients(servers: WatchedServers, sto
     ("write", "count"),
     [
         (lambda store: store.counter("n").add(), lambda store: store.get("n")),
-        (lambda store: store.queue("jobs").put("job"), lambda store: store.queue("jobs").qsize()),
+        (lambda store: store.queue("jobs").put("job", timeout=0.01), lambda store: store.queue("jobs").qsize()),
         (lambda store: store.transact(lambda t: t.put("n", 1)), lambda store: store.get("n")),
     ],
     ids=["counter.add", "queue.put", "transact"],

@@ -15,14 +15,14 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv import calls
-from raft_actors.kv.recipes import lease, queue, renewal
+from raft_actors.kv.recipes import claim, lease, queue_calls, renewal
 from raft_actors.kv.recipes import lock as locks
 from raft_actors.kv.recipes import subscription as subscriptions
 from raft_actors.kv.recipes.watch_hub import hub_of
 from tests.support.kv.clocks import Clocks
 from tests.support.kv.waiters import standing, until
 
-FILES = {module.__file__ for module in (lease, locks, queue, renewal, subscriptions, calls)}
+FILES = {module.__file__ for module in (lease, locks, claim, queue_calls, renewal, subscriptions, calls)}
 
 
 def interrupt(call: Callable[[], Any], logic: str, line_number: int) -> tuple[Any, bool]:
@@ -93,7 +93,7 @@ def test_a_claim(store: kv.Client, clocks: Clocks) -> None:
     jobs = store.queue("jobs", tries=255)
     jobs.put("job")
     for line_number in itertools.count(1):
-        outcome, was_interrupted = interrupt(jobs.claim, "_try_claim", line_number)
+        outcome, was_interrupted = interrupt(jobs.claim, "_claim_as", line_number)
         if not was_interrupted:
             break
         nothing_is_left(store, clocks)

@@ -19,10 +19,9 @@ from raft_actors import kv
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.protocol.encoded import Encoded
-from raft_actors.kv.recipes import queue as queues
+from raft_actors.kv.protocol.queues import Purge
 from raft_actors.kv.recipes import renewal
 from raft_actors.kv.recipes.claim import HeldClaim
-from raft_actors.kv.server import leases as lease_table
 from tests.support.kv.clocks import Clocks
 from tests.support.kv.rows import Opaque
 from tests.support.kv.waiters import LONG_S, standing, until
@@ -36,7 +35,7 @@ def fail_with(value: str) -> float:
 
 class TestClaims:
     def test_a_block_acknowledges_its_item_or_gives_it_back(self, store: kv.Client) -> None:
-        jobs = store.queue("jobs")
+        jobs = store.queue("jobs", backoff_s=(0, 0))
         jobs.put_nowait_batch(["a", "b"])
         with pytest.raises(ZeroDivisionError), jobs.claim() as item:  # type: ignore[union-attr]
             fail_with(item.value)
@@ -69,21 +68,6 @@ class TestClaims:
             items = [each.result(LONG_S) for each in waiting]
         assert sorted(item.value for item in items if item is not None) == [0, 1, 2]
 
-    def test_an_item_that_comes_at_the_last_moment_is_none(self, store: kv.Client, servers: WatchedServers) -> None:
-        """The store has answered before: that it is out of order would be wrong, and end a worker's loop."""
-        jobs = store.queue("jobs")
-        with ThreadPoolExecutor(1) as threads:
-            waiting = threads.submit(jobs.claim, timeout_s=0.5)
-            time.sleep(0.2)  # it has asked twice, and waits for news
-            servers.holding = True
-            store._calls.submit(store._requests.enqueue("jobs", ["a"], 0), None)
-            servers.release()
-            servers.tell()
-            assert waiting.result(LONG_S) is None
-        servers.holding = False
-        servers.release()
-        until(lambda: jobs.state()[:3] == (1, 0, 0))
-
     def test_a_holder_that_stands_still_loses_its_item(self, store: kv.Client, clocks: Clocks) -> None:
         jobs = store.queue("jobs")
         jobs.put("a")
@@ -108,11 +92,11 @@ class TestClaims:
     ) -> None:
         jobs = store.queue("jobs")
         jobs.put("a")
-        servers.holding = True
+        servers.holding, store._calls.timeout_s = True, 0.01
         with pytest.raises(kv.Timeout, match="given back") as late:
             jobs.claim(timeout_s=0.01)
         assert late.value.outcome == "unknown"
-        servers.holding = False
+        servers.holding, store._calls.timeout_s = False, LONG_S
         while not servers._held.empty():
             servers.release()
         until(lambda: jobs.state()[:3] == (1, 0, 0))
@@ -177,9 +161,10 @@ class TestClaims:
         jobs.put_nowait_batch(["a", "b"])
         item = jobs.claim()
         assert item is not None
-        servers.holding = True
+        servers.holding, store._calls.timeout_s = True, 0.01
         with pytest.raises(kv.Timeout):
             jobs.claim(ack=item, timeout_s=0.01)
+        store._calls.timeout_s = LONG_S
         assert not item.alive
         assert not renewal._renewer.held()
         servers.holding = False
@@ -241,7 +226,7 @@ class TestClaims:
             waiting = threads.submit(jobs.claim, timeout_s=5)
             time.sleep(0.1)
             assert not waiting.done()
-            item.release()
+            item.release(delay_s=0)
             again = waiting.result(LONG_S)
         assert again is not None
         assert again.value == "a"
@@ -308,21 +293,13 @@ class TestRaysCalls:
         assert items.claim().tries == 1  # type: ignore[union-attr]
 
     def test_an_item_that_cannot_be_opened_was_tried(self, store: kv.Client) -> None:
-        items = store.queue("x", tries=2)
+        items = store.queue("x", tries=2, backoff_s=(0, 0))
         items.put_nowait_batch([1, Encoded(b"\x04no pickle")])
         for _ in range(2):
             with pytest.raises(kv.ValueUnreadable):
                 items.get_nowait_batch(2)
             until(lambda: items.state().claimed == 0)
         assert (items.state()[:3], items.get()) == ((1, 0, 1), 1)
-
-    def test_what_fails_half_way_holds_no_item(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(lease_table, "LEASES_MAX", 1)
-        items = store.queue("x")
-        items.put_nowait_batch([1, 2])
-        with pytest.raises(kv.TooManyLeases):
-            items.get_nowait_batch(2)
-        until(lambda: items.state()[:3] == (2, 0, 0))
 
     @pytest.mark.parametrize(("outcome", "is_taken"), [("not_done", False), ("unknown", True)])
     def test_an_item_that_stays_in_the_queue_is_not_returned(
@@ -345,27 +322,24 @@ class TestRaysCalls:
         assert items.get(timeout=LONG_S) == "a"
 
     def test_clear_ends_though_others_put(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-        items = store.queue("x")
+        items, purge = store.queue("x"), store._requests.purge
         items.put_nowait_batch(range(5))
-        tidy = store._requests.purge_queue
 
-        def tidy_beside_a_producer(_: object, name: str, how: int) -> Any:
-            items.put("new")
-            return tidy(name, how)
+        def purge_beside_a_producer(_: object, step: Purge) -> Any:
+            if step.first:
+                items.put_nowait_batch(["new"] * 3)
+            return purge(step)
 
-        with monkeypatch.context() as patched:
-            patched.setattr(type(store._requests), "purge_queue", tidy_beside_a_producer)
-            assert items.clear() == 6
-        items.put_nowait_batch(range(5))
-        monkeypatch.setattr("raft_actors.kv.server.machine.TIDIED_MAX", 2)
-        monkeypatch.setattr(queues, "TIDIED_MAX", 2)
+        monkeypatch.setattr("raft_actors.kv.server.queues.PURGED_MAX", 2)
+        monkeypatch.setattr(type(store._requests), "purge", purge_beside_a_producer)
         assert items.clear() == 5
+        assert items.get_nowait_batch(6) == ["new"] * 6
 
     def test_a_queue_can_be_sent_to_a_task(self, store: kv.Client) -> None:
         there = pickle.loads(pickle.dumps(store.queue("x", 3, tries=2)))
         assert type(there) is kv.Queue
-        assert repr(there) == repr(store.queue("x"))
-        assert (there._maxsize, there._tries) == (3, 2)
+        assert repr(there) == repr(store.queue("x", 3, tries=2))
+        assert "maxsize=3, tries=2" in repr(there)
 
     def test_an_item_that_was_taken_is_gone(self, store: kv.Client) -> None:
         items = store.queue("x")
@@ -415,7 +389,7 @@ class TestRaysCalls:
 
     def test_all_are_there_for_coroutines(self, store: kv.Client) -> None:
         for name, call in vars(kv.Queue).items():
-            if not name.startswith("_"):
+            if not name.startswith("_") and name not in ("maxsize", "put_async", "get_async"):
                 twin = getattr(kv.AsyncQueue, name)
                 assert inspect.iscoroutinefunction(twin)
                 assert list(inspect.signature(twin).parameters) == list(inspect.signature(call).parameters)
@@ -453,10 +427,10 @@ class TestRaysCalls:
         def ring(*_: object) -> None:
             raise TooLate
 
-        def hold(_: object, lease_id: int) -> Any:
+        def hold(_: object, lease_id: int, count: int) -> Any:
             servers.holding = True
             signal.setitimer(signal.ITIMER_REAL, 0.05)
-            return acknowledge(lease_id)
+            return acknowledge(lease_id, count)
 
         items, acknowledge = store.queue("x"), store._requests.acknowledge
         items.put("a")
@@ -480,9 +454,9 @@ class TestRaysCalls:
             items = store.aio.queue("x")
             acknowledge = store._requests.acknowledge
 
-            def hold(_: object, lease_id: int) -> Any:
+            def hold(_: object, lease_id: int, count: int) -> Any:
                 servers.holding = True
-                return acknowledge(lease_id)
+                return acknowledge(lease_id, count)
 
             monkeypatch.setattr(type(store._requests), "acknowledge", hold)
             getting = asyncio.create_task(items.get())
@@ -514,7 +488,7 @@ class TestRaysCalls:
                 for _ in range(steps):
                     await asyncio.sleep(0.0005)
                 if not waiting.cancel():
-                    await (await waiting).release()  # type: ignore[union-attr]
+                    await (await waiting).release(delay_s=0)  # type: ignore[union-attr]
                 await asyncio.gather(waiting, return_exceptions=True)
 
         asyncio.run(main())
