@@ -157,6 +157,7 @@ __all__ = [
     "VersionMismatch",
     "Versioned",
     "Watch",
+    "WriteInTransaction",
     "__version__",
     "connect",
     "decode",

@@ -19,6 +19,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from concurrent.futures import Future
+from contextvars import ContextVar
 from functools import update_wrapper
 from traceback import walk_tb
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast
@@ -26,9 +27,9 @@ from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, Type
 from raft_actors.client.futures import TURN_BYTES_MAX, DecodedFuture
 from raft_actors.client.operation import Request
 from raft_actors.client.records import Records
-from raft_actors.client.sender import SENT, check_timeout
+from raft_actors.client.sender import SENT, GroupClient, Observe, check_timeout
 from raft_actors.client.shared_client import Requester, SharedClient
-from raft_actors.kv.errors import UseAio
+from raft_actors.kv.errors import UseAio, WriteInTransaction
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.requests import Requests, StoreRequest
 
@@ -108,12 +109,46 @@ def _describe(method: Any, call: Callable[..., Any], returned: str) -> None:
     method.__signature__ = signature.replace(return_annotation=returned.format(result))
 
 
+class TransactionScope:
+    """Marks the thread or task in which a transaction is open, and the tasks that it starts meanwhile."""
+
+    def __init__(self, group: str) -> None:
+        self.group: Final = group
+        self.is_open = False
+
+    def open(self) -> None:
+        self.is_open = True
+        _SCOPES.set((*(scope for scope in _SCOPES.get() if scope.is_open), self))
+
+    def close(self) -> None:
+        """Ends the scope in every context that has inherited it."""
+        self.is_open = False
+        _SCOPES.set(tuple(scope for scope in _SCOPES.get() if scope.is_open))
+
+
+_SCOPES: Final[ContextVar[tuple[TransactionScope, ...]]] = ContextVar("transactions", default=())
+
+
 class Calls(Requester):
     """Runs all calls of one client. Thread-safe."""
 
     def __init__(self, requests: Requests, shared: SharedClient, records: Records, timeout_s: float) -> None:
         super().__init__(shared, records, timeout_s)
         self.requests: Final = requests
+
+    def _prepare(self, request: Request[Any], timeout_s: float | None) -> tuple[GroupClient, float, Observe | None]:
+        # Urgent commands are those of leases and locks. They change no data, and a release must always pass.
+        if _SCOPES.get() and request.read is None and not request.is_urgent:
+            self.require_no_transaction()
+        return Requester._prepare(self, request, timeout_s)
+
+    def require_no_transaction(self) -> None:
+        """Raises `WriteInTransaction` if this thread or task has an open transaction on the store."""
+        if any(scope.is_open and scope.group == self.requests.group for scope in _SCOPES.get()):
+            raise WriteInTransaction(
+                "inside a transaction only its own calls may write, and nothing was sent: use put, delete, add, "
+                "enqueue or ack of the outer transaction, or write after its end"
+            )
 
     def seconds(self, timeout_s: float | None) -> float:
         """Returns the seconds to wait. None: the client's default; infinite: no limit. Raises `ConfigError`."""

@@ -38,7 +38,8 @@ from raft_actors.kv.recipes.lock import AsyncLock, AsyncSemaphore, Lock, Semapho
 from raft_actors.kv.recipes.queue import TRIES, AsyncQueue, Queue
 from raft_actors.kv.recipes.rate_limiter import AsyncRateLimiter, RateLimiter
 from raft_actors.kv.recipes.steps import delete_prefix
-from raft_actors.kv.recipes.transaction import AsyncTransaction, Transaction, transact, transact_async
+from raft_actors.kv.recipes.transact import transact, transact_async
+from raft_actors.kv.recipes.transaction import AsyncTransaction, Transaction
 from raft_actors.kv.recipes.watch import SILENCE_S, AsyncWatch, Watch, is_there, wait_for_value
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.names import check_group
@@ -395,8 +396,9 @@ class Client:
     ) -> T:
         """Calls `function(transaction)` and commits its writes atomically, provided that nothing it read has changed.
 
-        After a conflict the function runs again, so it should have no effects outside the transaction. An unknown
-        outcome is not retried. An exception from the function aborts the transaction, and nothing is written.
+        All reads are of one moment. After a conflict the function runs again, so it should have no effects outside the
+        transaction; the callers of one process then take turns. An unknown outcome is not retried. An exception from
+        the function aborts the transaction, and nothing is written.
 
         Args:
             function: Reads and writes through the `Transaction` that it is given.
@@ -409,14 +411,15 @@ class Client:
         Raises:
             Conflict: Every run within `timeout_s` met a conflict. Nothing is written.
             TooManyKeys: The transaction names more than 10,000 keys, or scans more than 10,000.
+            WriteInTransaction: The function wrote to the store other than through its transaction.
         """
         return transact(self._waiter, function, self._calls.until_s(timeout_s), fence)
 
     def transaction(self, *, fence: LeaseToken | None = None, timeout_s: float | None = None) -> Transaction:
         """`with store.transaction() as t:`: like `transact`, without retries.
 
-        Leaving the block raises `Conflict` if anything read has changed, and `Timeout` if the block took too long; then
-        nothing is written.
+        Leaving the block raises `Conflict` if it wrote and anything read has changed, and `Timeout` if the block took
+        too long; then nothing is written.
 
         Args:
             fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.

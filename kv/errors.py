@@ -238,6 +238,11 @@ class TooManyKeys(StoreRefusal, ArgumentInvalid):
     count_max: int
 
 
+class WriteInTransaction(ArgumentInvalid):
+    """A write, or another transaction, inside an open transaction on the same store; nothing was sent. It would stay
+    after an abort, and happen again with each run."""
+
+
 class ResultTooLarge(KVError, ValueError):
     """What a `scan` or `contenders` asks for does not fit in one answer. The call raises this instead of returning a
     part."""

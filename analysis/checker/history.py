@@ -16,7 +16,7 @@ from itertools import takewhile
 from math import inf
 from typing import Any, Final, TypeAlias
 
-from raft_actors.recording.schema import Fingerprint
+from raft_actors.recording.schema import UNKNOWN_VALUE, Fingerprint
 
 ValueClass: TypeAlias = tuple[type, Hashable]
 _APPENDABLE: Final = (str, bytes, tuple)
@@ -221,6 +221,7 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
     keys = sorted(names.union(*several))
     gone = _gone(promised)
     updated = {row["key"] for row in promised if row["op"] in (Op.APPEND.value, _ADD)}
+    updated.update(key for row in promised if row["op"] == _COMMIT for key in _perhaps_added(row))
     calls = []
     for row in promised:
         for call in _calls(row, keys, gone):
@@ -228,6 +229,13 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
             if row.get("leased") or row.get("expires"):
                 calls += _expiry(call, is_inherited=bool(row.get("expires")) and call.key in updated)
     return calls
+
+
+def _perhaps_added(row: Mapping[str, Any]) -> Iterator[str]:
+    """Yields the keys to which a commit may have added. Its row shows an add as a conditional put."""
+    conditions = row.get("conditions") or {}
+    parts = row.get("parts") or {}
+    return (key for key, (_, fingerprint) in parts.items() if key in conditions or fingerprint == UNKNOWN_VALUE)
 
 
 def _expiry(call: Call, *, is_inherited: bool) -> Iterator[Call]:
@@ -397,7 +405,7 @@ def _result(op: Op, outcome: Outcome, row: Mapping[str, Any]) -> Result | None:
 
 
 def _value(fingerprint: str | None) -> Hashable:
-    return UNSEEN if fingerprint is None else Fingerprint.parse(fingerprint)
+    return UNSEEN if fingerprint is None or fingerprint == UNKNOWN_VALUE else Fingerprint.parse(fingerprint)
 
 
 def _number(number: Any) -> int | None:

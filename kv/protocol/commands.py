@@ -75,6 +75,8 @@ class Opcode(IntEnum):
     QUEUE = 23
     CLAIMED = 24
     UNCLAIM = 25
+    READ_AT = 55
+    TRANSACT = 56
     EXPIRING = 60
     """Wraps a put or a put_many, whose keys then expire. Plain puts stay as short as they can be."""
     DELETE_PREFIX = 61

@@ -14,8 +14,8 @@ from typing import Final
 from raft_actors.client.operation import Consistency
 from raft_actors.kv.protocol import results
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned, int_value
-from raft_actors.kv.protocol.results import Committed
-from raft_actors.recording.schema import Fingerprint, Row
+from raft_actors.kv.protocol.results import Added, Committed
+from raft_actors.recording.schema import UNKNOWN_VALUE, Fingerprint, Row
 
 PARTS_MAX: Final = 1_000
 """The most keys that a row lists. The row of an operation with more keys lists none."""
@@ -152,6 +152,34 @@ class CommitRecord:
         return {
             key: [versions.get(key), None if value is None else _fingerprint(value)] for key, value in changes.items()
         }
+
+
+@dataclass(slots=True)
+class TransactRecord:
+    """Columns of a commit that also adds. A checker treats each add as a put of the sum, conditional on the key's
+    previous version."""
+
+    commit_asked: Callable[[], Row]
+    commit_answered: Callable[[bytes], Row]
+    counters: tuple[str, ...]
+    decode: Callable[[bytes], tuple[Committed, dict[str, Added]]]
+
+    def asked(self) -> Row:
+        return _extended(self.commit_asked(), parts={key: [None, UNKNOWN_VALUE] for key in self.counters})
+
+    def answered(self, result: bytes) -> Row:
+        sums = self.decode(result)[1].items()
+        return _extended(
+            self.commit_answered(results.fields_of(result)[0]),
+            parts={key: [each.version, _fingerprint(Encoded(int_value(each.value)))] for key, each in sums},
+            conditions={key: each.before for key, each in sums},
+        )
+
+
+def _extended(row: Row, **columns: Row) -> Row:
+    """Adds entries to columns that map keys. A column that is or becomes too large for a row is None."""
+    joined = {name: None if row[name] is None else {**row[name], **more} for name, more in columns.items()}
+    return {**row, **{name: each if each is not None and _is_recorded(each) else None for name, each in joined.items()}}
 
 
 def _lifetime(has_lease: bool, expires: bool) -> Row:

@@ -6,7 +6,7 @@ See also: sending and waiting (raft_actors/client), the bytes themselves (comman
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -24,7 +24,7 @@ from raft_actors.kv.errors import (
     TooManyKeys,
     ValueUnreadable,
 )
-from raft_actors.kv.protocol import commands, names, results
+from raft_actors.kv.protocol import commands, names, results, transactions
 from raft_actors.kv.protocol import history_rows as rows
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import queues as queue_commands
@@ -42,6 +42,7 @@ from raft_actors.kv.protocol.names import Declared, Named, NameKind, Settings
 from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Claimed, QueueState
 from raft_actors.kv.protocol.rate_limits import encode_take
 from raft_actors.kv.protocol.results import Committed, Contender, Page, PrefixDeleted, Quota, WaitPosition
+from raft_actors.kv.protocol.transactions import PointRead, ReadAt, Transact
 from raft_actors.kv.protocol.values import decode, encode, plain
 from raft_actors.recording.schema import Row
 
@@ -272,6 +273,44 @@ class Requests:
         if then or otherwise:
             return StoreRequest("commit", data, decode, row=record.asked, measure=record.answered, count=count)
         return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.answered, count=count)
+
+    def read_at(
+        self, point: int | None, read: StoreRequest[T], conditions: Sequence[tuple[ConditionKind, str, Any]]
+    ) -> StoreRequest[PointRead[T]]:
+        """Wraps a get_many or a scan, so that it reads at a point; None: at present. The record calls a read at an
+        earlier point stale, for a checker must not expect it to see later writes."""
+        compare = self.commit_encoded(conditions, {}, {}, {}, {})
+
+        def decode(result: bytes) -> PointRead[T]:
+            answered, failed, found = transactions.decode_point_read(result)
+            return PointRead(answered, failed, read.decode(found))
+
+        return StoreRequest(
+            read.op,
+            transactions.encode_read_at(ReadAt(point, read.data, compare.data)),
+            decode,
+            "linearizable",
+            partial(dict, consistency="linearizable" if point is None else "stale"),
+            measure=lambda result: read.measure(transactions.decode_point_read(result).found),
+            count=read.count + compare.count,
+        )
+
+    def transact(
+        self, commit: StoreRequest[Committed], changed: Collection[str], adds: Mapping[str, int]
+    ) -> StoreRequest[Committed]:
+        """Wraps a commit that changes these keys and has no `otherwise`, so that it also adds to counters."""
+        further = [commands.encode_add(key, amount, limits=self.limits) for key, amount in adds.items()]
+        data = transactions.encode_transact(Transact(commit.data, further), limits=self.limits)
+        decode = partial(transactions.decode_transacted, changed=tuple(changed), counters=tuple(adds))
+        record = rows.TransactRecord(commit.row, commit.measure, tuple(adds), decode)
+        return StoreRequest(
+            "commit",
+            data,
+            lambda result: decode(result)[0],
+            row=record.asked,
+            measure=record.answered,
+            count=commit.count + len(adds),
+        )
 
     def count(self, key: str) -> StoreRequest[int]:
         """A counter's value. Raises `NotANumber`."""

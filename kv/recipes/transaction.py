@@ -1,93 +1,54 @@
 """Transactions: reads and writes of several keys that happen together or not at all.
 
-See also: when a commit holds (kv/server/machine.py), sending (raft_actors/client).
+See also: running a function again after a conflict (transact.py), when a commit holds (kv/server/machine.py).
 
 A transaction takes no lock. It reads as it goes, buffers its writes, and commits with one command: the writes apply if
 nothing that it read has changed. The store checks keys by their versions, and scans by their ranges
-(kv/protocol/commands.py).
+(kv/protocol/commands.py). Nothing is written before the commit, so any earlier failure has a definite outcome.
 
-A function may raise because its reads were inconsistent: a sum is wrong if one account was read before a transfer and
-the other after it. So the function's exception propagates only if a commit without changes confirms that its reads hold
-at one moment; otherwise it counts as a conflict. Nothing is written before the commit, so any earlier failure has a
-definite outcome.
+All reads are of one point: that of the first read, which the server keeps for a while (kv/server/past.py). So the
+function sees only a state that existed, what it raises is final, and a run that wrote nothing needs no commit. If the
+server no longer has the point, the transaction moves to the present, provided that all its reads still hold there
+(hazards.md#state-that-never-existed).
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
-import random
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
-from itertools import islice
-from typing import Any, Final, NoReturn, Self, TypeVar
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+from typing import Any, NoReturn, Self, TypeVar
 
 from raft_actors.client.operation import Request
 from raft_actors.errors import Timeout
-from raft_actors.kv.calls import Calls, Waiter, awaited, blocking, left_s, run
-from raft_actors.kv.errors import ArgumentInvalid, Conflict, KVError, TooManyKeys, UseAio
+from raft_actors.kv.calls import Calls, TransactionScope, Waiter, awaited, blocking, left_s, run
+from raft_actors.kv.errors import (
+    ArgumentInvalid,
+    Conflict,
+    CounterOverflow,
+    HistoryGone,
+    KVError,
+    NotANumber,
+    TooManyKeys,
+)
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX, ConditionKind, Scanned
-from raft_actors.kv.protocol.encoded import Encoded, Versioned
-from raft_actors.kv.protocol.requests import LeaseToken, check_count, each_once, key_ttl_ms
+from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, Versioned, int_in, int_value
+from raft_actors.kv.protocol.requests import LeaseToken, StoreRequest, check_count, each_once, key_ttl_ms
 from raft_actors.kv.protocol.results import Page, range_of
 from raft_actors.kv.protocol.values import plain
-from raft_actors.retry import Backoff
+from raft_actors.kv.recipes.counter import AsyncCounter, Counter
 
 T = TypeVar("T")
-
-PAUSE_S: Final = 0.002
-PAUSE_S_MAX: Final = 0.1
-"""The pause before a retry is random, below a bound that doubles from `PAUSE_S` up to this many seconds."""
-CHECK_S: Final = 1.0
-"""Minimum seconds allowed for validating the reads of a function that raised, even past its deadline."""
-
-
-class _Attempts:
-    """The retry policy of `transact`: whether to run the function again, and after what pause."""
-
-    def __init__(self, until_s: float) -> None:
-        self.until_s = until_s
-        """The deadline for all attempts together."""
-        self._backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
-        self._conflicts = 0
-        self._began_s = time.monotonic()
-        """When the current attempt began."""
-
-    def pause_after(self, failure: KVError) -> float:
-        """Returns the seconds to wait before a retry, or raises. Only conflicts are retried, while time remains. An
-        attempt that runs out of time after earlier conflicts, with nothing written, also raises `Conflict`."""
-        if not isinstance(failure, Conflict):
-            if self._conflicts and failure.outcome == "not_done" and time.monotonic() >= self.until_s:
-                raise self._given_up() from failure
-            raise failure
-        self._conflicts += 1
-        took_s = time.monotonic() - self._began_s
-        pause_s = random.Random().uniform(0, self._backoff.next_pause())
-        if time.monotonic() + pause_s + took_s >= self.until_s:  # a retry cut short might end as unknown
-            raise self._given_up() from failure
-        self._began_s = time.monotonic() + pause_s
-        return pause_s
-
-    def _given_up(self) -> Conflict:
-        return Conflict(
-            f"others changed what the function had read, {self._conflicts} times until timeout_s was over, and nothing "
-            "was done: give it more time, let it read fewer keys, or call it with a store.lock held"
-        )
 
 
 class _Transaction:
     """A transaction's reads and buffered writes. Writes never block."""
 
     def __init__(self, waiter: Waiter, until_s: float, fence: LeaseToken | None) -> None:
-        """Refuses to nest inside a function that `transact` runs. The inner commit would survive an abort, repeat with
-        every retry, and might itself cause the conflict."""
-        running, calls = _RUNNING.get(), waiter.calls
-        if running is not None and running._calls.shared is calls.shared and running._is_open:
-            raise ArgumentInvalid(
-                "transactions cannot be nested, nothing was done: pass the outer transaction to the inner function"
-            )
+        calls = waiter.calls
+        calls.require_no_transaction()
+        self._scope = TransactionScope(calls.requests.group)
         self._calls: Calls = calls
         self._waiter = waiter
         self._until_s = until_s
@@ -99,25 +60,25 @@ class _Transaction:
         """The lease id of each key that is put with a lease."""
         self._ttls_ms: dict[str, int] = {}
         """The time to live of each key that is put with one."""
+        self._adds: dict[str, int] = {}
+        """What is added to each counter. No key is both here and in `_changes`."""
         self._found: dict[str, Versioned[Encoded] | None] = {}
-        """What each read or scanned key held. If several reads are in flight, the first answer wins, because the caller
-        may already have used it."""
-        self._read_by_name: set[str] = set()
-        """Keys that were read by name."""
+        """What each read or scanned key held at `_point`."""
+        self._read_by_name: dict[str, None] = {}
+        """Keys that were read by name, in that order."""
         self._named: set[str] = set()
         """Keys that were read by name or written: those that the commit carries."""
         self._scanned: list[tuple[ConditionKind, str, Scanned]] = []
         self._scanned_count = 0
+        self._point: int | None = None
+        """The write number at which all reads hold; None: there was no read."""
         self._read_count = 0
-        """Number of reads from the store; each saw a single point in the history."""
+        """Number of reads from the store that were accepted."""
+        self._changed: str | None = None
+        """The key, or the prefix of the range, whose change has ended the transaction as a conflict."""
         self._has_begun = False
-        self._is_over = False
         self.versions: dict[str, int] = {}
         """The write number of each changed key, set by the commit. 0: there was nothing to delete."""
-
-    @property
-    def _is_open(self) -> bool:
-        return self._has_begun and not self._is_over
 
     def put(self, key: str, value: Any, *, ttl_s: float | None = None, lease: LeaseToken | None = None) -> None:
         """Set the key when the transaction is committed. Later reads in it find this value.
@@ -135,6 +96,7 @@ class _Transaction:
         encoded = self._requests.encode(value)
         self._name((key,))
         self._changes[key] = encoded
+        self._adds.pop(key, None)
         self._leases.pop(key, None)
         self._ttls_ms.pop(key, None)
         if lease_id:
@@ -152,10 +114,35 @@ class _Transaction:
         key = self._requests.key(key)
         self._name((key,))
         self._changes[key] = None
+        self._adds.pop(key, None)
         self._leases.pop(key, None)
+
+    def add(self, counter: Counter | AsyncCounter, amount: int = 1) -> None:
+        """Adds to the counter when the transaction is committed. That is no read, so it causes no conflict.
+
+        The commit raises `NotANumber` if the key holds anything but an int.
+
+        Args:
+            counter: A result of `store.counter(key)`.
+            amount: What to add; may be negative.
+        """
+        self._require_open()
+        self._require_own(counter, (Counter, AsyncCounter), "add takes a result of store.counter(key)")
+        key, amount = self._requests.key(counter._key), plain(amount)
+        self._requests.add(key, amount)  # raises what the counter's own `add` would
+        self._name((key,))
+        if key in self._changes:
+            self._changes[key] = Encoded(int_value(_sum(_count_in(self._changes[key]), amount)))
+        else:
+            self._adds[key] = _sum(self._adds.get(key, 0), amount)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a transaction stays in its process: give the store to the task, and begin one there")
+
+    def _require_own(self, handle: Any, kinds: tuple[type, ...], rule: str) -> None:
+        is_of_the_kind = isinstance(handle, kinds)
+        if not is_of_the_kind or handle._requests.group != self._requests.group:
+            raise ArgumentInvalid(f"{rule} of the transaction's own store, and nothing was done: pass that")
 
     def _name(self, keys: Iterable[str]) -> None:
         """Counts the keys. Raises `TooManyKeys` here and not at the commit, so that the traceback shows the cause."""
@@ -167,29 +154,22 @@ class _Transaction:
         if self._has_begun:
             self._require_open()
             raise ArgumentInvalid("this transaction has begun already, nothing was done: use it without another `with`")
+        self._calls.require_no_transaction()
         self._has_begun = True
+        self._scope.open()
 
     async def _end(self, failure: BaseException | None) -> None:
-        """Commits or aborts at the block's end. Raises `Conflict` if inconsistent reads may have caused `failure`."""
+        """Commits or aborts at the block's end. A conflict that the block has caught or replaced is raised again."""
+        self._scope.close()
+        if self._changed is not None and _yields_to_a_conflict(failure):
+            raise _conflict()
         if failure is None:
             self.versions = await self._commit()
-            return
-        if isinstance(failure, asyncio.CancelledError):
+        elif isinstance(failure, asyncio.CancelledError):
             failure.add_note("the transaction was cancelled before its commit: nothing of it was done")
-        self._until_s = max(self._until_s, time.monotonic() + CHECK_S)
-        self._changes.clear()
-        self._fence = None
-        if _may_come_of_reads(failure):
-            await self._commit()
-        self._is_over = True
 
     async def _call(self, request: Request[T]) -> T:
-        if time.monotonic() >= self._until_s:
-            raise Timeout(
-                "the transaction took longer than its timeout_s, nothing was done: give it more time, or compute "
-                "outside of it",
-                outcome="not_done",
-            )
+        self._require_time()
         try:
             return await self._waiter.call(request, left_s(self._until_s))
         except KVError as failure:
@@ -197,23 +177,58 @@ class _Transaction:
                 failure.outcome = "not_done"  # the transaction's outcome: nothing is written yet
             raise
 
+    @property
+    def _has_writes(self) -> bool:
+        return bool(self._changes or self._adds)
+
+    def _dependencies(self) -> Iterator[str]:
+        """Yields the keys and prefixes whose change would be a conflict."""
+        return chain(self._found, (prefix for _, prefix, _ in self._scanned))
+
+    def _conditions(self) -> list[tuple[ConditionKind, str, Any]]:
+        """Returns the conditions under which all reads still hold."""
+        versions = [(ConditionKind.VERSION_IS, key, _version(self._found[key])) for key in self._read_by_name]
+        return [*versions, *self._scanned]
+
     async def _commit(self) -> dict[str, int]:
-        """Commits the changes if nothing read has changed. Returns their write numbers by key. Raises `Conflict`."""
-        self._is_over = True
-        if not self._changes and self._read_count < 2 and self._fence is None:
-            return {}  # a single read is consistent by itself
-        versions = {key: 0 if found is None else found.version for key, found in self._found.items()}
-        conditions = [(ConditionKind.VERSION_IS, key, versions[key]) for key in self._read_by_name]
+        """Commits the writes if nothing read has changed. Returns their write numbers by key. Raises `Conflict`."""
+        if not self._has_writes and self._fence is None:
+            return {}
+        # Without writes only the fence is in question: held now, it was held at the point of the reads too.
+        conditions = self._conditions() if self._has_writes else []
+        versions = {key: _version(found) for key, found in self._found.items()} if conditions else {}
         request = self._requests.commit_encoded(
-            [*conditions, *self._scanned], self._changes, {}, versions, self._leases, ttls_ms=self._ttls_ms
+            conditions, self._changes, {}, versions, self._leases, ttls_ms=self._ttls_ms
         )
+        if self._adds:
+            request = self._requests.transact(request, self._changes, self._adds)
         committed = await self._call(self._requests.fenced(request, self._fence))
-        if not committed.held:
-            raise Conflict(
-                "something that the transaction read has changed since, and nothing was done: run it again, or let "
-                "store.transact do so"
-            )
+        if committed.failed is not None:
+            self._changed = conditions[committed.failed][1]
+            raise _conflict()
         return committed.versions
+
+    async def _read_at_the_point(self, request: StoreRequest[T]) -> T:
+        """Returns an answer that holds together with all earlier ones. The caller records it before it waits again.
+        Raises `Conflict`."""
+        point = self._point
+        while True:
+            read_count, conditions = self._read_count, self._conditions() if point is None else []
+            try:
+                answer = await self._call(self._requests.read_at(point, request, conditions))
+            except HistoryGone:
+                point = None
+                continue
+            if answer.failed is not None:
+                self._changed = conditions[answer.failed][1]
+            self._require_open()
+            # Another task's read may have been accepted meanwhile, and was not among the conditions.
+            if point is None and read_count == self._read_count:
+                self._point = answer.point
+            if answer.point == self._point:
+                self._read_count += 1
+                return answer.found
+            point = self._point
 
     async def _read(self, keys: Iterable[str]) -> dict[str, Encoded]:
         """Returns the values of the keys that exist, with the transaction's own writes applied."""
@@ -222,19 +237,22 @@ class _Transaction:
         if unread := [key for key in names if key not in self._changes and key not in self._found]:
             request = self._requests.get_encoded(unread)
             self._name(unread)
-            answer = await self._call(request)
-            self._remember(answer)
-            self._read_by_name.update(unread)
-        present: dict[str, Encoded] = {}
-        for key in names:
-            if key in self._changes:
-                value = self._changes[key]
-            else:
-                found = self._found[key]
-                value = None if found is None else found.value
+            answer = await self._read_at_the_point(request)
+            self._found.update(answer)
+            self._read_by_name.update(dict.fromkeys(unread))
+        return self._values(names)
+
+    def _values(self, keys: Iterable[str]) -> dict[str, Encoded]:
+        """Returns the values of those keys that exist after the own writes. Each was read, scanned over or written."""
+        values: dict[str, Encoded] = {}
+        for key in keys:
+            found = self._found.get(key)
+            value = self._changes.get(key, None if found is None else found.value)
+            if key in self._adds:
+                value = Encoded(int_value(_sum(_count_in(value), self._adds[key])))
             if value is not None:
-                present[key] = value
-        return present
+                values[key] = value
+        return values
 
     def _depend_on_range(self, prefix: str, start_after: str | None, page: Page) -> None:
         count = self._scanned_count + len(page.items)
@@ -245,18 +263,25 @@ class _Transaction:
             )
         self._scanned.append((ConditionKind.RANGE_IS, prefix, range_of(page, start_after)))
         self._scanned_count = count
-        self._remember(page.items)
-
-    def _remember(self, found: Mapping[str, Versioned[Encoded] | None]) -> None:
-        for key, each in found.items():
-            self._found.setdefault(key, each)
-        self._read_count += 1
+        self._found.update(page.items)
 
     def _require_open(self) -> None:
-        if self._is_over:
-            raise ArgumentInvalid("this transaction is over, nothing was done: begin another one")
+        """Every call checks this, also one that needs no answer of the store, so that no loop outlives the deadline."""
         if not self._has_begun:
             raise ArgumentInvalid("a transaction begins with its block: `with store.transaction() as t:`")
+        if not self._scope.is_open:
+            raise ArgumentInvalid("this transaction is over, nothing was done: begin another one")
+        if self._changed is not None:
+            raise _conflict()
+        self._require_time()
+
+    def _require_time(self) -> None:
+        if time.monotonic() >= self._until_s:
+            raise Timeout(
+                "the transaction took longer than its timeout_s, nothing was done: give it more time, or compute "
+                "outside of it",
+                outcome="not_done",
+            )
 
     def _decoded(self, values: dict[str, Encoded]) -> dict[str, Any]:
         return {key: self._requests.decode_one_of(key, value) for key, value in values.items()}
@@ -314,15 +339,15 @@ class Transaction(_Transaction):
         values: dict[str, Encoded] = {}
         missing_count = SCAN_LIMIT_MAX if limit is None else limit
         while True:  # a page is short if its values are large, or if the transaction deletes some of its keys
-            page = await self._call(self._requests.page(prefix, start_after, missing_count))
+            page = await self._read_at_the_point(self._requests.page(prefix, start_after, missing_count))
             until = list(page.items)[-1] if page.more else None
             self._depend_on_range(prefix, start_after, page)
-            present = {key: None if (found := self._found[key]) is None else found.value for key in page.items}
-            for key, value in self._changes.items():
+            keys = set(page.items)
+            for key in (*self._changes, *self._adds):
                 is_behind = start_after is None or key > start_after
                 if key.startswith(prefix) and is_behind and (until is None or key <= until):
-                    present[key] = value
-            values.update((key, value) for key in sorted(present) if (value := present[key]) is not None)
+                    keys.add(key)
+            values.update(self._values(sorted(keys)))
             if limit is not None:
                 missing_count = limit - len(values)
             if missing_count <= 0 or not page.more:
@@ -352,60 +377,34 @@ class AsyncTransaction(_Transaction):
         await self._end(failure)
 
 
-def _may_come_of_reads(failure: BaseException | None) -> bool:
-    """Whether inconsistent reads could have caused the failure. A `KVError` counts only if it refuses an argument."""
+def _conflict() -> Conflict:
+    return Conflict(
+        "something that the transaction read has changed since, and nothing was done: run it again, or let "
+        "store.transact do so"
+    )
+
+
+def _yields_to_a_conflict(failure: BaseException | None) -> bool:
+    """Whether a conflict replaces this end of a block. Ctrl-C, a cancellation and an unknown outcome stay."""
     if isinstance(failure, KVError):
-        return isinstance(failure, ValueError | TypeError) and failure.outcome == "not_done"
-    return isinstance(failure, Exception)
+        return failure.outcome == "not_done" and not isinstance(failure, Conflict)
+    return isinstance(failure, Exception | None)
 
 
-_RUNNING: Final[ContextVar[_Transaction | None]] = ContextVar("transact", default=None)
-"""The transaction whose function is running in this context."""
+def _version(found: Versioned[Encoded] | None) -> int:
+    return 0 if found is None else found.version
 
 
-@contextmanager
-def _calling_for(transaction: _Transaction) -> Iterator[None]:
-    before = _RUNNING.set(transaction)
-    try:
-        yield
-    finally:
-        _RUNNING.reset(before)
+def _count_in(value: Encoded | None) -> int:
+    """Returns the int of a counter; 0 for a missing key. Raises `NotANumber`."""
+    count = 0 if value is None else int_in(value.data)
+    if count is None:
+        raise NotANumber.of(stored="a value of another type")
+    return count
 
 
-def transact(waiter: Waiter, function: Callable[[Transaction], T], until_s: float, fence: LeaseToken | None) -> T:
-    """Implements `Client.transact`."""
-    attempts = _Attempts(until_s)
-    while True:
-        try:
-            with Transaction(waiter, until_s, fence) as transaction, _calling_for(transaction):
-                given = function(transaction)
-                if inspect.iscoroutine(given):
-                    given.close()
-                    raise UseAio(
-                        "transact takes a plain function, nothing was done: with a coroutine function await "
-                        "store.aio.transact(...)"
-                    )
-                return given
-        except KVError as failure:
-            pause_s = attempts.pause_after(failure)
-        time.sleep(pause_s)
-
-
-async def transact_async(
-    waiter: Waiter, function: Callable[[AsyncTransaction], Awaitable[T]], until_s: float, fence: LeaseToken | None
-) -> T:
-    """Implements `AsyncClient.transact`."""
-    attempts = _Attempts(until_s)
-    while True:
-        try:
-            async with AsyncTransaction(waiter, until_s, fence) as transaction:
-                with _calling_for(transaction):
-                    given = function(transaction)
-                    if not inspect.isawaitable(given):
-                        raise ArgumentInvalid(
-                            "aio.transact takes a coroutine function, nothing was done: write it with async def"
-                        )
-                    return await given
-        except KVError as failure:
-            pause_s = attempts.pause_after(failure)
-        await asyncio.sleep(pause_s)
+def _sum(count: int, amount: int) -> int:
+    """Raises `CounterOverflow`, as the store does."""
+    if not INT64_MIN <= count + amount <= INT64_MAX:
+        raise CounterOverflow.of(value=count)
+    return count + amount

@@ -15,9 +15,11 @@ import queue
 import threading
 import time
 import weakref
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import Final, TypeAlias
 
 from raft_actors.client.sender import GroupClient
@@ -49,6 +51,7 @@ CHANGE_BYTES: Final = 200
 """Overhead of a change beyond its key and value, in bytes."""
 POLL_S: Final = 1.0
 """Seconds between two checks of the clock by a reader or by the hub's thread."""
+_LEASE_ID: Final = attrgetter("lease_id")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +82,8 @@ class WatchInbox:
     the inbox shares the hub's position."""
     is_one_key: bool = False
     lease_id: int = 0
-    """The lease that is in a wait queue. A change there concerns it only if it, or a later lease, now has a permit."""
+    """The lease that is in a wait queue. A change there concerns it only if it, or a later lease, now has a permit.
+    Set before the inbox joins."""
     asked: int = 0
     """How often the reader has asked for fresh news."""
     fresh: int = 0
@@ -112,7 +116,8 @@ class _Readers:
     """The inboxes that the hub's calls serve. Only the hub's thread uses it, and none is added during a call."""
 
     def __init__(self) -> None:
-        self.by_topic: dict[bytes, dict[WatchInbox, None]] = {}
+        self.by_topic: dict[bytes, list[WatchInbox]] = {}
+        """Sorted by `lease_id`, so that a notification visits only the inboxes that it concerns."""
         self.current: dict[WatchInbox, None] = {}
         """The inboxes that have every change up to `position`."""
         self.position = 0
@@ -125,9 +130,9 @@ class _Readers:
     def add(self, inbox: WatchInbox) -> None:
         topic = inbox.topic
         if topic not in self.by_topic:
-            self.by_topic[topic], self.edits[topic] = {}, True
+            self.by_topic[topic], self.edits[topic] = [], True
             self._topics.add(topic)
-        self.by_topic[topic][inbox] = None
+        insort(self.by_topic[topic], inbox, key=_LEASE_ID)
         self.catching_up[inbox] = inbox.asked
 
     def discard(self, inbox: WatchInbox) -> None:
@@ -137,8 +142,9 @@ class _Readers:
         elif self.catching_up.pop(inbox, None) is None:
             return
         topic = inbox.topic
-        del self.by_topic[topic][inbox]
-        if not self.by_topic[topic]:
+        inboxes = self.by_topic[topic]
+        del inboxes[inboxes.index(inbox, bisect_left(inboxes, inbox.lease_id, key=_LEASE_ID))]
+        if not inboxes:
             del self.by_topic[topic]
             self.edits[topic] = False
             self._topics.discard(topic)
@@ -156,11 +162,11 @@ class _Readers:
         due: dict[WatchInbox, list[Row]] = {}
         for row in news.changes:
             for topic in self._topics.matching(row[1]):
-                for inbox in self.by_topic[topic]:
-                    if row[2] >= inbox.lease_id:
-                        position = self.position if inbox in self.current else inbox.position
-                        if position is not None and row[0] > position:
-                            due.setdefault(inbox, []).append(row)
+                inboxes = self.by_topic[topic]
+                for inbox in inboxes[: bisect_right(inboxes, row[2], key=_LEASE_ID)]:
+                    position = self.position if inbox in self.current else inbox.position
+                    if position is not None and row[0] > position:
+                        due.setdefault(inbox, []).append(row)
         self.position = max(self.position, news.until) if self.current else news.until
         for inbox, asked in list(self.catching_up.items()):
             if is_fresh and asked > inbox.fresh:

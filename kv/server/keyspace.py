@@ -15,11 +15,12 @@ from weakref import ReferenceType, ref
 
 from raft_actors.application.frozen import Frozen, SortedKeys
 from raft_actors.kv.config import STATE_BYTES_LARGEST
-from raft_actors.kv.errors import StoreFull
+from raft_actors.kv.errors import HistoryGone, StoreFull
 from raft_actors.kv.protocol.encoded import INTERNAL, Rope
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, Kind
 from raft_actors.kv.server.change_log import Changed, ChangeLog, Watched
 from raft_actors.kv.server.leases import LeaseTable
+from raft_actors.kv.server.past import KeyView, Past, PastView
 
 NUMBER_MAX: Final = 2**53 - 1
 """Skips stop at this number: larger numbers are not exact as floats, which JavaScript and pandas use."""
@@ -65,6 +66,8 @@ class Keyspace:
                 leases.move(key, 0, stored.lease_id)
         self._changes = ChangeLog(write_count)
         """Recent changes, for this replica's watchers."""
+        self._past: Past | None = None
+        """Replaced values, for this replica's transactions; None while none can need them."""
         self._frozen: list[ReferenceType[Frozen[Rope]]] = []
         """Weak references to the snapshots being read; some may be dead."""
 
@@ -78,6 +81,7 @@ class Keyspace:
         number = beyond if beyond > self.write_count else self.write_count + leap
         before, self.write_count = self.write_count, max(self.write_count, min(number, NUMBER_MAX))
         self._changes.skip(before, self.write_count)
+        self._past = None  # the numbers that were skipped are points of another life
         return self.write_count
 
     # -- the quota --------------------------------------------------------------------------------------------------
@@ -121,6 +125,8 @@ class Keyspace:
         if key < INTERNAL:
             version_before = 0 if before is None else before.version
             self._changes.add(Changed(version, key, version_before, Kind.PUT, stored, len(key) + len(value)))
+            if self._past is not None:
+                self._keep(self._past, key, before)
         return version
 
     def append(self, key: bytes, body: bytes, lease_id: int) -> int:
@@ -135,6 +141,8 @@ class Keyspace:
         # The new value shares all parts but the last with the old value, unless a read has joined that one.
         fresh_bytes = grown.size_bytes if len(stored.parts) == 1 else len(grown.parts[-1])
         self._changes.add(Changed(self.write_count, key, stored.version, Kind.PUT, grown, len(key) + fresh_bytes))
+        if self._past is not None:
+            self._keep(self._past, key, stored)
         return self.write_count
 
     def remove(self, key: bytes, kind: Kind = Kind.DELETED) -> int:
@@ -153,6 +161,8 @@ class Keyspace:
             self._leases.move(key, stored.lease_id, 0)
         if key < INTERNAL:
             self._changes.add(Changed(self.write_count, key, stored.version, kind, None, len(key)))
+            if self._past is not None:
+                self._keep(self._past, key, stored)
         return self.write_count
 
     def remove_prefix(self, prefix: bytes, after: bytes | None, newest: int) -> tuple[int, bytes | None]:
@@ -192,6 +202,12 @@ class Keyspace:
         self._expiries.remove(_expiry(key, expires_ms))
         self.size_bytes -= EXPIRY_OVERHEAD_BYTES + len(key)
 
+    def _keep(self, past: Past, key: bytes, before: Rope | None) -> None:
+        """Keeps what the last write has replaced."""
+        past.add(self.write_count, key, before, is_removal=key not in self.values)
+        if past.complete_from > past.newest_point:
+            self._past = None
+
     def _before_change(self, key: bytes) -> None:
         """Lets each snapshot that is being read keep what this key holds now."""
         if self._frozen:
@@ -219,6 +235,22 @@ class Keyspace:
         return frozen
 
     # -- reading ----------------------------------------------------------------------------------------------------
+
+    def get(self, key: bytes) -> Rope | None:
+        return self.values.get(key)
+
+    def pin(self) -> int:
+        """Returns the present point, and keeps it readable for as long as the limit of past.py allows."""
+        if self._past is None:
+            self._past = Past(self.write_count)
+        self._past.newest_point = self.write_count
+        return self.write_count
+
+    def at(self, point: int) -> KeyView:
+        """Returns the keys as they were at a pinned point. Raises `HistoryGone`."""
+        if self._past is None or not self._past.complete_from <= point <= self.write_count:
+            raise HistoryGone.of()
+        return self if point == self.write_count else PastView(self, self._past, point)
 
     def version(self, key: bytes) -> int:
         """Returns the key's version, or 0 if it is missing."""

@@ -16,7 +16,7 @@ import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain, islice
-from typing import Any, Final, TypeAlias, assert_never
+from typing import Any, Final, NamedTuple, TypeAlias, assert_never
 
 from raft_actors.kv.config import Limits, check_machine_version, decode_settings, encode_settings
 from raft_actors.kv.errors import (
@@ -30,10 +30,10 @@ from raft_actors.kv.errors import (
     TypeMismatch,
     VersionMismatch,
 )
-from raft_actors.kv.protocol import commands, names, results
+from raft_actors.kv.protocol import commands, names, results, transactions
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import queues as queue_commands
-from raft_actors.kv.protocol.commands import ConditionKind, EncodedCondition, Opcode, Scanned
+from raft_actors.kv.protocol.commands import Change, ConditionKind, EncodedCondition, Opcode, Scanned
 from raft_actors.kv.protocol.encoded import (
     APPENDABLE,
     INT64_MAX,
@@ -55,6 +55,7 @@ from raft_actors.kv.server.change_log import Watched
 from raft_actors.kv.server.keyspace import Keyspace, counted_bytes
 from raft_actors.kv.server.leases import LEASE_KEYS_MAX, EndedLease, LeaseTable
 from raft_actors.kv.server.names import NamedTable, NameTable
+from raft_actors.kv.server.past import KeyView
 from raft_actors.kv.server.queues import QueueTable, is_dead, keys_of
 from raft_actors.kv.server.rate_limits import Bucket, RateTable
 from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, bucket_fields, read_snapshot
@@ -65,6 +66,15 @@ ITEM_OVERHEAD_BYTES: Final = 32
 DUE_WORK_MAX: Final = LEASE_KEYS_MAX + 1
 """Leases and keys that one entry ends or removes before its commands run. The largest lease just fits."""
 _EMPTY_KEY_BYTES: Final = counted_bytes(0, 0)
+
+
+class _Sum(NamedTuple):
+    """An addition to a counter that was checked, and cannot fail."""
+
+    key: bytes
+    total: int
+    expires_ms: int
+    growth_bytes: int
 
 
 class KVMachine:
@@ -254,6 +264,27 @@ class KVMachine:
         return results.encode_number(first)
 
     def _commit(self, command: bytes) -> bytes:
+        failed, changes = self._choose_changes(command)
+        self._keys.require_room(self._check_changes(changes))
+        return self._change(failed, changes)
+
+    def _transact(self, command: bytes) -> bytes:
+        """Applies a commit and further writes, all or none (hazards.md#queue-in-a-commit)."""
+        self._limits.check_batch(len(command))
+        transact = transactions.decode_transact(command)
+        failed, changes = self._choose_changes(transact.commit)
+        if failed is not None:
+            return transactions.encode_transacted(results.encode_committed(failed, self._keys.write_count + 1, ()))
+        sums = list(map(self._check_add, transact.adds))
+        keys = [change[0] for change in changes] + [each.key for each in sums]
+        if len(set(keys)) < len(keys):
+            raise CommandMalformed.of()
+        commands.require_count(len(keys))
+        self._keys.require_room(self._check_changes(changes) + sum(each.growth_bytes for each in sums))
+        return transactions.encode_transacted(self._change(None, changes), list(map(self._write_sum, sums)))
+
+    def _choose_changes(self, command: bytes) -> tuple[int | None, list[Change]]:
+        """Returns the index of a commit's first condition that fails, or None, and the changes of that branch."""
         conditions, then, otherwise = commands.decode_commit(command)
         self._limits.check_batch(len(command))
         for key, value, _, _ in (*then, *otherwise):
@@ -262,15 +293,20 @@ class KVMachine:
             else:
                 self._check(key, value)
         failed = self._failed(conditions)
-        changes = then if failed is None else otherwise
+        return failed, then if failed is None else otherwise
+
+    def _check_changes(self, changes: list[Change]) -> int:
+        """Checks the leases of the changes. Returns by how many bytes they would grow the state."""
         leased: dict[int, list[bytes]] = {}
         for key, _, lease_id, _ in changes:
             if lease_id:
                 leased.setdefault(lease_id, []).append(key)
         for lease_id, keys in leased.items():
             self._leases.check(lease_id, keys)
-        growth = (self._keys.growth_bytes(key, value, expires=ttl_ms > 0) for key, value, _, ttl_ms in changes)
-        self._keys.require_room(sum(growth))
+        return sum(self._keys.growth_bytes(key, value, expires=ttl_ms > 0) for key, value, _, ttl_ms in changes)
+
+    def _change(self, failed: int | None, changes: list[Change]) -> bytes:
+        """Makes the changes, and returns the commit's result."""
         first = self._keys.write_count + 1
         numbers = [
             self._keys.remove(key)
@@ -305,6 +341,11 @@ class KVMachine:
         return count == scanned.key_count and newest == scanned.newest
 
     def _add(self, command: bytes) -> bytes:
+        checked = self._check_add(command)
+        self._keys.require_room(checked.growth_bytes)
+        return self._write_sum(checked)
+
+    def _check_add(self, command: bytes) -> _Sum:
         key, amount = commands.decode_add(command)
         stored = self._keys.joined(key)
         if stored is None:
@@ -315,9 +356,12 @@ class KVMachine:
         if not INT64_MIN <= before + amount <= INT64_MAX:
             raise CounterOverflow.of(value=before)
         value, expires_ms = int_value(before + amount), 0 if stored is None else stored.expires_ms
-        self._keys.require_room(self._keys.growth_bytes(key, value, expires=expires_ms > 0))
-        version = self._keys.write(key, value, 0, expires_ms)
-        return results.encode_added(version, 0 if stored is None else stored.version, before + amount)
+        return _Sum(key, before + amount, expires_ms, self._keys.growth_bytes(key, value, expires=expires_ms > 0))
+
+    def _write_sum(self, checked: _Sum) -> bytes:
+        before = self._keys.version(checked.key)
+        version = self._keys.write(checked.key, int_value(checked.total), 0, checked.expires_ms)
+        return results.encode_added(version, before, checked.total)
 
     def _skip(self, command: bytes) -> bytes:
         beyond, leap, pause_ms = commands.decode_skip(command)
@@ -347,26 +391,36 @@ class KVMachine:
             self._limits.check_key(key)
         return results.encode_found(stored)
 
-    def _get_many(self, query: bytes) -> bytes:
+    def _read_at(self, query: bytes) -> bytes:
+        """Answers a transaction's read (hazards.md#state-that-never-existed)."""
+        read = transactions.decode_read_at(query)
+        point = self._keys.pin() if read.point is None else read.point
+        view, failed = self._keys.at(point), self._failed(commands.decode_commit(read.compare)[0])
+        answer = self._scan if read.query[0] == Opcode.SCAN else self._get_many
+        return results.encode_fields((point, failed, answer(read.query, view)))
+
+    def _get_many(self, query: bytes, view: KeyView | None = None) -> bytes:
+        view = view or self._keys
         keys = commands.decode_get_many(query)
         for key in keys:
             self._limits.check_key(key)
-        sizes = (stored.size_bytes for key in keys if (stored := self._keys.values.get(key)))
+        sizes = (stored.size_bytes for key in keys if (stored := view.get(key)))
         self._limits.check_batch(sum(sizes) + len(keys) * ITEM_OVERHEAD_BYTES)
-        return results.encode_found_many([self._keys.joined(key) for key in keys])
+        return results.encode_found_many([view.joined(key) for key in keys])
 
-    def _scan(self, query: bytes) -> bytes:
+    def _scan(self, query: bytes, view: KeyView | None = None) -> bytes:
+        view = view or self._keys
         prefix, after, limit = commands.decode_scan(query)
         page: list[tuple[bytes, Rope]] = []
         size_bytes, more = 0, False
-        for key in self._keys.walk(prefix, after):
-            size_bytes += len(key) + self._keys.values[key].size_bytes + ITEM_OVERHEAD_BYTES
+        for key in view.walk(prefix, after):
+            stored = view.joined(key)
+            assert stored is not None, "a key in the order without a value"
+            size_bytes += len(key) + stored.size_bytes + ITEM_OVERHEAD_BYTES
             if len(page) == limit or size_bytes > self._limits.batch_bytes_max:
                 assert page, "the first item always fits: Limits demands it"
                 more = True
                 break
-            stored = self._keys.joined(key)
-            assert stored is not None, "a key in the order without a value"
             page.append((key, stored))
         return results.encode_page(page, more)
 
@@ -627,6 +681,8 @@ _DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
     Opcode.DELETE: (KVMachine._delete, _refuse),
     Opcode.PUT_MANY: (KVMachine._put_many, _refuse),
     Opcode.COMMIT: (KVMachine._commit, KVMachine._compare),
+    Opcode.TRANSACT: (KVMachine._transact, _refuse),
+    Opcode.READ_AT: (_refuse, KVMachine._read_at),
     Opcode.ADD: (KVMachine._add, _refuse),
     Opcode.SKIP: (KVMachine._skip, _refuse),
     Opcode.EXPIRING: (KVMachine._expiring, _refuse),

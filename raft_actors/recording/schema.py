@@ -30,6 +30,8 @@ rows; calls between processes are recorded (`rpcs`), and more gauges. 8: a fault
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
 
+UNKNOWN_VALUE: Final = "?"
+"""Stands in `parts` for the fingerprint of a sum that the client has not learned."""
 WRITE_OPS: Final = frozenset(
     {
         *("put", "append", "delete", "put_many", "commit", "add", "take", "submit"),

@@ -40,7 +40,7 @@ from raft_actors.kv.errors import (
     ValueTooLarge,
     ValueUnreadable,
 )
-from raft_actors.kv.protocol import commands, names, rate_limits, results
+from raft_actors.kv.protocol import commands, names, rate_limits, results, transactions
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import queues as queue_commands
 from raft_actors.kv.protocol import watch as watch_messages
@@ -270,6 +270,12 @@ _CLAIM: Final = queue_commands.encode_claim("queue", 15_000, 5, 0, b"me", limits
 _PURGE: Final = queue_commands.encode_purge("queue", queue_commands.DROP_ALL)
 _MEET: Final = lease_commands.encode_enter("line", 15_000, 1, b"me", is_barrier=True, limits=_LIMITS)
 _COORDINATING: Final = (_GRANT, _ENTER, _MEET, _ADD, _TAKE, _ENQUEUE, _CLAIM, _PURGE)
+_NO_COMMIT: Final = commands.encode_commit((), {}, {}, limits=_LIMITS)
+_READS_AT: Final = (
+    transactions.encode_read_at(transactions.ReadAt(None, _QUERIES[1], _COMMANDS[6])),
+    transactions.encode_read_at(transactions.ReadAt(3, _QUERIES[2], _NO_COMMIT)),
+)
+_TRANSACT: Final = transactions.encode_transact(transactions.Transact(_NO_COMMIT, [_ADD]), limits=_LIMITS)
 _CHANGED: Final = change_log.Changed(8, b"k", 7, watch_messages.Kind.PUT, Rope.of(b"\x01x", 8), 3)
 
 _REFUSED: Final = (StoreRefusal, AnswerMalformed)
@@ -288,7 +294,8 @@ _RESULTS: Final = (
         _machine().apply(9, wrong)
         for wrong in (b"", _COMMANDS[1], commands.encode_append("k", _ENCODED[4], limits=_LIMITS))
     ),
-    *map(_machine().query, _QUERIES),
+    *map(_machine().query, (*_QUERIES, *_READS_AT)),
+    _machine().apply(9, _TRANSACT),
 )
 
 
@@ -347,6 +354,12 @@ _STORE: Final = (
         errors=(CommandMalformed,),
         samples=(_DELETE_PREFIX,),
     ),
+    Decoder(name="request: read at", decode=transactions.decode_read_at, errors=(CommandMalformed,), samples=_READS_AT),
+    Decoder(
+        name="request: transact", decode=transactions.decode_transact, errors=(CommandMalformed,), samples=(_TRANSACT,)
+    ),
+    Decoder(name="machine, transacting", decode=_apply, samples=(_TRANSACT,)),
+    Decoder(name="machine, asked at a point", decode=_query, samples=_READS_AT),
     Decoder(name="request: skip", decode=commands.decode_skip, errors=(CommandMalformed,), samples=_COMMANDS[5:6]),
     Decoder(name="request: commit", decode=commands.decode_commit, errors=(CommandMalformed,), samples=_COMMANDS[6:]),
     _request_decoder(
@@ -498,6 +511,8 @@ _STORE: Final = (
     _result_decoder("quota", results.decode_quota),
     _result_decoder("prefix deleted", results.decode_prefix_deleted),
     _result_decoder("committed", lambda data: results.decode_committed(data, ["k", "l"], ["m"])),
+    _result_decoder("point read", transactions.decode_point_read),
+    _result_decoder("transacted", lambda data: transactions.decode_transacted(data, [], ["n"])),
     _result_decoder("found", results.decode_found),
     _result_decoder("found_many", lambda data: results.decode_found_many(data, ["k", "l", "key 3"])),
     _result_decoder("page", results.decode_page),

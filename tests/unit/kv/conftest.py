@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.recipes import lease, renewal
+from tests.support.kv.apis import Api
 from tests.support.kv.clocks import ByHand, Clocks
 from tests.support.kv.waiters import LONG_S
 from tests.support.kv.watched import WatchedServers
@@ -32,4 +34,10 @@ def clocks(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
 @pytest.fixture
 def store(servers: WatchedServers, clocks: Clocks) -> Iterator[kv.Client]:
     with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as given:
+        yield given
+
+
+@pytest.fixture(params=["blocking", "aio"])
+def api(request: pytest.FixtureRequest, store: kv.Client) -> Iterator[Api]:
+    with closing(Api(store, is_aio=request.param == "aio")) as given:
         yield given

@@ -17,6 +17,7 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX
 from raft_actors.kv.server.machine import KVMachine
 from tests.support.client.world import FakeGroup, FakeServers
+from tests.support.kv.apis import outside
 
 LONG_S = 30.0
 
@@ -28,13 +29,6 @@ def servers() -> FakeServers:
 
 @pytest.fixture
 def store(servers: FakeServers) -> Iterator[kv.Client]:
-    with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as given:
-        yield given
-
-
-@pytest.fixture
-def other(servers: FakeServers) -> Iterator[kv.Client]:
-    """Another client."""
     with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as given:
         yield given
 
@@ -72,7 +66,7 @@ class TestTransact:
         def add(t: kv.Transaction) -> None:
             seen.append(t.get("a"))
             if len(seen) == 1:
-                store.put("a", 5)
+                outside(store.put, "a", 5)
             t.put("a", seen[-1] + 1)
 
         store.transact(add)
@@ -81,7 +75,7 @@ class TestTransact:
     def test_ends_as_a_conflict_when_its_time_is_over(self, store: kv.Client) -> None:
         def never(t: kv.Transaction) -> None:
             t.put("b", t.get("a", 0))
-            store.put("a", random.random())
+            outside(store.put, "a", random.random())
 
         with pytest.raises(kv.Conflict, match=r"others changed what the function had read, [1-9]") as caught:
             store.transact(never, timeout_s=0.05)
@@ -112,54 +106,6 @@ class TestTransact:
         with pytest.raises(kv.Timeout):
             store.transact(write)
         assert len(runs) == 1
-
-    def test_an_error_that_came_of_reads_which_never_held_together_is_a_conflict(
-        self, store: kv.Client, other: kv.Client
-    ) -> None:
-        """One account is read before a transfer and the other one after it."""
-        store.put_many({"a": 10, "b": 0})
-        runs = []
-
-        def audit(t: kv.Transaction) -> int:
-            a = t.get("a")
-            if not runs:
-                transfer(other, 3)
-            runs.append(a)
-            total: int = a + t.get("b")
-            assert total == 10, "the sum is wrong"
-            return total
-
-        assert store.transact(audit) == 10
-        assert runs == [10, 7]
-
-    def test_reads_alone_hold_at_one_moment(self, store: kv.Client, other: kv.Client) -> None:
-        store.put_many({"a": 10, "b": 0})
-        runs = []
-
-        def look(t: kv.Transaction) -> list[int]:
-            found = [t.get("a")]
-            if not runs:
-                transfer(other, 3)
-            runs.append(found)
-            return [*found, t.get("b")]
-
-        assert store.transact(look) == [7, 3]
-
-    def test_a_refusal_that_came_of_such_reads_is_a_conflict_too(self, store: kv.Client) -> None:
-        """What one key holds moves to the other one between two reads; both together are too large for a value."""
-        half = "x" * (kv.Limits().value_bytes_max * 2 // 3)
-        store.put_many({"a": half, "b": ""})
-        runs = []
-
-        def join(t: kv.Transaction) -> None:
-            a = t.get("a")
-            if not runs:
-                store.put_many({"a": "", "b": half})
-            runs.append(a)
-            t.put("all", a + t.get("b"))
-
-        store.transact(join)
-        assert (len(runs), store.get("all")) == (2, half)
 
     def test_a_read_without_an_answer_leaves_nothing_behind(self, store: kv.Client, servers: FakeServers) -> None:
         store.put("a", 1)
@@ -240,7 +186,7 @@ class TestATransaction:
         def copy() -> None:
             with store.transaction() as t:
                 t.put("b", t.get("a", 0))
-                store.put("a", 1)
+                outside(store.put, "a", 1)
 
         with pytest.raises(kv.Conflict):
             copy()
@@ -250,7 +196,7 @@ class TestATransaction:
         store.put("a", 1)
         with store.transaction() as t:
             assert t.get("a") == 1
-            store.put("a", 2)
+            outside(store.put, "a", 2)
             assert t.get("a") == 1
 
     def test_is_over_after_its_end(self, store: kv.Client) -> None:
@@ -307,7 +253,7 @@ class TestATransaction:
         store.put("j/1", 1)
         with store.transaction() as t:
             t.scan("j/")
-            store.put("j/1", 2)
+            outside(store.put, "j/1", 2)
             assert t.get("j/1") == 1
 
     @pytest.mark.parametrize(
@@ -336,7 +282,7 @@ class TestATransaction:
         try:
             with store.transaction() as t:
                 t.put("count", len(t.scan("j/")))
-                change(store)
+                outside(change, store)
         except kv.Conflict:
             assert is_conflict
         else:
@@ -346,13 +292,13 @@ class TestATransaction:
         store.put_many({f"j/{number}": number for number in range(5)})
         with store.transaction() as t:
             assert t.scan("j/", start_after="j/0", limit=2) == {"j/1": 1, "j/2": 2}
-            store.put_many({"j/0": 9, "j/3": 9, "j/25": 9})
+            outside(store.put_many, {"j/0": 9, "j/3": 9, "j/25": 9})
             t.put("done", True)
 
         def count() -> None:
             with store.transaction() as t:
                 t.scan("j/", limit=2)
-                store.put("j/05", 9)
+                outside(store.put, "j/05", 9)
                 t.put("done", True)
 
         with pytest.raises(kv.Conflict):
@@ -428,27 +374,6 @@ class TestCoroutines:
                 store.transact(lambda t: t.get("a"))
 
         asyncio.run(main())
-
-    def test_depend_on_the_answer_that_was_used(self, store: kv.Client, servers: FakeServers) -> None:
-        """Two reads of one key are under way at a time, and it changes in between."""
-        store.put("a", 1)
-
-        async def main() -> None:
-            async with store.aio.transaction() as t:
-                served = len(servers.group.batches)
-                first = asyncio.ensure_future(t.get("a"))
-                await asyncio.sleep(0)
-                await asyncio.sleep(0)  # now the request is on its way
-                while len(servers.group.batches) == served:
-                    time.sleep(0.001)  # in which the coroutine does not see the answer
-                store.submit_put("a", 5).result(LONG_S)
-                second = asyncio.ensure_future(t.get("a"))
-                t.put("a", await first + 1)
-                await second
-
-        with pytest.raises(kv.Conflict):
-            asyncio.run(main())
-        assert store.get("a") == 5
 
     def test_within_another_one_are_refused(self, store: kv.Client) -> None:
         async def main() -> None:

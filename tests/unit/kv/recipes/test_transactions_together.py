@@ -63,10 +63,10 @@ class Rows:
         self.rows.append({"key": None, **row})
 
 
-def change(t: kv.Transaction, rng: random.Random, value: str) -> None:
+def change(store: kv.Client, t: kv.Transaction, rng: random.Random, value: str) -> None:
     """Some reads and writes, whatever they are."""
     for _ in range(rng.randint(1, 4)):
-        match rng.randrange(6):
+        match rng.randrange(8):
             case 0:
                 t.get(rng.choice(KEYS))
             case 1:
@@ -75,6 +75,10 @@ def change(t: kv.Transaction, rng: random.Random, value: str) -> None:
                 t.scan(rng.choice(["", "c/"]), start_after=rng.choice([None, "b", "c/1"]), limit=rng.randint(1, 3))
             case 3:
                 t.delete(rng.choice(KEYS))
+            case 4:
+                t.add(store.counter(rng.choice(["m", "n"])), rng.randint(1, 3))
+            case 5:
+                t.get("n")
             case _:
                 t.put(rng.choice(KEYS), value)
 
@@ -84,7 +88,7 @@ def work(store: kv.Client, rng: random.Random) -> None:
         value = f"{rng.random()} {number}"
         try:
             if rng.random() < 0.7:
-                store.transact(lambda t, value=value: change(t, rng, value))  # type: ignore[misc]
+                store.transact(lambda t, value=value: change(store, t, rng, value))  # type: ignore[misc]
             elif rng.random() < 0.5:
                 store.scan()
             else:

@@ -496,12 +496,6 @@ class TestGaps:
         assert in_order == sorted(in_order)
 
 
-@pytest.fixture(params=["blocking", "aio"])
-def api(request: pytest.FixtureRequest, store: kv.Client) -> Iterator[Api]:
-    with closing(Api(store, is_aio=request.param == "aio")) as given:
-        yield given
-
-
 class TestBeginning:
     def test_since_works_in_a_store_that_was_never_watched(self, store: kv.Client, api: Api) -> None:
         since = store.put("job/1", 1)

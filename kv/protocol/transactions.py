@@ -1,0 +1,118 @@
+"""A transaction's reads and its commit as bytes, and their results.
+
+See also: what they do (kv/server/machine.py), and who sends them when (kv/recipes/transaction.py).
+
+Both wrap plain requests. A *point* is a write number: the state at a point is the state after that write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+from itertools import chain
+from typing import Generic, NamedTuple, TypeVar
+
+from raft_actors.kv.config import Limits
+from raft_actors.kv.errors import CommandMalformed
+from raft_actors.kv.protocol import results
+from raft_actors.kv.protocol.commands import Opcode, fields_of, require_count
+from raft_actors.kv.protocol.encoded import pack_many
+from raft_actors.kv.protocol.results import Added, Committed, malformed
+
+T = TypeVar("T")
+
+
+class ReadAt(NamedTuple):
+    """A query that reads at a point. Its result is a `PointRead`, or the refusal `HistoryGone`."""
+
+    point: int | None
+    """None: the present, which the result names."""
+    query: bytes
+    """A get_many or a scan."""
+    compare: bytes
+    """A commit without changes, whose conditions are evaluated at present."""
+
+
+class PointRead(NamedTuple, Generic[T]):
+    """What a `ReadAt` has found."""
+
+    point: int
+    failed: int | None
+    """The index of the first condition that does not hold; None: all hold."""
+    found: T
+
+
+class Transact(NamedTuple):
+    """A commit and further writes, which all happen or none. The further writes are plain commands."""
+
+    commit: bytes
+    adds: Sequence[bytes] = ()
+    """Each names another key, and none a key that the commit changes."""
+
+
+# -- the client's side ------------------------------------------------------------------------------------------------
+
+
+def encode_read_at(read: ReadAt) -> bytes:
+    return bytes((Opcode.READ_AT,)) + pack_many(read)
+
+
+def encode_transact(transact: Transact, *, limits: Limits) -> bytes:
+    """Raises `BatchTooLarge`."""
+    command = bytes((Opcode.TRANSACT,)) + pack_many(chain((transact.commit,), transact.adds))
+    limits.check_batch(len(command))
+    return command
+
+
+def decode_point_read(result: bytes) -> PointRead[bytes]:
+    """`found` is the result of the wrapped query."""
+    match results.fields_of(result):
+        case [int(point), None | int() as failed, bytes(found)]:
+            return PointRead(point, failed, found)
+        case _:
+            raise malformed()
+
+
+def decode_transacted(
+    result: bytes, changed: Collection[str], counters: Collection[str]
+) -> tuple[Committed, dict[str, Added]]:
+    """Returns the result of the commit, with the versions of the counters, and the result of each add."""
+    parts = results.fields_of(result)
+    if not parts or any(type(part) is not bytes for part in parts):
+        raise malformed()
+    committed = results.decode_committed(parts[0], changed, ())
+    if len(parts) - 1 != (len(counters) if committed.held else 0):
+        raise malformed()
+    sums = dict(zip(counters, map(results.decode_added, parts[1:]), strict=False))
+    return replace(committed, versions=committed.versions | {key: each.version for key, each in sums.items()}), sums
+
+
+# -- the store's side -------------------------------------------------------------------------------------------------
+
+
+def decode_read_at(query: bytes) -> ReadAt:
+    match fields_of(query):
+        case [None | int() as point, bytes(wrapped), bytes(compare)] if _is_a(Opcode.COMMIT, compare) and (
+            _is_a(Opcode.GET_MANY, wrapped) or _is_a(Opcode.SCAN, wrapped)
+        ):
+            return ReadAt(point, wrapped, compare)
+        case _:
+            raise CommandMalformed.of()
+
+
+def decode_transact(command: bytes) -> Transact:
+    commit, *further = fields_of(command, least=1)
+    require_count(len(further))
+    transact = Transact(commit, [each for each in further if _is_a(Opcode.ADD, each)])
+    if not _is_a(Opcode.COMMIT, commit) or len(transact.adds) != len(further):
+        raise CommandMalformed.of()
+    return transact
+
+
+def _is_a(opcode: Opcode, request: object) -> bool:
+    return type(request) is bytes and request[:1] == bytes((opcode,))
+
+
+def encode_transacted(committed: bytes, sums: Iterable[bytes] = ()) -> bytes:
+    """Joins the result of the commit and those of the adds."""
+    return results.encode_fields((committed, *sums))

@@ -1,0 +1,207 @@
+"""`transact`: runs a function in a transaction, and again after each conflict (hazards.md#state-that-never-existed).
+
+See also: the transaction (transaction.py).
+
+Of many callers that change one key at a time, one succeeds. So after a conflict the callers of a process take turns,
+with one wait queue for each key that has caused one. Between processes there is only a random pause. A turn is no lock:
+the store still checks every commit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import os
+import random
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, Self, TypeVar
+
+from raft_actors.kv.calls import POLL_S, Late, Mailbox, Waiter, left_s, run
+from raft_actors.kv.errors import ArgumentInvalid, Conflict, KVError, UseAio
+from raft_actors.kv.protocol.requests import LeaseToken
+from raft_actors.kv.recipes.transaction import AsyncTransaction, Transaction
+from raft_actors.retry import Backoff
+
+T = TypeVar("T")
+
+PAUSE_S: Final = 0.002
+PAUSE_S_MAX: Final = 0.1
+"""The pause before a retry is random, below a bound that doubles from `PAUSE_S` up to this many seconds."""
+
+
+def transact(waiter: Waiter, function: Callable[[Transaction], T], until_s: float, fence: LeaseToken | None) -> T:
+    """Implements `Client.transact`."""
+    with _Attempts(waiter, until_s) as attempts:
+        while True:
+            transaction = Transaction(waiter, until_s, fence)
+            try:
+                with transaction:
+                    given = function(transaction)
+                    if inspect.iscoroutine(given):
+                        given.close()
+                        raise UseAio(
+                            "transact takes a plain function, nothing was done: with a coroutine function await "
+                            "store.aio.transact(...)"
+                        )
+                    run(attempts.before_commit(transaction))
+                    return given
+            except KVError as failure:
+                attempts.require_retry(failure)
+            run(attempts.before_retry(transaction))
+
+
+async def transact_async(
+    waiter: Waiter, function: Callable[[AsyncTransaction], Awaitable[T]], until_s: float, fence: LeaseToken | None
+) -> T:
+    """Implements `AsyncClient.transact`."""
+    with _Attempts(waiter, until_s) as attempts:
+        while True:
+            transaction = AsyncTransaction(waiter, until_s, fence)
+            try:
+                async with transaction:
+                    given = function(transaction)
+                    if not inspect.isawaitable(given):
+                        raise ArgumentInvalid(
+                            "aio.transact takes a coroutine function, nothing was done: write it with async def"
+                        )
+                    result = await given
+                    await attempts.before_commit(transaction)
+                    return result
+            except KVError as failure:
+                attempts.require_retry(failure)
+            await attempts.before_retry(transaction)
+
+
+class _Attempts:
+    """The retry policy of one call: whether to run the function again, and when."""
+
+    def __init__(self, waiter: Waiter, until_s: float) -> None:
+        self._waiter = waiter
+        self._group = waiter.calls.requests.group
+        self._until_s = until_s
+        """The deadline for all attempts together."""
+        self._backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
+        self._conflicts = 0
+        self._began_s = time.monotonic()
+        """When the current attempt began, not counting its wait for a turn."""
+        self._ticket: _Ticket | None = None
+        """A call keeps its one ticket until it ends, so calls never wait for each other in a circle."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._ticket is not None:
+            _turns.leave(self._ticket)
+
+    def require_retry(self, failure: KVError) -> None:
+        """Raises unless the failure is a conflict. An attempt that runs out of time after earlier conflicts, with
+        nothing written, also raises `Conflict`."""
+        if not isinstance(failure, Conflict):
+            if self._conflicts and failure.outcome == "not_done" and time.monotonic() >= self._until_s:
+                raise self._given_up() from failure
+            raise failure
+        self._conflicts += 1
+
+    async def before_commit(self, transaction: Transaction | AsyncTransaction) -> None:
+        """Lets a first run wait behind the callers that take turns at a key that it has read. Otherwise one caller in a
+        loop would overtake them for ever. It waits for half of its time at most, and then the store decides."""
+        if self._conflicts or not transaction._has_writes:
+            return
+        if (key := _turns.contended(self._group, transaction._dependencies())) is not None:
+            self._waiter.require_may_wait()
+            before_s = time.monotonic()
+            await self._wait_for_turn(key, before_s + (self._until_s - before_s) / 2)
+            self._began_s += time.monotonic() - before_s
+
+    async def before_retry(self, transaction: Transaction | AsyncTransaction) -> None:
+        """Waits for the call's turn, or pauses if it had that already. Raises `Conflict` if no time is left."""
+        latest_s = self._until_s - (time.monotonic() - self._began_s)  # a retry cut short might end as unknown
+        if self._conflicts == 1 and transaction._changed is not None:
+            await self._wait_for_turn(transaction._changed, latest_s)
+        else:
+            pause_s = random.Random().uniform(0, self._backoff.next_pause())
+            if time.monotonic() + pause_s >= latest_s:
+                raise self._given_up()
+            await self._waiter.sleep(pause_s)
+        self._began_s = time.monotonic()
+        if self._began_s >= latest_s:
+            raise self._given_up()
+
+    async def _wait_for_turn(self, key: str, until_s: float) -> None:
+        """Returns when the call has its turn, or at the deadline."""
+        if self._ticket is None:
+            self._ticket = _Ticket((self._group, key), self._until_s, self._waiter.mailbox())
+            _turns.join(self._ticket)
+        while not _turns.is_first(self._ticket) and time.monotonic() < until_s:
+            with contextlib.suppress(Late):
+                await self._ticket.mailbox.get(min(POLL_S, left_s(until_s)))
+
+    def _given_up(self) -> Conflict:
+        return Conflict(
+            f"others changed what the function had read, {self._conflicts} times until timeout_s was over, and nothing "
+            "was done: give it more time, let it read fewer keys, or call it with a store.lock held"
+        )
+
+
+# -- turns ------------------------------------------------------------------------------------------------------------
+
+
+class _Ticket:
+    """One call's position in a wait queue."""
+
+    def __init__(self, name: tuple[str, str], until_s: float, mailbox: Mailbox[None]) -> None:
+        self.name: Final = name
+        """The store and the key."""
+        self.until_s = until_s
+        self.mailbox: Final = mailbox
+
+
+class _Turns:
+    """The wait queues of a process. The first ticket of each has the turn. Thread-safe."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._lock = threading.RLock()
+        self._queues: dict[tuple[str, str], OrderedDict[_Ticket, None]] = {}
+
+    def contended(self, group: str, keys: Iterable[str]) -> str | None:
+        """Returns one of the keys that has a wait queue, if any."""
+        return next((key for key in keys if (group, key) in self._queues), None) if self._queues else None
+
+    def join(self, ticket: _Ticket) -> None:
+        with self._lock:
+            self._queues.setdefault(ticket.name, OrderedDict())[ticket] = None
+
+    def is_first(self, ticket: _Ticket) -> bool:
+        """A call that is past its deadline loses its turn: its function hangs, or Ctrl-C kept it from leaving."""
+        with self._lock:
+            while (first := self._first(ticket.name)) is not None and first is not ticket:
+                if first.until_s > time.monotonic():
+                    return False
+                self.leave(first)
+            return True
+
+    def leave(self, ticket: _Ticket) -> None:
+        with self._lock:
+            was_first = self._first(ticket.name) is ticket
+            self._queues.get(ticket.name, OrderedDict()).pop(ticket, None)
+            if (first := self._first(ticket.name)) is None:
+                self._queues.pop(ticket.name, None)
+            elif was_first:
+                try:
+                    first.mailbox.put(None)
+                except RuntimeError:  # its event loop is closed
+                    first.until_s = 0.0
+
+    def _first(self, name: tuple[str, str]) -> _Ticket | None:
+        return next(iter(self._queues.get(name, ())), None)
+
+
+_turns: Final = _Turns()
+os.register_at_fork(after_in_child=_turns.reset)

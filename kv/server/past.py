@@ -1,0 +1,104 @@
+"""The values that recent writes have replaced, from which a server answers a transaction's reads at an earlier point.
+
+See also: who asks, and what it does if the point is gone (kv/recipes/transaction.py).
+
+This is no part of the replicated state. A server starts to keep it at a transaction's first read, and stops once no
+point that it has named is left in it.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Iterator
+from itertools import groupby, takewhile
+from typing import Final, Protocol
+
+from raft_actors.application.frozen import SortedKeys
+from raft_actors.kv.protocol.encoded import Rope
+
+BYTES_MAX: Final = 16 * 1024 * 1024
+"""Limit on the memory of the replaced values, in bytes."""
+WRITE_BYTES: Final = 400
+"""Memory of one replaced value beyond the bytes of key and value."""
+
+
+class KeyView(Protocol):
+    """The clients' keys at one point."""
+
+    def get(self, key: bytes) -> Rope | None: ...
+
+    def joined(self, key: bytes) -> Rope | None: ...
+
+    def walk(self, prefix: bytes, after: bytes | None) -> Iterator[bytes]: ...
+
+
+class Past:
+    """What each write after `complete_from` has replaced. The writes of one key form a chain, newest first."""
+
+    def __init__(self, complete_from: int) -> None:
+        self.complete_from = complete_from
+        self.newest_point = complete_from
+        """The highest point that a reader has been given."""
+        self._before: dict[int, Rope | int] = {}
+        """By the number of a write: the key's value before it, or else the number of its removal (0: long ago)."""
+        self._removed_at: dict[bytes, int] = {}
+        """The number of each key's last removal."""
+        self._removed = SortedKeys([])
+        self._writes: deque[tuple[int, bytes, int]] = deque()
+        """Number, key and size of each write, oldest first."""
+        self._size_bytes = 0
+
+    def add(self, number: int, key: bytes, before: Rope | None, *, is_removal: bool) -> None:
+        """Records a write, and drops the oldest ones beyond the limit."""
+        self._before[number] = self._removed_at.get(key, 0) if before is None else before
+        if is_removal:
+            if key not in self._removed_at:
+                self._removed.add(key)
+            self._removed_at[key] = number
+        size_bytes = WRITE_BYTES + len(key) + (0 if before is None else before.size_bytes)
+        self._writes.append((number, key, size_bytes))
+        self._size_bytes += size_bytes
+        while self._size_bytes > BYTES_MAX:
+            self._drop_oldest()
+
+    def _drop_oldest(self) -> None:
+        number, key, size_bytes = self._writes.popleft()
+        self._size_bytes -= size_bytes
+        self.complete_from = number
+        del self._before[number]
+        if self._removed_at.get(key) == number:
+            del self._removed_at[key]
+            self._removed.remove(key)
+
+    def value(self, key: bytes, present: Rope | None, point: int) -> Rope | None:
+        """Returns what the key held at the point, given what it holds now."""
+        held = self._removed_at.get(key, 0) if present is None else present
+        while (number := held if isinstance(held, int) else held.version) > point:
+            held = self._before[number]
+        return None if isinstance(held, int) else held
+
+    def removed(self, prefix: bytes, after: bytes | None) -> Iterator[bytes]:
+        """Yields the keys with this prefix after `after` that were removed lately, ascending."""
+        keys = self._removed.walk_from(prefix if after is None else max(prefix, after))
+        return (key for key in takewhile(lambda key: key.startswith(prefix), keys) if key != after)
+
+
+class PastView:
+    """A `KeyView` of an earlier point. It is valid until the next write."""
+
+    def __init__(self, present: KeyView, past: Past, point: int) -> None:
+        self._present = present
+        self._past = past
+        self._point = point
+
+    def get(self, key: bytes) -> Rope | None:
+        return self._past.value(key, self._present.get(key), self._point)
+
+    def joined(self, key: bytes) -> Rope | None:
+        stored = self.get(key)
+        return None if stored is None else stored.join()
+
+    def walk(self, prefix: bytes, after: bytes | None) -> Iterator[bytes]:
+        keys = heapq.merge(self._present.walk(prefix, after), self._past.removed(prefix, after))
+        return (key for key, _ in groupby(keys) if self.get(key) is not None)
