@@ -21,7 +21,7 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors._version import __version__
-from raft_actors.cluster.group import group_status, low_priority
+from raft_actors.cluster.group import MemberStatus, group_status, low_priority
 from raft_actors.cluster.lifecycle import group_options
 from raft_actors.cluster.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
@@ -38,6 +38,8 @@ LIBRARIES: Final = ("ray", "msgpack")
 FSYNC_COUNT: Final = 9
 FSYNC_BYTES: Final = 150
 """About the size of a small put's log record."""
+NEARLY_FULL_SHARE: Final = 0.8
+"""As in the alert of docs/monitoring/rules.yml."""
 CALL_COUNT: Final = 5
 CALL_TIMEOUT_S: Final = 3.0
 INSPECT_TIMEOUT_S: Final = 20.0
@@ -204,8 +206,23 @@ def _examine_members(found: Findings) -> None:
     found.troubles.extend({member.keeper_failure for member in members if member.keeper_failure})
     if (risk := low_priority(members)) is not None:
         found.risks.append(risk)
+    found.risks.extend(quota_risks(found.group, members))
     if not any(member.role == "leader" and member.state == "running" for member in members):
         found.troubles.append("no member leads: writes and linearizable reads wait until a majority runs")
+
+
+def quota_risks(group: str, members: Sequence[MemberStatus]) -> list[str]:
+    """Returns a sentence if the state is near its quota, according to the member that has applied most."""
+    newest = max(members, key=lambda member: member.last_applied or 0, default=None)
+    if newest is None or newest.state_bytes is None or newest.state_bytes_max is None:
+        return []
+    share = newest.state_bytes / newest.state_bytes_max
+    if share <= NEARLY_FULL_SHARE:
+        return []
+    return [
+        f"the state takes {share:.0%} of its quota, and at 100% growth is refused: delete keys, items or dead letters, "
+        f"or raise it with {shell_command(group, 'quota SIZE')}"
+    ]
 
 
 def member_troubles(row: dict[str, Any]) -> list[str]:

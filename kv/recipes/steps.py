@@ -40,11 +40,10 @@ class Steps:
             self._has_begun = True
             return await self._waiter.call(request(), min(left_s(self._until_s), TIMEOUT_S_MAX))
         except KVError as failure:
-            failure.details["done_count"] = self.done_count
+            message, outcome = str(failure), failure.outcome
             if self.done_count:
-                failure.outcome = "unknown"
-                failure.message = f"{self._progress}; its next step failed: {failure.message}"
-            raise
+                message, outcome = f"{self._progress}; its next step failed: {message}", "unknown"
+            raise type(failure)(message, outcome=outcome, **failure.details, done_count=self.done_count) from failure
         except BaseException as interruption:
             if self.done_count:
                 interruption.add_note(self._progress)

@@ -47,9 +47,10 @@ BYTES_PER_KEY: Final = 2_500
 """What three members, their logs' entries in memory among it, take for a key, generously."""
 
 CONFIG: Final = kv.Config(
-    raft=RaftConfig(snapshot_log_bytes=16 * 1024 * MIB, log_bytes_max=64 * 1024 * MIB, segment_bytes_max=64 * MIB)
+    raft=RaftConfig(snapshot_log_bytes=16 * 1024 * MIB, log_bytes_max=64 * 1024 * MIB, segment_bytes_max=64 * MIB),
+    limits=kv.Limits(state_bytes_max=2**40),
 )
-"""No snapshot is taken but those that the bench asks for."""
+"""No snapshot is taken but those that the bench asks for, and no quota limits its size."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

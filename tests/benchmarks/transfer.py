@@ -94,6 +94,7 @@ def run_transfer(gib: float, progress: Callable[[str], None]) -> Transfer:
 
 
 def _transfers(store: kv.Client, gib: float, directory: Path, progress: Callable[[str], None]) -> Transfer:
+    store.set_quota(2**40)
     _load(store, "block", round(gib * 2**30 / VALUE_BYTES), progress)
     rounds = []
     with StatusPoller(store.group) as watch:

@@ -12,7 +12,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raft_actors import kv
+from raft_actors.cluster.group import MemberStatus
 from raft_actors.cluster.options import differences
+from raft_actors.kv.cli.doctor import quota_risks
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
 from raft_actors.kv.protocol import commands, results
@@ -161,3 +163,13 @@ def test_the_command_line(store: kv.Client, clocks: Clocks, monkeypatch: pytest.
     assert run("count").stdout == "3\n"
     clocks.pass_time(1, awake=False)
     assert (run("delete-prefix", "a/").stdout, run("count").stdout) == ("2\n", "0\n")
+
+
+def test_the_doctor_warns_of_a_state_near_its_quota() -> None:
+    def risks(state_bytes: int) -> list[str]:
+        behind = MemberStatus(id=0, last_applied=1, state_bytes=100, state_bytes_max=100)
+        newest = MemberStatus(id=1, last_applied=2, state_bytes=state_bytes, state_bytes_max=100)
+        return quota_risks("jobs", [behind, newest, MemberStatus(id=2)])
+
+    assert risks(80) == quota_risks("jobs", [MemberStatus(id=2)]) == []
+    assert "81% of its quota" in risks(81)[0]
