@@ -100,6 +100,7 @@ async def transactions(store: Noted) -> None:
         assert (await t.get("k/b"), await t.get_many(["k/d"]), await t.scan("k/d")) == (1, {"k/d": 3}, {"k/d": 3})
         await t.put("k/e", 4)
         await t.delete("k/d")
+        await t.add(store.real.counter("k/n"), 2)
 
     t = await store.transaction()
     if hasattr(t.real, "__aenter__"):
@@ -108,7 +109,7 @@ async def transactions(store: Noted) -> None:
     else:
         with t.real:
             await body(t)
-    assert await store.transact(lambda t: t.get_many(["k/d", "k/e"])) == {"k/e": 4}
+    assert await store.transact(lambda t: t.get_many(["k/d", "k/e", "k/n"])) == {"k/e": 4, "k/n": 2}
 
 
 async def leases(store: Noted) -> None:
