@@ -4,7 +4,8 @@ See also: what is waited for (client.py, kv/recipes/lock.py, kv/recipes/queue.py
 
 A call of one request is a function that returns the request. A call with more to do is a coroutine function that waits
 only through a `Waiter`. A `LoopWaiter` awaits. A `ThreadWaiter` blocks and never suspends, so a thread runs the whole
-coroutine with one `send(None)`, and Ctrl-C is raised inside it like any other exception.
+coroutine with one `send(None)`, and Ctrl-C is raised inside it like any other exception. In a Ray task, a
+`ThreadWaiter` gives the task's CPU back while it waits (raft_actors/client/task_cpu.py).
 """
 
 from __future__ import annotations
@@ -23,11 +24,13 @@ from functools import update_wrapper
 from traceback import walk_tb
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
+from raft_actors.client import task_cpu
 from raft_actors.client.futures import TURN_BYTES_MAX, DecodedFuture
 from raft_actors.client.operation import Request
 from raft_actors.client.records import Records
 from raft_actors.client.sender import SENT, check_timeout
 from raft_actors.client.shared_client import Requester, SharedClient
+from raft_actors.errors import RaftActorsError
 from raft_actors.kv.errors import UseAio
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.requests import Requests, StoreRequest
@@ -39,6 +42,11 @@ POLL_S: Final = 1.0
 """Seconds between two checks of whether a wait should go on."""
 WAIT_GRACE_S: Final = 5.0
 """Seconds that a blocking call waits beyond its operation's timeout. Only a bug in this library lets them run out."""
+KEEP_CPU_S: Final = 0.02
+"""Seconds that a task waits before it gives its CPU back, but at most a tenth of the wait. Giving it back costs about a
+millisecond of processor time, and may make Ray start another worker."""
+KEEP_CPU_IN_CALL_S: Final = 0.5
+"""The same while it waits for the store's answer, which takes that long only in an outage."""
 
 GIVEN_BACK: Final = (
     "the call was cancelled but may go on in the store: a place or an item that it gets there is given back, or is "
@@ -139,6 +147,14 @@ class Calls(Requester):
         self.require_thread()
         # No variable holds the future: it would form a cycle with the traceback of its error.
         return self.submit(request, timeout_s).result(WAIT_GRACE_S + (timeout_s or self.timeout_s))
+
+    def release_cpu(self, source: object, is_ready: Callable[[], bool], until_s: float) -> None:
+        """Like `task_cpu.release_until`, with this store's servers."""
+        try:
+            servers = self.shared.get().servers.cached_handles()
+        except RaftActorsError:  # the client is closed, which the wait will notice
+            return
+        task_cpu.release_until(source, is_ready, until_s, servers)
 
     def run(self, logic: Coroutine[Any, Any, T]) -> T:
         """Runs logic that waits through a `ThreadWaiter`. Raises `UseAio` before it starts if this thread must not
@@ -256,17 +272,23 @@ class ThreadWaiter(Waiter):
         self.calls.require_thread()
 
     async def call(self, request: Request[T], timeout_s: float | None = None) -> T:
-        return self.calls.wait(request, timeout_s)
+        if not task_cpu.can_release():
+            return self.calls.wait(request, timeout_s)
+        self.calls.require_thread()
+        future = self.calls.submit(request, timeout_s)
+        if not _ends_within(future, KEEP_CPU_IN_CALL_S):
+            await self.result(future, time.monotonic() + WAIT_GRACE_S + (timeout_s or self.calls.timeout_s))
+        return future.result()
 
     async def result(
         self, future: Future[T], until_s: float = math.inf, check: Callable[[], object] | None = None
     ) -> T:
         while not future.done():
-            try:
-                return future.result(min(POLL_S, left_s(until_s)))
-            except TimeoutError as late:
-                if not future.done() and not _is_from_a_wait(late):  # a signal handler has raised it
-                    raise
+            wait_s = min(POLL_S, left_s(until_s))
+            poll_at_s = time.monotonic() + wait_s
+            if task_cpu.can_release() and not _ends_within(future, _keep_cpu_s(wait_s)):
+                self.calls.release_cpu(future, future.done, poll_at_s)
+            _ends_within(future, max(0.0, poll_at_s - time.monotonic()))
             _check_wait(future, until_s, check)
         return future.result()
 
@@ -275,7 +297,7 @@ class ThreadWaiter(Waiter):
             await self.result(Future(), time.monotonic() + seconds)
 
     def mailbox(self) -> Mailbox[Any]:
-        return _ThreadMailbox()
+        return _ThreadMailbox(self.calls)
 
 
 class LoopWaiter(Waiter):
@@ -315,6 +337,20 @@ def _check_wait(future: Future[Any], until_s: float, check: Callable[[], object]
             raise Late
 
 
+def _keep_cpu_s(wait_s: float) -> float:
+    return min(KEEP_CPU_S, wait_s / 10)
+
+
+def _ends_within(future: Future[Any], wait_s: float) -> bool:
+    """Whether the future ends in time. May raise its exception."""
+    try:
+        future.result(wait_s)
+    except TimeoutError as late:
+        if not future.done() and not _is_from_a_wait(late):  # a signal handler has raised it
+            raise
+    return future.done()
+
+
 def _is_from_a_wait(late: TimeoutError) -> bool:
     """Whether a future's wait raised this. The time cannot tell: setting the wall clock forward may end a wait."""
     *_, (frame, _) = walk_tb(late.__traceback__)
@@ -322,16 +358,24 @@ def _is_from_a_wait(late: TimeoutError) -> bool:
 
 
 class _ThreadMailbox:
-    def __init__(self) -> None:
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
         self._items: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
     def put(self, item: Any) -> None:
         self._items.put(item)
+        task_cpu.wake(self)
 
     def is_empty(self) -> bool:
         return self._items.empty()
 
     async def get(self, timeout_s: float) -> Any:
+        if self.is_empty() and task_cpu.can_release():
+            until_s = time.monotonic() + timeout_s
+            with contextlib.suppress(queue.Empty):
+                return self._items.get(timeout=_keep_cpu_s(timeout_s))
+            self._calls.release_cpu(self, lambda: not self.is_empty(), until_s)
+            timeout_s = max(0.0, until_s - time.monotonic())
         try:
             return self._items.get(timeout=timeout_s)
         except queue.Empty:

@@ -51,7 +51,7 @@ from raft_actors.protocol.frames import IpcKind
 T = TypeVar("T")
 
 WATCHERS_MAX: Final = CALLS_MAX // 2
-"""Watchers may use half of the call slots; the rest stay free for calls that need a prompt answer."""
+"""Watchers may use half of the call slots, and waiting tasks a quarter; the rest stay free for prompt answers."""
 TIMEOUT_MS: Final = 2000
 """How long one attempt at one server may take."""
 

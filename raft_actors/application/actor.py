@@ -65,6 +65,8 @@ LOG: Final = logging.getLogger("raft_actors.application")
 
 CALLS_MAX: Final = 4096
 """Calls at a time (`max_concurrency`): waiting clients are cheap here, but not free."""
+HOLDS_MAX: Final = CALLS_MAX // 4
+"""Calls that are held for waiting tasks at a time."""
 PEER_TIMEOUT_S: Final = 2.0
 """How long the co-located peer may take to answer an attach."""
 ATTACH_RETRY_S: Final = (0.05, 1.0)
@@ -155,6 +157,7 @@ class ApplicationActor:
         self._error: str | None = None
         self._failures = Failures(f"group={group} member={member_id}")
         self._malformed_count = 0
+        self._hold_count = 0
         self._running = False
         self._check_timer: asyncio.TimerHandle | None = None
         self._apply_failed = False
@@ -421,6 +424,17 @@ class ApplicationActor:
     async def client_address(self) -> str:
         """Returns the socket address for clients on this node (client_listener.py), or "" if there is none."""
         return await self._clients.address()
+
+    async def hold(self, seconds: float) -> float:
+        """Answers after `seconds`, so that a waiting task has a call to wait for (client/task_cpu.py); at once if
+        `HOLDS_MAX` calls are held. Returns 0, the `seconds` of a call that takes this one as its argument."""
+        if self._hold_count < HOLDS_MAX:
+            self._hold_count += 1
+            try:
+                await asyncio.sleep(seconds)
+            finally:
+                self._hold_count -= 1
+        return 0.0
 
     async def submit(self, *data: bytes) -> bytes:
         """One attempt at one batch of commands; answered when all of them have their result.

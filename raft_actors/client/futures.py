@@ -117,9 +117,9 @@ T = TypeVar("T")
 RUNNING: Final = "RUNNING"
 FINISHED: Final = "FINISHED"
 """States of `concurrent.futures`, which its `wait` and `as_completed` read."""
-WAKES_A_LOOP: Final = "asyncio.futures"
-"""Module of the callback that `asyncio.wrap_future` attaches. That callback only wakes an event loop, so it skips the
-queue, and no user callback can delay a coroutine."""
+WAKING_MODULES: Final = ("asyncio.futures", "raft_actors.client.task_cpu")
+"""Modules whose callbacks only wake a waiter, such as that of `asyncio.wrap_future`. They skip the queue, so that no
+user callback can delay a coroutine or a task."""
 
 
 _needs_lock: Final[dict[Future[Any], bool]] = {}
@@ -194,7 +194,7 @@ class DecodedFuture(Future[T], Generic[T]):
 
     def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
         """Like `Future.add_done_callback`. Raises `TooManyCallbacks` while the callback queue is full."""
-        if getattr(fn, "__module__", None) == WAKES_A_LOOP or (self.done() and not self._has_callbacks):
+        if getattr(fn, "__module__", None) in WAKING_MODULES or (self.done() and not self._has_callbacks):
             super().add_done_callback(fn)
         else:
             self._callbacks.expect_one()

@@ -154,6 +154,9 @@ class RayServers:
     def request_refresh(self) -> None:
         self._lookups.again()
 
+    def cached_handles(self) -> list[Any]:
+        return [server.handle for server in tuple(self._servers.values()) if not server.is_dead]
+
     def handles(self, timeout_s: float) -> list[Any]:
         """The actor handles, like `Servers.handles`. Those that were not found in time are left out.
 

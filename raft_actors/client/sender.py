@@ -61,6 +61,10 @@ class Servers(Protocol):
         """
         ...
 
+    def cached_handles(self) -> list[Any]:
+        """Returns the actor handles that are known now, and not known to be dead."""
+        ...
+
     def handles(self, timeout_s: float) -> list[Any]:
         """Returns the members' actor handles in order, for direct calls. Waits until all are found.
 

@@ -67,6 +67,11 @@ def has_left_ray() -> bool:
     return _has_left_ray
 
 
+def is_worker() -> bool:
+    """Whether this process is a worker that can use Ray. False before its first `connection()`."""
+    return _of_worker is not None and not (_is_cut_off or _has_left_ray)
+
+
 def connection() -> str | None:
     """Returns the name of the current connection, or None. The name changes after `ray.shutdown()` and `ray.init()`.
 

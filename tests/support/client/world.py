@@ -283,6 +283,9 @@ class FakeServers:
         """Answer the next call that is or will be held."""
         self._held.get(timeout=30.0)()
 
+    def cached_handles(self) -> list[Any]:
+        return []
+
     def handles(self, timeout_s: float) -> list[Any]:
         return [f"handle {member_id}" for member_id in self.group.members]
 

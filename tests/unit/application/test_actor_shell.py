@@ -241,6 +241,21 @@ class TestALongApplyCall:
         story(scenario)
 
 
+def test_calls_held_for_waiting_tasks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(actor_module, "HOLDS_MAX", 2)
+
+    async def scenario(pair: Pair) -> None:
+        held = [asyncio.create_task(pair.actor.hold(LONG_S)) for _ in range(3)]
+        await asyncio.sleep(0)
+        assert [call.done() for call in held] == [False, False, True]
+        for call in held:
+            call.cancel()
+        await asyncio.wait(held)
+        assert pair.actor._hold_count == 0
+
+    story(scenario)
+
+
 class TestBeforeAShutdown:
     class Timed(Journal):
         next_due_ms = 60_000
