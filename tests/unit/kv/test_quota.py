@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
+from click.testing import CliRunner, Result
 
 from raft_actors import kv
+from raft_actors.cluster.group import MemberStatus
 from raft_actors.cluster.options import differences
+from raft_actors.kv.cli.doctor import quota_risks
+from raft_actors.kv.cli.main import cli
+from raft_actors.kv.cli.options import Common
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.server.actor import KVServer
+from tests.benchmarks import state_size
+from tests.support.kv.clocks import Clocks
 from tests.support.kv.store import Store
 from tests.support.kv.watched import WatchedServers
 
@@ -128,3 +137,39 @@ class TestTheQuotaIsState:
         with pytest.raises(ValueError, match="state_bytes_max"):
             kv.Limits(state_bytes_max=state_bytes_max)
         assert store.quota().state_bytes_max == 2**30
+
+
+def test_the_size_is_within_a_factor_of_the_growth_of_a_process() -> None:
+    factors = {row["kind"]: row["factor"] for row in state_size.measure_apart(list(state_size.KINDS), 50_000)}
+    assert all(1 / 1.5 <= factor <= 1.5 for factor in factors.values()), factors
+
+
+def test_the_command_line(store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(*words: str) -> Result:
+        return CliRunner().invoke(cli, words)
+
+    monkeypatch.setattr(Common, "store", lambda *_, **__: nullcontext(store))
+    for words in (("a/1", "x"), ("a/2", "x"), ("b", "x", "--ttl", "1")):
+        assert run("put", *words).exit_code == 0
+    shown = json.loads(run("quota", "0.5KiB", "--format", "json").stdout)
+    assert (shown["state_bytes"], shown["state_bytes_max"]) == store.quota() == (store.quota().state_bytes, 512)
+    assert "the store is full" in run("quota").stderr
+    assert "raise the quota" in run("put", "c", "x").stderr
+    assert [run(*words).exit_code for words in (("quota", "4 bananas"), ("quota", "0"), ("delete-prefix", ""))] == [
+        2,
+        1,
+        1,
+    ]
+    assert run("count").stdout == "3\n"
+    clocks.pass_time(1, awake=False)
+    assert (run("delete-prefix", "a/").stdout, run("count").stdout) == ("2\n", "0\n")
+
+
+def test_the_doctor_warns_of_a_state_near_its_quota() -> None:
+    def risks(state_bytes: int) -> list[str]:
+        behind = MemberStatus(id=0, last_applied=1, state_bytes=100, state_bytes_max=100)
+        newest = MemberStatus(id=1, last_applied=2, state_bytes=state_bytes, state_bytes_max=100)
+        return quota_risks("jobs", [behind, newest, MemberStatus(id=2)])
+
+    assert risks(80) == quota_risks("jobs", [MemberStatus(id=2)]) == []
+    assert "81% of its quota" in risks(81)[0]
