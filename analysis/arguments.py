@@ -1,6 +1,6 @@
 """What the public functions accept: a run, or the frame of it that they need. Anything else is refused in a sentence.
 
-Never:  files (load.py), numbers.
+See also: files (load.py), numbers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The store's client: Python values in, Python values out, whichever member leads.
 
-Never:  waiting (calls.py), retries, sessions, threads, records (raft_actors/client), what a call asks of the store
-        and how its answer is read (kv/protocol/requests.py), what a command does (kv/server/machine.py), starting and
-        finding groups.
+See also: waiting (calls.py), retries, sessions, threads, records (raft_actors/client), what a call asks of the store
+          and how its answer is read (kv/protocol/requests.py), what a command does (kv/server/machine.py), starting and
+          finding groups.
 
 Each call is written once, as a function that returns its request, and becomes three methods: `put` blocks, `submit_put`
 returns a future, `aio.put` is awaited. Values are decoded in the thread that receives them (for a coroutine, its event

@@ -1,7 +1,7 @@
 """Every error of the key-value store: what went wrong, what to do, and whether the operation can still happen.
 
-Never:  errors that all groups have (raft_actors/errors.py; `raft_actors.kv` names them too), how a refusal is written
-        into a result (kv/protocol/results.py), who checks what (config.py, kv/server/machine.py).
+See also: errors that all groups have (raft_actors/errors.py; `raft_actors.kv` names them too), how a refusal is written
+          into a result (kv/protocol/results.py), who checks what (config.py, kv/server/machine.py).
 
 `KVError` is raft_actors' `OperationError` itself, so one `except` covers what the store and what the group raises.
 Texts hold sizes, versions and kinds, never keys or values: errors end in logs.

@@ -1,6 +1,6 @@
 """What members need of the operating system and of Python's build, tried once before they rely on it.
 
-Never:  calls that have a fallback (they stay with their caller), the disk (storage/inspection.py).
+See also: calls that have a fallback (they stay with their caller), the disk (storage/inspection.py).
 
 A build of Python has only the calls that its build machine had, a seccomp profile or a sandbox's kernel refuses others,
 and a FIPS build lacks hashes. docs/operations/deploying.md lists every such call, with its check or its fallback.

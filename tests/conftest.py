@@ -17,6 +17,8 @@ settings.load_profile("repeatable")
 
 QUICK = ("unit", "repository", "simulation/rig", "simulation/scenarios", "integration/cluster")
 """The folders of `make test`."""
+CLUSTER_TIMEOUT_S = 600
+"""After which a test on Ray counts as hanging. A crowded machine takes minutes to start a few groups."""
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
@@ -26,6 +28,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if str(item.path).startswith(folders) and not item.get_closest_marker("long"):
             item.add_marker("quick")
+        if item.get_closest_marker("cluster") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(CLUSTER_TIMEOUT_S))
 
 
 def pytest_collection_finish() -> None:

@@ -1,6 +1,6 @@
 """An index of all answers of a history: by key, by operation, by the number of the write.
 
-Never:  the clock and values; why matching versions to puts of unknown outcome is exact (by_version.py).
+See also: the clock and values; why matching versions to puts of unknown outcome is exact (by_version.py).
 """
 
 from __future__ import annotations

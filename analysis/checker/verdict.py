@@ -1,6 +1,6 @@
 """Checks whether a run is linearizable: could one store that does one thing at a time have given these answers?
 
-Never:  how histories are judged (search.py, by_version.py), files, figures.
+See also: how histories are judged (search.py, by_version.py), files, figures.
 
 Two checkers complement each other. The search (search.py) uses only the calls, key by key, and may run out of
 time. The write numbers (by_version.py) decide a whole run at once, across keys, except for keys whose writes have no

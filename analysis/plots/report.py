@@ -2,8 +2,8 @@
 
 Here:   `write_report`: the verdict first, then pictures, tables that sort, and what the run was made on.
         `write_comparison`: a similar page for two runs.
-Never:  computing anything (analysis/stats/summary.py, analysis/stats/outages.py, analysis/checker/verdict.py), drawing
-        (figures.py).
+See also: computing anything (analysis/stats/summary.py, analysis/stats/outages.py, analysis/checker/verdict.py),
+          drawing (figures.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Numbers of a run for its users: how long operations took, how they ended, and how many there were in a second.
 
-Never:  files; outages (outages.py); whether a history is correct (analysis/checker/verdict.py).
+See also: files; outages (outages.py); whether a history is correct (analysis/checker/verdict.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`raft-kv bench`: how fast the running store answers, from where the command is typed.
 
-Never:  comparing stores or versions (tests/benchmarks).
+See also: comparing stores or versions (tests/benchmarks).
 
 A closed loop starts an operation when another ends, so it asks less of a slow store and measures capacity. An open loop
 starts operations when they are due, as users do. Latency then counts from the due time, so it includes the time that an

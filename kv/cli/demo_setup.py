@@ -1,7 +1,7 @@
 """The parts of the demo: a Ray cluster, a directory, a store that leaves nothing behind, real data, helpers that watch
 and kill members, and clients that record their calls.
 
-Never:  the sequence of steps, terminals (demo.py); checking the recorded history (analysis/checker/search.py).
+See also: the sequence of steps, terminals (demo.py); checking the recorded history (analysis/checker/search.py).
 """
 
 from __future__ import annotations

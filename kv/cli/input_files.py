@@ -1,6 +1,6 @@
 """Reads the input files of `raft-kv load`, and produces the lines of `raft-kv dump`.
 
-Never:  the store, files by name, terminals (load.py, backup.py), how a value is written (render.py).
+See also: the store, files by name, terminals (load.py, backup.py), how a value is written (render.py).
 
 The format and the caller determine how a file is read; nothing is guessed. CSV has no signature, so its first lines are
 inspected before any is used. A header decides the columns and the delimiter. Without a header each line is a key and a

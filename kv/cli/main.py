@@ -3,7 +3,7 @@
 Data goes to stdout, messages to stderr. The exit code is nonzero after a failure or without a quorum. A membership
 change reports its progress on stderr, then prints the resulting members on stdout.
 
-Never:  what a command does in the store (kv), how data looks (render.py), options that all have (options.py).
+See also: what a command does in the store (kv), how data looks (render.py), options that all have (options.py).
 """
 
 from __future__ import annotations

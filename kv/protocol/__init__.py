@@ -1,4 +1,4 @@
 """What the store's client and server share: values, commands and results as bytes, and the requests that make them.
 
-Never:  the state (server/), waiting (recipes/, calls.py).
+See also: the state (server/), waiting (recipes/, calls.py).
 """

@@ -2,8 +2,8 @@
 
 Here:   for each command and query an encoder, which refuses early what the store would refuse, and a decoder, which
         trusts nothing. The first byte is the `Opcode`.
-Never:  what a command does (kv/server/machine.py), results (results.py), sessions and batches of commands (the
-        application host).
+See also: what a command does (kv/server/machine.py), results (results.py), sessions and batches of commands (the
+          application host).
 
 Every member decodes every command, so single-key commands have a fixed header, and decoders return plain tuples.
 """

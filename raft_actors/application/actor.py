@@ -1,6 +1,6 @@
 """The co-located application as a Ray actor: any state machine, behind an asyncio loop (docs/internals/adr/0005).
 
-Never:  what is applied, waiting callers, sessions (host.py and its parts), Raft.
+See also: what is applied, waiting callers, sessions (host.py and its parts), Raft.
 
 One event loop owns the host, so nothing here needs a lock, and a thousand waiting clients cost no thread. Ray runs the
 constructor without a loop, also after a restart, so the actor calls itself to begin (`run`).

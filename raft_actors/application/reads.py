@@ -1,6 +1,6 @@
 """Linearizable reads: requests for a read index, and the queries that wait until it is applied.
 
-Never:  which index that is (the peer's read index, dissertation §6.4), how a query is answered (passed in as `run`).
+See also: which index that is (the peer's read index, dissertation §6.4), how a query is answered (passed in as `run`).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The client of a group: sessions, retries, batches, and the one thread of a process that sends.
 
-Never:  what a command means (kv/client.py and other callers).
+See also: what a command means (kv/client.py and other callers).
 
 Pure, given `now_ms` and a random generator: limits, operation, route, pending_operations, outcomes, engine.
 Threads: sender, futures, shared_client. Ray: ray_servers alone.

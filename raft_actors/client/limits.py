@@ -1,6 +1,6 @@
 """Capacity limits and timeouts of one client.
 
-Never:  limits of servers, or replicated limits (both in application/settings.py).
+See also: limits of servers, or replicated limits (both in application/settings.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A client's bookkeeping: operations, the batches they travel in, and their session.
 
-Never:  decisions (engine.py), what a request means (raft_actors/kv/requests.py and others).
+See also: decisions (engine.py), what a request means (kv/protocol/requests.py and others).
 
 The session ensures that each batch is applied once (Raft §8, dissertation §6.3). The server's rules are in
 application/sessions.py. The client's rules, and what goes wrong without each:

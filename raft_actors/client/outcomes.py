@@ -1,6 +1,6 @@
 """Encodes a client's calls, decodes their answers, and builds the errors that operations end with.
 
-Never:  when a call is made, when an operation ends (engine.py), what a state machine refuses (a result, too).
+See also: when a call is made, when an operation ends (engine.py), what a state machine refuses (a result, too).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A group with any state machine: `raft_actors.start`, `connect`, `Group`, and the rows of its status.
 
-Never:  the key-value store (kv), how members are created and kept (keeper.py).
+See also: the key-value store (kv), how members are created and kept (keeper.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Exports a group's metrics, which Prometheus scrapes from Ray's nodes.
 
-Never:  measuring (the members do, for `status`), alert rules and dashboards (docs/monitoring).
+See also: measuring (the members do, for `status`), alert rules and dashboards (docs/monitoring).
 
 The keeper reports for all members, so a restarted member continues its series, and metrics cost a member only an
 occasional answer. A restarted keeper begins new series: sum by group and member.

@@ -1,7 +1,7 @@
 """Everything that can happen to a peer. Time is in the event; the core has no clock.
 
 Here:   one frozen class per kind of event, and their union `Event`.
-Never:  what happens next (step.py and the rule files).
+See also: what happens next (step.py and the rule files).
 
 `now_ms` is the peer's own monotonic clock, in milliseconds; only differences of it mean anything.
 """

@@ -1,7 +1,7 @@
 """The log above its base: lookup, append, conflict, truncation (Raft §5.3), compaction (§7).
 
 Here:   the entries in memory, and the two searches of the conflict hint.
-Never:  the disk (effects ask for it), commit and apply (replication.py), which configuration is in force.
+See also: the disk (effects ask for it), commit and apply (replication.py), which configuration is in force.
 
 Removing entries is fast, however many there are: they are put aside and freed in small portions (`let_go`), because the
 process stalls while Python frees half a million objects.

@@ -1,7 +1,7 @@
 """Membership of the group, changed one member at a time (dissertation §4.1 to §4.3; Raft §6 in its simpler form).
 
 Here:   what a change makes of a configuration; when the leader may append one; when a removed leader leaves.
-Never:  which configuration is in force (configuration.py), who asked for a change, what a new member's disk needs.
+See also: which configuration is in force (configuration.py), who asked for a change, what a new member's disk needs.
 
 The argument. A configuration entry is in force in each log that holds it, from its append on, until it is truncated
 (configuration.py). So members may disagree about it, and two leaders could be elected, or one elected that lacks what

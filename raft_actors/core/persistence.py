@@ -1,7 +1,7 @@
 """What is written, and what waits for it (Raft Fig. 2: "updated on stable storage before responding to RPCs").
 
 Here:   the changes of term, vote and log, each with its write; what is durable; messages with the write they wait for.
-Never:  when a vote is given or an entry taken (the rule files); the disk and the network (effects ask for both).
+See also: when a vote is given or an entry taken (the rule files); the disk and the network (effects ask for both).
 """
 
 from __future__ import annotations

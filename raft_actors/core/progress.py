@@ -1,7 +1,7 @@
 """A leader's view of one other member, and the appends in flight to it (Raft Fig. 2, nextIndex and matchIndex).
 
 Here:   `Progress`, and how replies, lost requests and restarts change it.
-Never:  what is sent (replication.py), the log.
+See also: what is sent (replication.py), the log.
 """
 
 from __future__ import annotations

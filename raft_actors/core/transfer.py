@@ -1,7 +1,7 @@
 """Handing leadership over to a member that is told to campaign at once (dissertation §3.10).
 
 Here:   the leader's side (the target, when to tell it, when to give up) and the target's side of TimeoutNow.
-Never:  votes and terms (election.py): a transfer is an election like any other, only begun at a good moment.
+See also: votes and terms (election.py): a transfer is an election like any other, only begun at a good moment.
 
 Why it is safe: it adds no way to become leader. The target asks for votes in a new term and needs a majority that
 holds no newer log than its own, as always (Raft §5.4.1). All that TimeoutNow takes away is the waiting: the silence of

@@ -1,6 +1,6 @@
 """Process, disk and node faults: finds the target and its agent, and tracks each fault's end and effect.
 
-Never:  signals and files (node_agent.py): an agent knows pids, and nothing of faults.
+See also: signals and files (node_agent.py): an agent knows pids, and nothing of faults.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The thread that looks actors up by their names, for a peer or for a client.
 
-Never:  which actors are wanted, their handles, calls (peer/transport.py, client/ray_servers.py).
+See also: which actors are wanted, their handles, calls (peer/transport.py, client/ray_servers.py).
 
 A look-up goes through Ray's head and hangs while that is down; calls by a known handle go on. So look-ups have a thread
 of their own, and no message waits for one.

@@ -1,6 +1,6 @@
 """A peer's environment: options, node, other peers and application, and the engine's view of them (`Ports`).
 
-Never:  Ray (actor.py, transport.py), sockets (application_listener.py), what a peer does with them (peer.py).
+See also: Ray (actor.py, transport.py), sockets (application_listener.py), what a peer does with them (peer.py).
 
 These are protocols, so that a peer and its threads can be tested without Ray.
 """

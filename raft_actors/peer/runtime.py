@@ -1,6 +1,6 @@
 """The named daemon threads that drive a running peer's engine.
 
-Never:  decisions (engine.py and core), bring-up and states (peer.py), Ray (transport.py, actor.py).
+See also: decisions (engine.py and core), bring-up and states (peer.py), Ray (transport.py, actor.py).
 
 Data flows one way. Handler threads, timers, the disk and finished calls put jobs into the inbox. The thread with the
 turn is the owner and steps the engine (turn.py). The engine's ports fill the queues of the disk, snapshot, sync log

@@ -1,6 +1,6 @@
 """Other peers as Ray actor handles. A lost reply is a normal outcome.
 
-Never:  deadlines and slots (window.py), when names are looked up (network/lookups.py), what the bytes mean.
+See also: deadlines and slots (window.py), when names are looked up (network/lookups.py), what the bytes mean.
 
 Ray completes calls in one thread of its own, where our callbacks only put into a queue.
 """

@@ -1,6 +1,6 @@
 """Queues whose work is done by the thread that has the turn: the owner's inbox, and its daemons' queues.
 
-Never:  what a job does, timers (runtime.py).
+See also: what a job does, timers (runtime.py).
 
 A hand-off between two Python threads costs more than most jobs: the receiver must wake up and then wait for the GIL. A
 peer's request would pay four times: to the owner, to the disk, back, and to the replying thread. So a thread that

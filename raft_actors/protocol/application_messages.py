@@ -1,7 +1,7 @@
 """What a peer and its co-located application say to each other. They are two processes and die separately.
 
-Never:  frames (frames.py), what follows from them (application/host.py on the application's side, raft_actors/peer on
-        the other).
+See also: frames (frames.py), what follows from them (application/host.py on the application's side, raft_actors/peer on
+          the other).
 
 The application attaches with an epoch that it drew; from then on the peer sends it committed entries, at most two
 calls at a time. Either side may retry a call: entries are numbered, so nothing is applied twice.

@@ -1,7 +1,7 @@
 """A client's batch of commands, the log entry that holds the batches of many clients, and what becomes of each.
 
-Never:  deciding the outcome (application/sessions.py), waiting callers (application/proposals.py), retries (the
-        client's business).
+See also: deciding the outcome (application/sessions.py), waiting callers (application/proposals.py), retries (the
+          client's business).
 
 A client cuts a batch once. After the first copy is sent, its bytes and its sequence stay together for ever
 (hazards.md#resent-batch): a retry is the same bytes. So server, log and disk pass it on unchanged, and `apply` decodes

@@ -1,7 +1,7 @@
 """Encodes and decodes stored data: entries with their configurations, and the genesis of a group.
 
-Never:  what travels between peers (peer_messages.py), what an entry means (core), where bytes go, the payload of a
-        command.
+See also: what travels between peers (peer_messages.py), what an entry means (core), where bytes go, the payload of a
+          command.
 
 One binary form: little-endian, fixed fields, no pickle.
 

@@ -1,6 +1,6 @@
 """Encodes and decodes messages between peers: envelopes, `Hello`, `PeerEnded` and `Join`.
 
-Never:  entries and the head of a frame (entries.py, whose rules for what is decoded hold here too).
+See also: entries and the head of a frame (entries.py, whose rules for what is decoded hold here too).
 """
 
 from __future__ import annotations

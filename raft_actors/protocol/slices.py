@@ -1,6 +1,6 @@
 """A state on its way between two processes: consecutive slices of one stream, each with its checksums.
 
-Never:  the transport (the Ray object store, a socket), files (raft_actors/storage), what the state means.
+See also: the transport (the Ray object store, a socket), files (raft_actors/storage), what the state means.
 
 Three transfers use the same slices: from an application to the peer that writes its snapshot, from that peer's file to
 a lagging peer, and from there to the application that restores it. The receiver requests one slice at a time, by

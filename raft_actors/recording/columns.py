@@ -1,6 +1,6 @@
 """Converts a frame's rows to columns, the form in which they are sent and stored in a run's directory.
 
-Never:  what a column may hold (schema.py), files (writer.py), pandas (analysis/load.py).
+See also: what a column may hold (schema.py), files (writer.py), pandas (analysis/load.py).
 
 The code works per column, not per value. Checking and writing rows one by one takes three times as long, and competes
 with the work being measured.

@@ -1,6 +1,6 @@
 """The clock that stamps rows, the recorders that take them, and a bounded buffer for them.
 
-Never:  what a row must hold (schema.py), the run's directory (writer.py), Ray (cluster/recorder.py).
+See also: what a row must hold (schema.py), the run's directory (writer.py), Ray (cluster/recorder.py).
 """
 
 from __future__ import annotations

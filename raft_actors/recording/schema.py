@@ -1,6 +1,6 @@
 """The one schema of a run: every frame, every column, with its type, its unit and its meaning.
 
-Never:  files (recorder.py), pandas (analysis/load.py).
+See also: files (recorder.py), pandas (analysis/load.py).
 
 A row is a plain dict from column name to value. Columns that may be null may be left out. All times are int64
 nanoseconds since the start of the run on its one clock (recorder.py); in frames, `time` is the same moment in UTC,

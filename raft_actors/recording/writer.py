@@ -1,6 +1,6 @@
 """Writes the directory of a run.
 
-Never:  what a row must hold (schema.py), parquet (analysis/load.py converts a closed run), Ray (cluster/recorder.py).
+See also: what a row must hold (schema.py), parquet (analysis/load.py converts a closed run), Ray (cluster/recorder.py).
 
 Each frame is a file of JSON lines; meta.json is written at the run's start and end. A row is spooled within about
 `flush_interval_s`, so a SIGKILL loses that interval's rows and may tear the last line. Rows are not synced: a run is a

@@ -1,6 +1,6 @@
 """The seam between the storage and the operating system: few calls, each as narrow as the storage needs it.
 
-Never:  decisions: what is safe (protection.py), what an error means (directory.py, wal.py).
+See also: decisions: what is safe (protection.py), what an error means (directory.py, wal.py).
 
 Files are opened relative to the descriptor of their directory, so that a directory renamed or replaced under us is not
 followed. All calls raise OSError and nothing else. A test's file system that loses, tears and refuses writes has the

@@ -1,6 +1,6 @@
 """Encodes and decodes the records of a log file. docs/internals/formats.md shows the format as tables.
 
-Never:  files, or what a broken record means, which depends on its position (recovery.py).
+See also: files, or what a broken record means, which depends on its position (recovery.py).
 
 Frame, little-endian: magic, version, type, length of the body, index, term (24 bytes), the body, CRC32 (4 bytes). The
 CRC covers all 24 bytes and the body, and starts from a *chain* value: the CRC of the record before in the same write

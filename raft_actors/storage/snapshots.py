@@ -1,6 +1,6 @@
 """Snapshot files of one member: their records, written aside, renamed once they are durable, read with all checksums.
 
-Never:  what the state in it is (the application), what a snapshot means for the log (recovery.py, wal.py).
+See also: what the state in it is (the application), what a snapshot means for the log (recovery.py, wal.py).
 
     snapshot = header, chunks, end      each in the frame of records.py; each CRC chains to the record before, the
                                         header's to 0

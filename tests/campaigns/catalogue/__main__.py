@@ -14,7 +14,7 @@ from typing import Final
 from tests.campaigns import Campaign, Options
 from tests.campaigns.catalogue.campaign import BATCH_DEADLINE_S, batches, run_batch, tests
 
-MARKED: Final = {"all": "cluster", "real-time": "cluster and not catalogue"}
+MARKED: Final = {"all": "cluster", "real-time": "cluster and (real_time or not catalogue)"}
 """What `--rows` means, as pytest's markers say it."""
 
 
@@ -23,7 +23,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.catalogue", description=(__doc__ or "").splitlines()[0]
     )
-    parser.add_argument("--rows", choices=sorted(MARKED), default="all", help="real-time: those of make test-all")
+    parser.add_argument("--rows", choices=sorted(MARKED), default="all", help="real-time: those that bound real time")
     parser.add_argument("--repeat", type=int, default=1, metavar="N", help="how often each (default 1)")
     Options.add_to(parser)
     parsed = parser.parse_args()

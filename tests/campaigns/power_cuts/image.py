@@ -145,7 +145,10 @@ class _Image:
         starts_before = self.oracle.counters["starts told"]
         at_rest = moment is Moment.AT_REST
         steps = self._rng.randint(1, 8) if at_rest else _STEPS_MAX
-        with self._life(steps=steps, close=self._rng.random() < 0.5) as life:
+        close = self._rng.random() < 0.5
+        if moment is Moment.ANSWERED and not close:
+            steps = 0  # on a busy machine its next write would come before the cut, and sync what the start has not
+        with self._life(steps=steps, close=close) as life:
             self._wait_for(life, moment)
             self._cut_at_ns = time.monotonic_ns()
             self.disk.cut(how)

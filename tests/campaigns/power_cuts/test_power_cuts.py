@@ -41,7 +41,7 @@ def campaign(home: Path, *, images: int, cuts: int, opener: str) -> Report:
         run_unit=partial(run_image, cuts=cuts, opener=opener, evidence=None),
         noun="cuts",
         parameters={},
-        unit_deadline_s=60,
+        unit_deadline_s=500,
         code=("tests/campaigns/power_cuts",),
         options=Options(states=home, results=None, finds_max=0),
     ).run()

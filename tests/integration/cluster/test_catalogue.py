@@ -1,4 +1,7 @@
-"""Rows of the catalogue on real Ray actors: those that mean real time or real processes; all, in `make catalogue`."""
+"""Rows of the catalogue on real Ray actors: in `make catalogue`, because they bound real time.
+
+`make test-all` plays the one row that waits for no other member, so that the lab itself stays tested.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,14 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 def kind(row: Row) -> tuple[bool, int, int, bool]:
-    """Rows that can share a group stand together, behind one that wants it new; those of `make test-all` come first."""
+    """Rows that can share a group stand together, behind one that wants it new; the real-time ones come first."""
     return not row.real_time, row.size, row.snapshot_log_bytes or 0, not row.from_the_start
+
+
+def marks(row: Row) -> list[pytest.MarkDecorator]:
+    if row.real_time and row.size == 1:
+        return []
+    return [pytest.mark.catalogue, pytest.mark.real_time] if row.real_time else [pytest.mark.catalogue]
 
 
 @pytest.fixture(scope="module")
@@ -28,10 +37,7 @@ def labs(ray_cluster: None, module_data_dir: str) -> Iterator[RayLabs]:
 
 @pytest.mark.parametrize(
     "row",
-    [
-        pytest.param(row, id=row.name, marks=[] if row.real_time else pytest.mark.catalogue)
-        for row in sorted(ALL_ROWS, key=kind)
-    ],
+    [pytest.param(row, id=row.name, marks=marks(row)) for row in sorted(ALL_ROWS, key=kind)],
 )
 def test_row_timing_sensitive(row: Row, labs: RayLabs) -> None:
     """What the row's function says."""

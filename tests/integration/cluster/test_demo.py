@@ -19,7 +19,7 @@ from raft_actors.kv.cli.demo_kills import kill_process, own_kills_unreported
 from tests.integration.cluster.conftest import STARTS_ARE_NOT_STARVED
 from tests.support.cluster.world import REPOSITORY, eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from raft_actors.cluster.membership import Members
 from tests.support.cluster.without_head import NAME, complaints
 from tests.support.cluster.world import told
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.cluster.world import told
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")

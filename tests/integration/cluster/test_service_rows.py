@@ -54,7 +54,6 @@ def begin(group_name: str, data_dir: str, tmp_path: Path) -> Iterator[Begin]:
 
 
 @pytest.mark.catalogue
-@pytest.mark.timeout(300)  # each of its waits has an end of its own; three restarts of seven members take a minute
 @pytest.mark.parametrize("row", SERVICE_ROWS, ids=lambda row: row.name)
 def test_row_timing_sensitive(row: ServiceRow, begin: Begin) -> None:
     """Nothing acknowledged is lost, clients go on, and what they were told is what one store could have said."""

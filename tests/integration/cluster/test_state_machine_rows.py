@@ -18,7 +18,16 @@ import raft_actors
 from raft_actors import faults
 from raft_actors.cluster.group import Group
 from raft_actors.errors import OperationError
-from tests.support.cluster.world import FAST, Tally, all_running, asked_at, eventually, leader_of, nothing_left_of
+from tests.support.cluster.world import (
+    FAST,
+    PATIENCE_S,
+    Tally,
+    all_running,
+    asked_at,
+    eventually,
+    leader_of,
+    nothing_left_of,
+)
 
 pytestmark = pytest.mark.cluster
 
@@ -62,7 +71,9 @@ class Counter:
 def group(ray_cluster: None, module_data_dir: str) -> Iterator[Group]:
     """Of three; all tests here share it."""
     with nothing_left_of("counters") as name:
-        yield raft_actors.start(name, Tally, data_dir=module_data_dir, config=FAST, faults=True)
+        yield raft_actors.start(
+            name, Tally, data_dir=module_data_dir, config=FAST, faults=True, start_timeout_s=PATIENCE_S
+        )
 
 
 @pytest.fixture
@@ -136,6 +147,8 @@ def test_leader_partition_4a(counter: Counter, injector: faults.Faults) -> None:
     assert counter.counts("dec") == [0, 0, 0]
 
 
+@pytest.mark.catalogue
+@pytest.mark.real_time
 def test_shutdown_4a(counter: Counter, injector: faults.Faults) -> None:
     """Submits under way when everybody is killed all end within eleven seconds; none of them is lost silently."""
     with ThreadPoolExecutor(100) as pool:

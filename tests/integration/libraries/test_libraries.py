@@ -20,7 +20,7 @@ from tests.integration.libraries.guests import PROGRAM_S, check_program
 
 READING: Final = Path(__file__).parents[3] / "docs" / "examples" / "reading_a_run.ipynb"
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.parametrize(

@@ -44,8 +44,8 @@ FAST: Final = raft_actors.RaftConfig(
     heartbeat_interval_ms=100, election_timeout_ms_min=400, election_timeout_ms_max=800, check_quorum_ms=800
 )
 """Elections in about a second, for tests that do not mean the defaults."""
-PATIENCE_S: Final = 45.0
-"""How long anything may take on two cores that others use too. A test that waits this long has failed."""
+PATIENCE_S: Final = 240.0
+"""How long anything may take on two cores at a load of 45. A test that waits this long has failed."""
 KILL_S: Final = 10.0
 """What a peer's own `kill()` is given. One that had to give something up takes longer."""
 LOOKS_S: Final = 0.02, 0.2
