@@ -2,8 +2,8 @@
 
 Here:   for each command and query an encoder, which refuses early what the store would refuse, and a decoder, which
         trusts nothing. The first byte is the `Opcode`.
-Never:  what a command does (kv/server/machine.py), results (results.py), sessions and batches of commands (the
-        application host).
+See also: what a command does (kv/server/machine.py), results (results.py), sessions and batches of commands (the
+          application host).
 
 Every member decodes every command, so single-key commands have a fixed header, and decoders return plain tuples.
 """
@@ -79,6 +79,8 @@ class Opcode(IntEnum):
     AWAIT_ROOM = 40
     DEAD_LETTERS = 41
 
+    READ_AT = 55
+    TRANSACT = 56
     EXPIRING = 60
     """Wraps a put or a put_many, whose keys then expire. Plain puts stay as short as they can be."""
     DELETE_PREFIX = 61

@@ -1,6 +1,6 @@
 """The one schema of a run: every frame, every column, with its type, its unit and its meaning.
 
-Never:  files (recorder.py), pandas (analysis/load.py).
+See also: files (recorder.py), pandas (analysis/load.py).
 
 A row is a plain dict from column name to value. Columns that may be null may be left out. All times are int64
 nanoseconds since the start of the run on its one clock (recorder.py); in frames, `time` is the same moment in UTC,
@@ -30,6 +30,8 @@ rows; calls between processes are recorded (`rpcs`), and more gauges. 8: a fault
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
 
+UNKNOWN_VALUE: Final = "?"
+"""Stands in `parts` for the fingerprint of a sum that the client has not learned."""
 WRITE_OPS: Final = frozenset(
     {
         *("put", "append", "delete", "put_many", "commit", "add", "take", "submit"),
