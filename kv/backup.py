@@ -33,7 +33,7 @@ from raft_actors.kv.protocol.queues import ItemDetails, text_of
 from raft_actors.kv.protocol.values import encode
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.server.names import parse_settings
-from raft_actors.kv.server.queue_entries import ITEM_STATES, Entry, State, is_index, parse_entry
+from raft_actors.kv.server.queue_entries import ITEM_STATES, EntryState, QueueEntry, is_index, parse_entry
 from raft_actors.kv.server.snapshot import read_snapshot
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.head import note_change
@@ -388,11 +388,11 @@ class SavedStore:
                     yield key.decode("utf-8"), Versioned(Encoded(value), stored.version)
         yield from settings
 
-    def _queue_name(self, item: Entry) -> QueueName:
+    def _queue_name(self, item: QueueEntry) -> QueueName:
         """A claimed item returns without its try, as after a restore."""
         delay_s = max(0, item.due_ms - self._reader.snapshot_header.meta.stamp_ms) / 1000
-        tries = max(0, item.tries - (item.state == State.CLAIMED))
-        error = text_of(item.error) if item.state == State.DEAD else None
+        tries = max(0, item.tries - (item.state == EntryState.CLAIMED))
+        error = text_of(item.error) if item.state == EntryState.DEAD else None
         return QueueName(item.name.decode(), ItemDetails(text_of(item.tag) or None, delay_s, tries, error))
 
     @contextmanager

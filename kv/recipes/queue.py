@@ -27,7 +27,6 @@ from raft_actors.kv.protocol.queues import (
 from raft_actors.kv.protocol.requests import LEASE_TTL_S, LeaseToken, Requests
 from raft_actors.kv.recipes.claim import AsyncBatchClaim, AsyncClaim, BatchClaim, Claim
 from raft_actors.kv.recipes.queue_calls import QueueCalls
-from raft_actors.kv.recipes.steps import Steps
 
 
 class DeadLetter:
@@ -314,7 +313,7 @@ class Queue(QueueCalls):
             number: The `number` of one dead letter. None: all that are there when the call begins.
             timeout_s: Seconds that all steps may take together; by default the client's.
         """
-        return await self._purge(Steps(self._waiter, "retry_dead", timeout_s), PurgeMode.RETRY_DEAD, number)
+        return await self._purge("retry_dead", PurgeMode.RETRY_DEAD, number, timeout_s)
 
     @blocking
     async def drop_dead(self, number: int | None = None, *, timeout_s: float | None = None) -> int:
@@ -324,7 +323,7 @@ class Queue(QueueCalls):
             number: The `number` of one dead letter. None: all that are there when the call begins.
             timeout_s: Seconds that all steps may take together; by default the client's.
         """
-        return await self._purge(Steps(self._waiter, "drop_dead", timeout_s), PurgeMode.DROP_DEAD, number)
+        return await self._purge("drop_dead", PurgeMode.DROP_DEAD, number, timeout_s)
 
     # -- the queue itself ---------------------------------------------------------------------------------------------
 
@@ -365,7 +364,7 @@ class Queue(QueueCalls):
         Args:
             timeout_s: Seconds that all steps may take together; by default the client's.
         """
-        return await self._purge(Steps(self._waiter, "clear", timeout_s), PurgeMode.DROP_UNCLAIMED)
+        return await self._purge("clear", PurgeMode.DROP_UNCLAIMED, None, timeout_s)
 
     @blocking
     async def delete(self, *, timeout_s: float | None = None) -> bool:
@@ -377,9 +376,7 @@ class Queue(QueueCalls):
         Args:
             timeout_s: Seconds that all steps may take together; by default the client's.
         """
-        steps = Steps(self._waiter, "delete", timeout_s)
-        count = await self._purge(steps, PurgeMode.DROP_ALL)
-        return await steps.take(lambda: self._requests.forget(self._kind, self._name)) or count > 0
+        return await self._delete(timeout_s)
 
     def shutdown(self, force: bool = False, grace_period_s: float = 5) -> None:
         """Does nothing: unlike Ray's queue, this queue keeps its items for the next user. `delete` removes them.

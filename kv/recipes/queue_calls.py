@@ -16,13 +16,10 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
-import ray.util.queue
-
 from raft_actors.client.sender import TIMEOUT_S_MAX
 from raft_actors.errors import Outcome, Timeout
-from raft_actors.kv import errors
 from raft_actors.kv.calls import POLL_S, Late, left_s, note_release
-from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, GrantsPaused, KVError, LeaseEnded
+from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, Full, GrantsPaused, KVError, LeaseEnded
 from raft_actors.kv.protocol.commands import encode_name
 from raft_actors.kv.protocol.encoded import INT64_MAX
 from raft_actors.kv.protocol.names import NameKind
@@ -45,6 +42,7 @@ from raft_actors.kv.protocol.values import plain
 from raft_actors.kv.protocol.watch import DRAINED_NEWS, turn_news
 from raft_actors.kv.recipes.claim import BaseClaim, HeldClaim
 from raft_actors.kv.recipes.handle import NamedHandle
+from raft_actors.kv.recipes.queue_errors import QueueEmpty, QueueFull
 from raft_actors.kv.recipes.steps import Steps
 from raft_actors.kv.recipes.subscription import Notifications
 
@@ -59,14 +57,6 @@ NO_WAIT: Final = 0.0
 def _process_id(pid: int) -> bytes:
     """Identifies this process among a queue's waiters, on any node. A forked child gets its own."""
     return os.urandom(PROCESS_BYTES)
-
-
-class Empty(errors.Empty, ray.util.queue.Empty):  # type: ignore[misc]  # Ray has no types
-    """What a queue's calls raise, so that Ray's class catches it too. kv/errors.py has to load without Ray."""
-
-
-class Full(errors.Full, ray.util.queue.Full):  # type: ignore[misc]
-    """Like `Empty`."""
 
 
 class _Contender:
@@ -243,8 +233,8 @@ class QueueCalls(NamedHandle):
             note_release(failure)
             raise
         if count > 1:
-            raise Empty(f"the queue {self._name!r} has fewer than {count} items: take fewer, or use claim_many")
-        raise Empty(f"no item was in the queue {self._name!r} in time: put one, or wait for longer")
+            raise QueueEmpty(f"the queue {self._name!r} has fewer than {count} items: take fewer, or use claim_many")
+        raise QueueEmpty(f"no item was in the queue {self._name!r} in time: put one, or wait for longer")
 
     async def _acknowledge(self, held: HeldClaim, until_s: float) -> bool:
         """Returns whether the caller gets the items. After an unknown outcome it does: they may be gone from the queue,
@@ -274,9 +264,9 @@ class QueueCalls(NamedHandle):
                 request = self._requests.enqueue(self._enqueue(items, contender.wait().waiter))
                 try:
                     added = await self._waiter.call(self._requests.fenced(request, fence), self._answer_s(until_s))
-                except errors.Full as full:
+                except Full as full:
                     if not (contender.has_time and await self._wait_for_room(contender)):
-                        raise Full(
+                        raise QueueFull(
                             full.message, outcome="not_done", count=full.count, count_max=full.count_max
                         ) from None
                 else:
@@ -335,8 +325,16 @@ class QueueCalls(NamedHandle):
             start_after = page[-1].number
         return items
 
-    async def _purge(self, steps: Steps, mode: PurgeMode, number: int | None = None) -> int:
-        """Goes step by step through all items that are there now, or the one with this number."""
+    async def _purge(self, call: str, mode: PurgeMode, number: int | None, timeout_s: float | None) -> int:
+        return await self._take_steps(Steps(self._waiter, call, timeout_s), mode, number)
+
+    async def _delete(self, timeout_s: float | None) -> bool:
+        steps = Steps(self._waiter, "delete", timeout_s)
+        count = await self._take_steps(steps, PurgeMode.DROP_ALL, None)
+        return await steps.take(lambda: self._requests.forget(self._kind, self._name)) or count > 0
+
+    async def _take_steps(self, steps: Steps, mode: PurgeMode, number: int | None) -> int:
+        """Goes through all items that are there now, or the one with this number. Returns how many were handled."""
         purge = Purge(encode_name(self._name), mode)
         if number is not None:
             number = _number("number", number, least=1)

@@ -54,8 +54,8 @@ from raft_actors.kv.server.keyspace import Keyspace, counted_bytes
 from raft_actors.kv.server.leases import LEASE_KEYS_MAX, EndedLease, LeaseTable
 from raft_actors.kv.server.names import NamedTable, NameTable
 from raft_actors.kv.server.past import KeyView
-from raft_actors.kv.server.queue_entries import Entry
-from raft_actors.kv.server.queues import CONSUMERS, PRODUCERS, Plan, QueueTable
+from raft_actors.kv.server.queue_entries import QueueEntry
+from raft_actors.kv.server.queues import CONSUMERS, PRODUCERS, QueuePlan, QueueTable
 from raft_actors.kv.server.rate_limits import Bucket, RateTable
 from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, bucket_fields, read_snapshot
 from raft_actors.protocol.codec import Malformed, pack_fields
@@ -544,14 +544,14 @@ class KVMachine:
         self._apply_plan(self._plan((lease_commands.decode_for_lease(command),), ()))
         return results.encode_number(self._keys.write_count)
 
-    def _plan(self, acks: Sequence[int], enqueues: Sequence[Enqueue]) -> Plan:
+    def _plan(self, acks: Sequence[int], enqueues: Sequence[Enqueue]) -> QueuePlan:
         """Checks these acknowledgements and enqueues as one change, except for the quota. Changes nothing."""
         for enqueue in enqueues:
             for item in enqueue.items:
                 self._limits.check_value(len(item.value) - 1)
         return self._queues.check(acks, enqueues)
 
-    def _apply_plan(self, plan: Plan) -> None:
+    def _apply_plan(self, plan: QueuePlan) -> None:
         self._queues.apply(plan, self.now_ms)
         for lease_id in plan.ended:
             self._end(lease_id, UNTRIED)
@@ -590,7 +590,7 @@ class KVMachine:
         self._end(lease_id, UNTRIED)
         return queue_commands.encode_granted(None)
 
-    def _leave(self, name: bytes, declared: Declared, wait: Wait) -> Entry | None:
+    def _leave(self, name: bytes, declared: Declared, wait: Wait) -> QueueEntry | None:
         """Stores the caller's settings, and ends the lease with which it has waited. Returns that waiter, if any."""
         self._queues.declare(name, declared)
         waiter = self._queues.leave(name, wait.waiter)

@@ -30,7 +30,7 @@ _TAKEN: Final = _INDEXES + b"k"
 NO_VALUE: Final = bytes((ValueKind.BYTES,))
 
 
-class State(IntEnum):
+class EntryState(IntEnum):
     """What an entry is. The numbers are in snapshots: never give one another meaning."""
 
     DEAD = 0
@@ -45,12 +45,12 @@ class State(IntEnum):
     """A waiter that has left its turn unused."""
 
 
-UNFINISHED: Final = (State.CLAIMED, State.WAITING, State.DELAYED)
-ITEM_STATES: Final = (State.DEAD, *UNFINISHED)
-_NONE: Final = (0,) * len(State)
+UNFINISHED: Final = (EntryState.CLAIMED, EntryState.WAITING, EntryState.DELAYED)
+ITEM_STATES: Final = (EntryState.DEAD, *UNFINISHED)
+_NONE: Final = (0,) * len(EntryState)
 
 
-class Entry(NamedTuple):
+class QueueEntry(NamedTuple):
     """An item or a waiter."""
 
     name: bytes
@@ -79,16 +79,16 @@ class Entry(NamedTuple):
         indexed = sum(counted_bytes(len(key), 0) for key in self.index_keys()) if self.due_ms or self.tag else 0
         return counted_bytes(len(self.key()), len(value) - 1) + indexed
 
-    def to(self, state: State, due_ms: int = 0) -> Entry:
+    def to(self, state: EntryState, due_ms: int = 0) -> QueueEntry:
         """Returns the same entry in another state."""
-        return Entry(self.name, state, self.number, self.tries, due_ms, self.tag)
+        return QueueEntry(self.name, state, self.number, self.tries, due_ms, self.tag)
 
 
-def parse_entry(key: bytes) -> Entry:
+def parse_entry(key: bytes) -> QueueEntry:
     head_at = key.index(_END, 1) + 1
     state, number, tries, due_ms, tag_bytes = _HEAD.unpack_from(key, head_at)
     rest = key[head_at + _HEAD.size :]
-    return Entry(key[1 : head_at - 1], state, number, tries, due_ms, rest[:tag_bytes], rest[tag_bytes:])
+    return QueueEntry(key[1 : head_at - 1], state, number, tries, due_ms, rest[:tag_bytes], rest[tag_bytes:])
 
 
 def is_index(key: bytes) -> bool:
@@ -105,7 +105,7 @@ def is_well_formed(key: bytes, *, is_leased: bool) -> bool:
     entry = parse_entry(key)
     try:
         decode_name(entry.name)
-        needs_lease = State(entry.state) not in (State.DEAD, State.WAITING, State.DELAYED)
+        needs_lease = EntryState(entry.state) not in (EntryState.DEAD, EntryState.WAITING, EntryState.DELAYED)
     except ValueError:
         return False
     return needs_lease == is_leased and entry.key() == key
@@ -119,7 +119,7 @@ class Entries:
         self._counts: dict[bytes, list[int]] = {}
         """For each queue that has entries, how many are in each state."""
         self.totals: Final = list(_NONE)
-        """The same for all queues together."""
+        """How many entries of all queues together are in each state."""
         for key in keys.walk(ITEM, None):
             if not is_index(key):
                 self._count(parse_entry(key), 1)
@@ -133,23 +133,23 @@ class Entries:
         """How many entries of the queue are in each state."""
         return tuple(self._counts.get(name, _NONE))
 
-    def walk(self, name: bytes, state: State, first: int = 0) -> Iterator[Entry]:
+    def walk(self, name: bytes, state: EntryState, first: int = 0) -> Iterator[QueueEntry]:
         """Yields the entries in this state from the number `first` on. Nothing may change meanwhile."""
         prefix = ITEM + name + _END + bytes((state,))
         return map(parse_entry, self._keys.walk(prefix, prefix + first.to_bytes(8, "big")))
 
-    def first(self, name: bytes, state: State, count: int) -> list[Entry]:
+    def first(self, name: bytes, state: EntryState, count: int) -> list[QueueEntry]:
         return list(islice(self.walk(name, state), max(0, count)))
 
-    def first_with_tag(self, name: bytes, state: State, tag: bytes, count: int) -> list[Entry]:
+    def first_with_tag(self, name: bytes, state: EntryState, tag: bytes, count: int) -> list[QueueEntry]:
         """Like `first`, among the waiters of one process. It reads the keys of all waiters in that state."""
         keys = (key for key in self._keys.walk(ITEM + name + _END + bytes((state,)), None) if key.endswith(tag))
         return list(map(parse_entry, islice(keys, count)))
 
-    def value(self, entry: Entry) -> bytes:
+    def value(self, entry: QueueEntry) -> bytes:
         return self._keys.values[entry.key()].parts[0]
 
-    def lease_id(self, entry: Entry) -> int:
+    def lease_id(self, entry: QueueEntry) -> int:
         return self._keys.values[entry.key()].lease_id
 
     def is_taken(self, name: bytes, key: bytes) -> bool:
@@ -161,7 +161,7 @@ class Entries:
         key = next(self._keys.walk(_DUE, None), None)
         return None if key is None else int.from_bytes(key[len(_DUE) : len(_DUE) + 8], "big")
 
-    def pop_due(self, now_ms: int) -> Entry | None:
+    def pop_due(self, now_ms: int) -> QueueEntry | None:
         """Takes the entry that is longest overdue out of the index, and returns it. The caller must move it."""
         while (due_ms := self.next_due_ms) is not None and due_ms <= now_ms:
             index_key = next(self._keys.walk(_DUE, None))
@@ -173,13 +173,13 @@ class Entries:
 
     # -- changing -----------------------------------------------------------------------------------------------------
 
-    def add(self, entry: Entry, value: bytes = NO_VALUE, lease_id: int = 0) -> None:
+    def add(self, entry: QueueEntry, value: bytes = NO_VALUE, lease_id: int = 0) -> None:
         self._keys.write(entry.key(), value, lease_id)
         for key in entry.index_keys():
             self._keys.write(key, NO_VALUE)
         self._count(entry, 1)
 
-    def remove(self, entry: Entry) -> bytes:
+    def remove(self, entry: QueueEntry) -> bytes:
         """Removes the entry, and returns its value."""
         key = entry.key()
         value = self._keys.values[key].parts[0]
@@ -189,10 +189,10 @@ class Entries:
         self._count(entry, -1)
         return value
 
-    def move(self, entry: Entry, changed: Entry, lease_id: int = 0) -> None:
+    def move(self, entry: QueueEntry, changed: QueueEntry, lease_id: int = 0) -> None:
         self.add(changed, self.remove(entry), lease_id)
 
-    def _count(self, entry: Entry, change: int) -> None:
+    def _count(self, entry: QueueEntry, change: int) -> None:
         counts = self._counts.get(entry.name) or self._counts.setdefault(entry.name, list(_NONE))
         counts[entry.state] += change
         self.totals[entry.state] += change

@@ -42,7 +42,7 @@ from raft_actors.kv.protocol.watch import DRAINED_NEWS, turn_news
 from raft_actors.kv.server.keyspace import Keyspace
 from raft_actors.kv.server.leases import LeaseTable
 from raft_actors.kv.server.names import NameTable, merged
-from raft_actors.kv.server.queue_entries import ITEM_STATES, UNFINISHED, Entries, Entry, State, parse_entry
+from raft_actors.kv.server.queue_entries import ITEM_STATES, UNFINISHED, Entries, EntryState, QueueEntry, parse_entry
 
 TURN_MS: Final = 1_000
 """How long a turn is kept for its waiter."""
@@ -59,32 +59,32 @@ ITEM_OVERHEAD_BYTES: Final = 24
 class Side(NamedTuple):
     """One of a queue's two wait queues."""
 
-    waits: State
-    has_turn: State
+    waits: EntryState
+    has_turn: EntryState
 
 
-CONSUMERS: Final = Side(State.CONSUMER, State.CONSUMER_WITH_TURN)
-PRODUCERS: Final = Side(State.PRODUCER, State.PRODUCER_WITH_TURN)
+CONSUMERS: Final = Side(EntryState.CONSUMER, EntryState.CONSUMER_WITH_TURN)
+PRODUCERS: Final = Side(EntryState.PRODUCER, EntryState.PRODUCER_WITH_TURN)
 
 _PURGED_STATES: Final = {
-    PurgeMode.RETRY_DEAD: (State.DEAD,),
-    PurgeMode.DROP_DEAD: (State.DEAD,),
-    PurgeMode.DROP_UNCLAIMED: (State.DEAD, State.WAITING, State.DELAYED),
+    PurgeMode.RETRY_DEAD: (EntryState.DEAD,),
+    PurgeMode.DROP_DEAD: (EntryState.DEAD,),
+    PurgeMode.DROP_UNCLAIMED: (EntryState.DEAD, EntryState.WAITING, EntryState.DELAYED),
     PurgeMode.DROP_ALL: ITEM_STATES,
 }
 
 
-class Plan(NamedTuple):
+class QueuePlan(NamedTuple):
     """Acknowledgements and enqueues that were checked together, and cannot fail."""
 
     ended: dict[int, None]
     """The leases that end: acknowledged claims, and producers that have waited."""
-    removed: list[Entry]
+    removed: list[QueueEntry]
     """What these leases hold."""
     added: list[tuple[bytes, NewItem]]
     """The items that are no duplicates, each with its queue."""
     settings: dict[bytes, Settings]
-    """Of each queue that an enqueue names."""
+    """The settings of each queue that an enqueue names."""
 
 
 class QueueTable:
@@ -98,12 +98,12 @@ class QueueTable:
 
     # -- adding and acknowledging -------------------------------------------------------------------------------------
 
-    def check(self, acks: Iterable[int], enqueues: Iterable[Enqueue]) -> Plan:
+    def check(self, acks: Iterable[int], enqueues: Iterable[Enqueue]) -> QueuePlan:
         """Plans these acknowledgements, then these enqueues: an item that is done frees its key and its room.
 
         Changes nothing. Raises `ClaimLost`, `Full`, `SettingsDiffer` and `TooManyKeys`.
         """
-        plan = Plan(dict.fromkeys(acks), [], [], {})
+        plan = QueuePlan(dict.fromkeys(acks), [], [], {})
         for lease_id in plan.ended:
             plan.removed.extend(self._claimed_by(lease_id))
             require_count(len(plan.removed))
@@ -133,13 +133,13 @@ class QueueTable:
         taken[name, item.key] = True
         return not was_taken
 
-    def _check_room(self, name: bytes, maxsize: int, growth: int, waiter: Entry | None) -> None:
+    def _check_room(self, name: bytes, maxsize: int, growth: int, waiter: QueueEntry | None) -> None:
         counts = self._entries.counts(name)
         count = _unfinished(counts) + (0 if _had_turn(waiter, PRODUCERS) else counts[PRODUCERS.has_turn])
         if maxsize and count + growth > maxsize:
             raise Full.of(count=count, count_max=maxsize)
 
-    def growth_bytes(self, plan: Plan) -> int:
+    def growth_bytes(self, plan: QueuePlan) -> int:
         """Returns the plan's net effect on the size of the state."""
         added = sum(new_entry(name, item, 0, 0).size_bytes(item.value) for name, item in plan.added)
         removed = sum(entry.size_bytes(self._entries.value(entry)) for entry in plan.removed)
@@ -149,7 +149,7 @@ class QueueTable:
         """The settings of a queue that has entries count as no growth, so that any consumer can drain a full store."""
         return 0 if any(self._entries.counts(name)) else self._names.growth_bytes(name, settings)
 
-    def apply(self, plan: Plan, now_ms: int) -> None:
+    def apply(self, plan: QueuePlan, now_ms: int) -> None:
         """Carries out a plan. No queue may have changed since `check`."""
         for entry in plan.removed:
             self._entries.remove(entry)
@@ -162,17 +162,19 @@ class QueueTable:
 
     # -- claiming and giving back -------------------------------------------------------------------------------------
 
-    def claimable(self, name: bytes, waiter: Entry | None) -> int:
+    def claimable(self, name: bytes, waiter: QueueEntry | None) -> int:
         """How many items a consumer may take: those that no turn reserves, and at least one if it had a turn."""
         counts = self._entries.counts(name)
-        free = max(counts[State.WAITING] - counts[CONSUMERS.has_turn], _had_turn(waiter, CONSUMERS))
-        return min(free, counts[State.WAITING])
+        free = max(counts[EntryState.WAITING] - counts[CONSUMERS.has_turn], _had_turn(waiter, CONSUMERS))
+        return min(free, counts[EntryState.WAITING])
 
     def claim(self, name: bytes, lease_id: int, count: int) -> Granted:
         """Assigns the first waiting items to this lease, and counts a try for each."""
         claimed = []
-        for entry in self._entries.first(name, State.WAITING, count):
-            claimed.append(Entry(name, State.CLAIMED, entry.number, min(entry.tries + 1, TRIES_MAX), 0, entry.tag))
+        for entry in self._entries.first(name, EntryState.WAITING, count):
+            claimed.append(
+                QueueEntry(name, EntryState.CLAIMED, entry.number, min(entry.tries + 1, TRIES_MAX), 0, entry.tag)
+            )
             self._entries.move(entry, claimed[-1], lease_id)
         items = list(self._items(claimed, INLINE_BYTES_MAX))
         is_inline = len(items) == count and len(items[0].value) <= INLINE_BYTES_MAX
@@ -184,7 +186,7 @@ class QueueTable:
         for entry in map(parse_entry, keys):
             if entry.name not in settings:
                 settings[entry.name] = self.settings(entry.name)
-            if entry.state == State.CLAIMED:
+            if entry.state == EntryState.CLAIMED:
                 how = release if release.only in (0, entry.number) else UNTRIED
                 self._entries.move(entry, _released(entry, how, settings[entry.name], now_ms))
             else:
@@ -192,21 +194,21 @@ class QueueTable:
         for name in settings:
             self.give_turns(name, now_ms)
 
-    def _claimed_by(self, lease_id: int) -> list[Entry]:
+    def _claimed_by(self, lease_id: int) -> list[QueueEntry]:
         """Returns the items of a claim. Raises `ClaimLost`: only the claim in force counts (hazards.md#lost-item)."""
         entries = list(map(parse_entry, self._leases.queue_keys(lease_id)))
-        if not entries or entries[0].state != State.CLAIMED:
+        if not entries or entries[0].state != EntryState.CLAIMED:
             raise ClaimLost.of()
         return entries
 
     # -- waiters ------------------------------------------------------------------------------------------------------
 
-    def join(self, name: bytes, side: Side, lease_id: int, process: bytes, before: Entry | None) -> None:
+    def join(self, name: bytes, side: Side, lease_id: int, process: bytes, before: QueueEntry | None) -> None:
         """Makes the lease a waiter. It keeps the position of the waiter that the same call was `before`."""
-        entry = Entry(name, side.waits, lease_id if before is None else before.number, tag=process)
+        entry = QueueEntry(name, side.waits, lease_id if before is None else before.number, tag=process)
         self._entries.add(entry, lease_id=lease_id)
 
-    def leave(self, name: bytes, lease_id: int) -> Entry | None:
+    def leave(self, name: bytes, lease_id: int) -> QueueEntry | None:
         """Removes the lease's waiter, and returns it. Its turn is not passed on before `give_turns`."""
         if (waiter := self._waiter(name, lease_id)) is not None:
             self._entries.remove(waiter)
@@ -215,16 +217,16 @@ class QueueTable:
     def has_turn(self, name: bytes, side: Side, lease_id: int) -> bool:
         return _had_turn(self._waiter(name, lease_id), side)
 
-    def _waiter(self, name: bytes, lease_id: int) -> Entry | None:
+    def _waiter(self, name: bytes, lease_id: int) -> QueueEntry | None:
         entries = map(parse_entry, self._leases.queue_keys(lease_id)[:1])
         return next((entry for entry in entries if entry.name == name and entry.state not in ITEM_STATES), None)
 
     def give_turns(self, name: bytes, now_ms: int) -> None:
         """Notifies those whom a change of the queue concerns: the waiters that are next, or the callers of `join`."""
         counts = self._entries.counts(name)
-        if counts[State.CONSUMER]:
-            self._serve(name, CONSUMERS, counts[State.WAITING], now_ms)
-        if counts[State.PRODUCER]:
+        if counts[EntryState.CONSUMER]:
+            self._serve(name, CONSUMERS, counts[EntryState.WAITING], now_ms)
+        if counts[EntryState.PRODUCER]:
             maxsize = self.settings(name).get("maxsize")
             self._serve(name, PRODUCERS, maxsize - _unfinished(counts) if maxsize else TURNS_MAX, now_ms)
         if not _unfinished(counts):
@@ -250,7 +252,7 @@ class QueueTable:
         moved, moved_max, changed = 0, room // DUE_WORK, dict[bytes, None]()
         while moved < moved_max and (entry := self._entries.pop_due(now_ms)) is not None:
             if entry.state in ITEM_STATES:
-                self._entries.move(entry, entry.to(State.WAITING))
+                self._entries.move(entry, entry.to(EntryState.WAITING))
             else:
                 moved += self._evict(entry, moved_max - moved)
             moved += 1 if entry.name in changed else 2  # each queue may give a turn, too
@@ -259,10 +261,10 @@ class QueueTable:
             self.give_turns(name, now_ms)
         return moved * DUE_WORK
 
-    def _evict(self, late: Entry, count_max: int) -> int:
+    def _evict(self, late: QueueEntry, count_max: int) -> int:
         """Ends a turn, and removes the other waiters of its process, which may be dead. Returns the cost in moves."""
         side = CONSUMERS if late.state == CONSUMERS.has_turn else PRODUCERS
-        self._entries.move(late, late.to(State.LATE), self._entries.lease_id(late))
+        self._entries.move(late, late.to(EntryState.LATE), self._entries.lease_id(late))
         scanned = self._entries.counts(late.name)[side.waits]
         evicted = self._entries.first_with_tag(late.name, side.waits, late.tag, count_max)
         for waiter in evicted:
@@ -285,7 +287,7 @@ class QueueTable:
             elif self._entries.is_taken(name, entry.tag):
                 continue
             else:
-                self._entries.move(entry, Entry(name, State.WAITING, entry.number, tag=entry.tag))
+                self._entries.move(entry, QueueEntry(name, EntryState.WAITING, entry.number, tag=entry.tag))
             handled += 1
         self.give_turns(name, now_ms)
         return Purged(handled, entries[-1].number if len(entries) > PURGED_MAX else 0, last)
@@ -327,12 +329,14 @@ class QueueTable:
     def describe(self, name: bytes, items_max: int, now_ms: int) -> Iterator[Field]:
         """Yields the fields of a `QueueState`."""
         counts = self._entries.counts(name)
-        yield from (counts[state] for state in (State.WAITING, State.CLAIMED, State.DEAD, State.DELAYED))
+        yield from (
+            counts[state] for state in (EntryState.WAITING, EntryState.CLAIMED, EntryState.DEAD, EntryState.DELAYED)
+        )
         yield from (counts[side.waits] + counts[side.has_turn] for side in (CONSUMERS, PRODUCERS))
         yield self.settings(name).get("maxsize", 0)
         for entry in islice(chain.from_iterable(self._entries.walk(name, state) for state in ITEM_STATES), items_max):
             value, lease_id = self._entries.value(entry), self._entries.lease_id(entry)
-            yield from (entry.number, State(entry.state).name.lower(), entry.tries)
+            yield from (entry.number, EntryState(entry.state).name.lower(), entry.tries)
             yield value if len(value) <= INLINE_BYTES_MAX else None
             yield from (entry.tag, entry.error, max(0, entry.due_ms - now_ms), lease_id)
             yield from self._leases.holder(lease_id, now_ms) if lease_id else (0, b"")
@@ -345,9 +349,9 @@ class QueueTable:
         return list(self._items(entries, bytes_max))
 
     def dead_letters(self, name: bytes, start_after: int, limit: int, bytes_max: int) -> list[Item]:
-        return list(self._items(islice(self._entries.walk(name, State.DEAD, start_after + 1), limit), bytes_max))
+        return list(self._items(islice(self._entries.walk(name, EntryState.DEAD, start_after + 1), limit), bytes_max))
 
-    def _items(self, entries: Iterable[Entry], bytes_max: int) -> Iterator[Item]:
+    def _items(self, entries: Iterable[QueueEntry], bytes_max: int) -> Iterator[Item]:
         """Yields the first entry with its value, and as many more as fit."""
         for position, entry in enumerate(entries):
             value = self._entries.value(entry)
@@ -357,32 +361,32 @@ class QueueTable:
             yield Item(entry.number, entry.tries, entry.tag, entry.error, value)
 
 
-def new_entry(name: bytes, item: NewItem, number: int, now_ms: int) -> Entry:
+def new_entry(name: bytes, item: NewItem, number: int, now_ms: int) -> QueueEntry:
     if item.error is not None:
-        return Entry(name, State.DEAD, number, item.tries, 0, item.key, item.error)
-    return _after(Entry(name, State.WAITING, number, item.tries, 0, item.key), item.delay_ms, now_ms)
+        return QueueEntry(name, EntryState.DEAD, number, item.tries, 0, item.key, item.error)
+    return _after(QueueEntry(name, EntryState.WAITING, number, item.tries, 0, item.key), item.delay_ms, now_ms)
 
 
-def _released(claimed: Entry, release: Release, settings: Settings, now_ms: int) -> Entry:
+def _released(claimed: QueueEntry, release: Release, settings: Settings, now_ms: int) -> QueueEntry:
     """Returns what a claimed item becomes when its claim ends without an acknowledgement."""
     name, _, number, tries, _, key, _ = claimed
     if release.is_try and tries >= settings.get("tries", TRIES):
-        return Entry(name, State.DEAD, number, tries, 0, key, release.error)
+        return QueueEntry(name, EntryState.DEAD, number, tries, 0, key, release.error)
     delay_ms = release.delay_ms
     if delay_ms is None:
         first_s, longest_s = settings.get("backoff_s", BACKOFF_S)
         delay_ms = round(min(first_s * 2.0 ** (tries - 1), longest_s) * 1000)
     tries = tries if release.is_try else max(0, tries - 1)
-    return _after(Entry(name, State.WAITING, number, tries, 0, key), delay_ms, now_ms)
+    return _after(QueueEntry(name, EntryState.WAITING, number, tries, 0, key), delay_ms, now_ms)
 
 
-def _after(waiting: Entry, delay_ms: int, now_ms: int) -> Entry:
-    return waiting.to(State.DELAYED, now_ms + delay_ms) if delay_ms else waiting
+def _after(waiting: QueueEntry, delay_ms: int, now_ms: int) -> QueueEntry:
+    return waiting.to(EntryState.DELAYED, now_ms + delay_ms) if delay_ms else waiting
 
 
 def _unfinished(counts: Sequence[int]) -> int:
     return sum(counts[state] for state in UNFINISHED)
 
 
-def _had_turn(waiter: Entry | None, side: Side) -> bool:
-    return waiter is not None and waiter.state in (side.has_turn, State.LATE)
+def _had_turn(waiter: QueueEntry | None, side: Side) -> bool:
+    return waiter is not None and waiter.state in (side.has_turn, EntryState.LATE)

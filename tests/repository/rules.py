@@ -72,6 +72,7 @@ RAY_AT_THE_RIM = (
     "raft_actors/faults/process_faults.py",
     "raft_actors/faults/injector.py",
     "raft_actors/faults/control.py",
+    "kv/recipes/queue_errors.py",
     "kv/server/actor.py",
     "kv/client.py",
     "kv/admin.py",

@@ -99,7 +99,7 @@ def test_what_a_user_holds_has_only_what_a_user_may_do(store: kv.Client) -> None
     with store.lease() as lease, store.lock("x") as permit, store.queue("jobs").claim() as claim:
         assert public(lease) == LEASE
         assert public(permit) == LEASE | {"release"}
-        assert public(claim) == LEASE | {"release", "ack", "value", "tries"}
+        assert public(claim) == LEASE | {"release", "ack", "value", "tries", "number", "key"}
     assert public(store.lock("x")) == {"acquire", "release", "cancel"}
     assert public(kv.Watch) == {"close", "synced"}
 
