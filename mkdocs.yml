@@ -66,6 +66,7 @@ nav:
       - operations/kubernetes.md
       - operations/membership.md
       - operations/backup.md
+      - operations/full-disks.md
       - operations/shell.md
       - operations/monitoring.md
       - operations/security.md

@@ -37,7 +37,16 @@ if __name__ == "kv":
     raise ImportError("Write `from raft_actors import kv`: this would be a second copy, with classes of its own.")
 
 if TYPE_CHECKING:
-    from raft_actors.errors import ClientClosed, HeadUnreachable, LogFull, NoQuorum, Overloaded, SessionLost, Timeout
+    from raft_actors.errors import (
+        ClientClosed,
+        DiskFull,
+        HeadUnreachable,
+        LogFull,
+        NoQuorum,
+        Overloaded,
+        SessionLost,
+        Timeout,
+    )
     from raft_actors.kv.admin import Status, connect, membership, shutdown, start, status
     from raft_actors.kv.backup import plan_recovery, recover, restore_snapshot, save_snapshot
     from raft_actors.kv.client import AsyncClient, Client
@@ -99,6 +108,7 @@ __all__ = [
     "Contender",
     "Counter",
     "CounterOverflow",
+    "DiskFull",
     "Election",
     "Empty",
     "Encoded",
@@ -177,6 +187,7 @@ _MODULES: Final = {
     "raft_actors.errors": (
         "ClientClosed",
         "HeadUnreachable",
+        "DiskFull",
         "LogFull",
         "NoQuorum",
         "Overloaded",

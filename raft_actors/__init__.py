@@ -78,6 +78,7 @@ __all__ = [
     "DaemonFailed",
     "DirectoryLocked",
     "DirectoryNotWritable",
+    "DiskFull",
     "EntryId",
     "FaultFailed",
     "FaultUnanswered",

@@ -59,8 +59,9 @@ class RaftConfig:
             counts instead. Default: 64 MiB.
         snapshot_slice_bytes_max: Bytes of a state that travel in one call; two such slices are in memory while a
             snapshot is written. Default: 8 MiB.
-        log_bytes_max: Size of the log since the newest snapshot at which writes are refused with `LogFull`. The log
-            gets there only if no snapshot could be taken for a long time. Default: 1,024 MiB.
+        log_bytes_max: Size of the log since the newest snapshot at which growth is refused with `LogFull`; deletes
+            pass up to 1.5 times this. The log gets there only if no snapshot could be taken for a long time.
+            Default: 1,024 MiB.
         segment_bytes_max: Size at which a log file is closed and the next one begins. Only whole files are removed.
             Default: 8 MiB.
         idle_mark_ms: How long after the last write group its synced mark is written, if no next group carries it.

@@ -326,7 +326,11 @@ class Overloaded(OperationError):
 
 
 class LogFull(OperationError):
-    """The log reached log_bytes_max and cannot be compacted yet; nothing was written."""
+    """No majority of the members has room in its log, which no snapshot has shortened; deletes and reads go on."""
+
+
+class DiskFull(LogFull):
+    """No majority of the members has room on its disk: delete data, or free space on the disks that it names."""
 
 
 class SessionLost(OperationError):

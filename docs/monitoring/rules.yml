@@ -25,6 +25,28 @@ groups:
         annotations:
           summary: "Member {{ $labels.member }} of store {{ $labels.group }} takes {{ $value | humanizeDuration }} to sync its log."
           action: "Move its data_dir to a faster disk, or find who else writes there."
+      - alert: RaftDiskFilling
+        expr: |
+          min by (group, member, node, path) (ray_raft_disk_free_bytes / ray_raft_disk_total_bytes) < 0.05
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of member {{ $labels.member }} of store {{ $labels.group }} ({{ $labels.path }} on node {{ $labels.node }}) has {{ $value | humanizePercentage }} free."
+          action: "Free space on that disk, or find who else writes there."
+      - alert: RaftRoomLow
+        expr: max by (group, member, node, path) (ray_raft_pressure) >= 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Member {{ $labels.member }} of store {{ $labels.group }} ({{ $labels.path }} on node {{ $labels.node }}) has little room left."
+          action: "raft-kv --name {{ $labels.group }} status says what is short. Delete data, or free space on that disk."
+      - alert: RaftRoomShort
+        expr: max by (group, member, node, path) (ray_raft_pressure) >= 2
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Member {{ $labels.member }} of store {{ $labels.group }} ({{ $labels.path }} on node {{ $labels.node }}) has no room for growth."
+          action: "Growth is refused once a majority has none. Delete data, or free space on that disk."
       - alert: RaftLogGrowing
         expr: max by (group, member) (ray_raft_log_bytes) > 500e6
         for: 10m

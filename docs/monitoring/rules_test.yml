@@ -77,3 +77,34 @@ tests:
             exp_annotations:
               summary: "Nothing reports store a any more: it was shut down, or its keeper is gone."
               action: "raft-kv list shows the stores that run."
+  - interval: 15s
+    input_series:
+      - {series: 'ray_raft_pressure{group="a",member="0",node="10.0.0.1",path="/data/a/0"}', values: "0x10 1x20 2x20"}
+      - {series: 'ray_raft_pressure{group="a",member="1",node="10.0.0.2",path="/data/a/1"}', values: "0x52"}
+      - {series: 'ray_raft_disk_free_bytes{group="a",member="1",node="10.0.0.2",path="/data/a/1"}', values: "4e10x52"}
+      - {series: 'ray_raft_disk_total_bytes{group="a",member="1",node="10.0.0.2",path="/data/a/1"}', values: "1e12x52"}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: RaftRoomLow
+        exp_alerts:
+          - exp_labels: {severity: warning, group: a, member: "0", node: 10.0.0.1, path: /data/a/0}
+            exp_annotations:
+              summary: "Member 0 of store a (/data/a/0 on node 10.0.0.1) has little room left."
+              action: "raft-kv --name a status says what is short. Delete data, or free space on that disk."
+      - eval_time: 6m
+        alertname: RaftRoomShort
+        exp_alerts: []
+      - eval_time: 12m
+        alertname: RaftRoomShort
+        exp_alerts:
+          - exp_labels: {severity: critical, group: a, member: "0", node: 10.0.0.1, path: /data/a/0}
+            exp_annotations:
+              summary: "Member 0 of store a (/data/a/0 on node 10.0.0.1) has no room for growth."
+              action: "Growth is refused once a majority has none. Delete data, or free space on that disk."
+      - eval_time: 12m
+        alertname: RaftDiskFilling
+        exp_alerts:
+          - exp_labels: {severity: warning, group: a, member: "1", node: 10.0.0.2, path: /data/a/1}
+            exp_annotations:
+              summary: "The disk of member 1 of store a (/data/a/1 on node 10.0.0.2) has 4% free."
+              action: "Free space on that disk, or find who else writes there."

@@ -25,6 +25,7 @@ from raft_actors.cluster.group import MemberStatus, group_status, low_priority
 from raft_actors.cluster.lifecycle import group_options
 from raft_actors.cluster.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
+from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownGroup, UnsupportedSystem
 from raft_actors.kv.cli.ray_connection import sends_token, token_source
@@ -196,6 +197,7 @@ def _examine_members(found: Findings) -> None:
             "server_ms": _round_trip_ms(server_name(found.group, MemberId(member.id)), "status"),
             "fsync_ms": fsync.get(member.node),
             "stall_ms_max": member.stall_ms_max,
+            "free_mib": None if member.disk_free_bytes is None else member.disk_free_bytes // MIB,
             "data": paths.get(member.directory_id),
             "error": member.error,
             "failure": member.failure,
@@ -203,6 +205,8 @@ def _examine_members(found: Findings) -> None:
         }
         found.members.append(row)
         found.troubles.extend(member_troubles(row))
+        if member.warning is not None:
+            (found.risks if member.pressure == "low" else found.troubles).append(member.warning)
     found.troubles.extend({member.keeper_failure for member in members if member.keeper_failure})
     if (risk := low_priority(members)) is not None:
         found.risks.append(risk)

@@ -61,7 +61,18 @@ MEMBER_COLUMNS: Final = ("id", "is", "leads", "node", "state", "lag", "silent_ms
 LIST_COLUMNS: Final = ("name", "members", "running", "leader", "has_quorum")
 DOCTOR_COLUMNS: Final[Mapping[str, Sequence[str]]] = {
     "nodes": ("node", "python", "ray", "raft_actors", "msgpack", "fsync_ms", "metrics", "data_root"),
-    "members": ("member", "node", "state", "role", "peer_ms", "server_ms", "fsync_ms", "stall_ms_max", "data"),
+    "members": (
+        "member",
+        "node",
+        "state",
+        "role",
+        "peer_ms",
+        "server_ms",
+        "fsync_ms",
+        "stall_ms_max",
+        "free_mib",
+        "data",
+    ),
     "data": ("member", "node", "directory_id", "path"),
     "security": ("what", "is"),
 }
@@ -166,6 +177,8 @@ def status(common: Common) -> None:
         common.show(found.rows(), STATUS_COLUMNS)
         if found.keeper_failure:
             say(found.keeper_failure)
+        for warning in filter(None, (member.warning for member in found.members)):
+            say(warning)
     if not found.has_quorum:
         raise No(f"store {common.name!r} has no quorum: see the members' errors, or `raft-kv doctor`")
 

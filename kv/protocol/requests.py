@@ -73,6 +73,7 @@ class StoreRequest(Request[T]):
     is_urgent: bool = False
     is_exempt: bool = False
     count: int = 1
+    keys: Collection[str] = ()
     found: Callable[[bytes], dict[str, Encoded]] | None = None
     """Extracts the encoded values of a multi-key read, by key, so that they can be decoded one at a time."""
 
@@ -172,7 +173,7 @@ class Requests:
             data = commands.encode_expiring(key_ttl_ms(ttl_s), data)
         known = key, encoded, if_version, lease_id, ttl_s is not None
         decode = _noting(lease, LeaseEnded, results.decode_version)
-        return StoreRequest("put", data, decode, None, rows.written, known, rows.version_columns)
+        return StoreRequest("put", data, decode, None, rows.written, known, rows.version_columns, keys=(key,))
 
     def append(self, key: str, value: Any, lease: LeaseToken | None = None) -> StoreRequest[int]:
         key, encoded = plain(key), self.encode(value)
@@ -180,13 +181,14 @@ class Requests:
         data = commands.encode_append(key, encoded, lease_id=lease_id, limits=self.limits)
         known = key, encoded, None, lease_id
         decode = _noting(lease, LeaseEnded, results.decode_version)
-        return StoreRequest("append", data, decode, None, rows.written, known, rows.version_columns)
+        return StoreRequest("append", data, decode, None, rows.written, known, rows.version_columns, keys=(key,))
 
     def delete(self, key: str, if_version: int | None) -> StoreRequest[bool]:
         key, if_version = plain(key), plain(if_version)
         data = commands.encode_delete(key, if_version=if_version, limits=self.limits)
         known = key, if_version
-        return StoreRequest("delete", data, results.decode_removed, None, rows.removed, known, rows.removal_columns)
+        decode, measure = results.decode_removed, rows.removal_columns
+        return StoreRequest("delete", data, decode, None, rows.removed, known, measure, is_exempt=True, keys=(key,))
 
     def delete_prefix(self, prefix: str, before: PrefixDeleted | None) -> StoreRequest[PrefixDeleted]:
         """Request for one step. `before`: the result of the step before; None for the first."""
@@ -231,7 +233,9 @@ class Requests:
         decode = partial(results.decode_versions, keys=tuple(encoded))
         record = rows.BatchRecord(encoded, bool(lease_id), decode, ttl_s is not None)
         noted = _noting(lease, LeaseEnded, decode)
-        return StoreRequest("put_many", data, noted, row=record.asked, measure=record.answered, count=len(encoded))
+        return StoreRequest(
+            "put_many", data, noted, row=record.asked, measure=record.answered, count=len(encoded), keys=tuple(encoded)
+        )
 
     def commit(
         self,
@@ -271,7 +275,10 @@ class Requests:
         count = len(conditions) + len(then) + len(otherwise)
         count += sum(operand.key_count for _, _, operand in conditions if isinstance(operand, commands.Scanned))
         if then or otherwise:
-            return StoreRequest("commit", data, decode, row=record.asked, measure=record.answered, count=count)
+            request = StoreRequest("commit", data, decode, row=record.asked, measure=record.answered, count=count)
+            request.keys = (*then, *otherwise)
+            request.is_exempt = all(value is None for value in (*then.values(), *otherwise.values()))
+            return request
         return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.answered, count=count)
 
     def read_at(
@@ -327,7 +334,7 @@ class Requests:
     def add(self, key: str, amount: int) -> StoreRequest[int]:
         key, amount = plain(key), plain(amount)
         data = commands.encode_add(key, amount, limits=self.limits)
-        return StoreRequest("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_columns)
+        return StoreRequest("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_columns, keys=(key,))
 
     def take(self, name: str, count: int, declared: Declared) -> StoreRequest[int]:
         """Request for tokens; its result is the number that are left."""

@@ -22,7 +22,7 @@ from raft_actors.application.settings import HostLimits
 from raft_actors.client.operation import ClientSession, Request
 from raft_actors.clock import monotonic_ms
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ConfigError, OperationError, VersionDiffers
+from raft_actors.errors import ConfigError, DiskFull, LogFull, OperationError, VersionDiffers
 from raft_actors.kv.config import Limits, decode_settings, encode_settings, without_quota
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.protocol.encoded import Versioned
@@ -31,6 +31,7 @@ from raft_actors.kv.protocol.values import opened
 from raft_actors.kv.protocol.watch import HOLD_MS
 from raft_actors.kv.server.change_log import Watched, Watchers
 from raft_actors.kv.server.machine import KVMachine
+from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Apply, ApplyAnswer, NotLeader
 from raft_actors.protocol.batches import ClientId, SessionExpired, encode_batch
 from raft_actors.protocol.client_messages import (
@@ -172,21 +173,21 @@ class KVServer(ApplicationActor):
         raise self._no_result(answer)
 
     async def _one_change(self, request: Request[T]) -> T:
-        answer = await self._one_attempt(request.data)
+        answer = await self._one_attempt(request)
         if isinstance(answer, SessionExpired):  # nothing happened, and the answer gave the index for a new session
-            answer = await self._one_attempt(request.data)
+            answer = await self._one_attempt(request)
         if isinstance(answer, Done):
             (result,) = split_pieces(answer.results)
             return request.decode(result)
         raise self._no_result(answer)
 
-    async def _one_attempt(self, command: bytes) -> Answer:
+    async def _one_attempt(self, request: Request[T]) -> Answer:
         """Submits the command once, as its own batch, in the session that all direct callers of this server share."""
         session = self._session
-        batch = session.cut([command])
+        batch = session.cut([request.data])
         try:
-            request = encode_submit(encode_batch(batch), timeout_ms=TIMEOUT_MS, attempt=1)
-            answer = ANSWER.decode(await self.submit(request))
+            data = encode_submit(encode_batch(batch), timeout_ms=TIMEOUT_MS, attempt=1, write_class=request.write_class)
+            answer = ANSWER.decode(await self.submit(data))
         finally:
             session.end(batch.sequence)
         if isinstance(answer, Done):
@@ -201,6 +202,8 @@ class KVServer(ApplicationActor):
             case NotLeader(leader=leader):
                 whom = f"ask server {leader}" if leader is not None else "ask another one"
                 return OperationError(f"{me} does not lead, nothing happened: {whom}, or use a kv.Client")
+            case application_messages.LogFull(is_disk=is_disk, why=why):
+                return (DiskFull if is_disk else LogFull)(f"{me} refused, nothing happened: {why}; make room there")
             case Unknown(why=why):
                 return OperationError(f"{me} does not know the outcome of the operation ({why})", outcome="unknown")
             case _:

@@ -27,7 +27,7 @@ from raft_actors.application.reads import ReadRounds, settle
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
 from raft_actors.clock import monotonic_ms
-from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.core.types import LogIndex, MemberId, WriteClass
 from raft_actors.failures import FORGET_S, SUCCESSOR_S, Failures, describe
 from raft_actors.network.actors import detached
 from raft_actors.network.pending import Waits
@@ -59,6 +59,7 @@ from raft_actors.protocol.client_messages import (
 )
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import IpcKind
+from raft_actors.protocol.slices import Slice
 from raft_actors.retry import Backoff
 
 LOG: Final = logging.getLogger("raft_actors.application")
@@ -166,6 +167,7 @@ class ApplicationActor:
         self._peer_has_failed = False
         """Whether the peer has failed. This state may be the cause, and receives no more entries."""
         self._snapshots = SnapshotTransfer(group, member_id)
+        self._backups = SnapshotTransfer(group, member_id)
         self._restore_backoff = Backoff(*RESTORE_RETRY_S)
         self._stalls = StallGauge()
         self._times = {"submit": RequestTimes(), "query": RequestTimes()}
@@ -221,7 +223,9 @@ class ApplicationActor:
         knows log time only from the log (core/log_time.py)."""
         if self._host is not None and self._host.next_due_ms() is not None:
             attempt = time.monotonic_ns()  # all batches without a session have one key, apart from this number
-            await self._submit(encode_submit(raw_batch([]), timeout_ms=timeout_ms, attempt=attempt, is_urgent=True))
+            await self._submit(
+                encode_submit(raw_batch([]), timeout_ms=timeout_ms, attempt=attempt, write_class=WriteClass.URGENT)
+            )
 
     async def _keep_running(self, for_ever: Callable[[], Awaitable[None]]) -> None:
         while True:
@@ -324,6 +328,7 @@ class ApplicationActor:
         self._stalls.check(due_s)
         freeze_what_lasts()
         self._snapshots.expire()
+        self._backups.expire()
         if self._host is not None:
             self._host.expire(monotonic_ms())
             self._deliver()
@@ -446,6 +451,11 @@ class ApplicationActor:
     async def query(self, *data: bytes) -> bytes:
         """Answer a `client_protocol.Query`, linearizable or stale, with one answer for all its requests."""
         return await self._answer(self._query(b"".join(data)))
+
+    async def read_state(self, asked: application_messages.AskSlice) -> tuple[Slice, bytes] | None:
+        """Returns a slice of the state in memory, for a backup of a member that cannot write a snapshot (ADR 30)."""
+        is_sound = not (self._peer_has_failed or self._apply_failed)
+        return await self._backups.export(self._host if is_sound else None, asked)
 
     async def _answer(self, answer: Awaitable[bytes]) -> bytes:
         try:

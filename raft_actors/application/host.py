@@ -154,14 +154,12 @@ class ApplicationHost:
     @property
     def state_bytes(self) -> int:
         """Size of the state as the machine reports it; 0 if it reports none."""
-        size_bytes = getattr(self._machine, "size_bytes", 0)
-        return size_bytes if isinstance(size_bytes, int) else 0  # a user's machine may mean something else by it
+        return self._reported("size_bytes") or 0
 
     @property
     def state_bytes_max(self) -> int | None:
         """The limit that the machine sets on `state_bytes`; None if it reports none."""
-        size_bytes_max = getattr(self._machine, "size_bytes_max", None)
-        return size_bytes_max if isinstance(size_bytes_max, int) else None
+        return self._reported("size_bytes_max")
 
     @property
     def waiting_count(self) -> int:
@@ -170,9 +168,7 @@ class ApplicationHost:
 
     def next_due_ms(self) -> int | None:
         """The log time at which the machine next needs an entry; None if nothing is due."""
-        due_ms = getattr(self._machine, "next_due_ms", None)
-        is_time = type(due_ms) is int and 0 <= due_ms <= COUNT_MAX  # a user's machine may mean something else by it
-        return due_ms if is_time else None
+        return self._reported("next_due_ms")
 
     def checkpoints(self) -> tuple[Checkpoint, ...]:
         """The state chains kept for comparison with other members, oldest first."""
@@ -226,6 +222,7 @@ class ApplicationHost:
             chain=self._chain.value,
             checkpoints=self._chain.checkpoints(request.first_index, last_index),
             next_due_ms=self.next_due_ms(),
+            state_bytes=self._reported("size_bytes"),
         )
 
     def term_lost(self, notice: TermLost) -> None:
@@ -344,6 +341,11 @@ class ApplicationHost:
             if size_bytes >= ANSWER_BYTES_MAX:
                 break
         return QueryDone(results=join_pieces(results), failed=tuple(failed), applied_index=self.applied_index)
+
+    def _reported(self, name: str) -> int | None:
+        """Returns an optional property of the machine; None if it has none, or means something else by that name."""
+        number = getattr(self._machine, name, None)
+        return number if type(number) is int and 0 <= number <= COUNT_MAX else None
 
     def _run(self, index: LogIndex, commands: list[bytes]) -> bytes:
         """Apply the commands to the machine and return their results (`sessions.Run`)."""

@@ -15,7 +15,8 @@ A machine may also define any of these:
 - `next_due_ms`: a property, the log time at which the machine next needs an entry of any kind, or None.
 
 An optional property `size_bytes` estimates the memory that the state takes. When it has shrunk substantially, the
-process returns the freed memory to the system. Status and metrics show it, and the optional `size_bytes_max` too.
+process returns the freed memory to the system, and a member whose disk is low on room takes a snapshot. It is read
+after every apply call, so it must be cheap. Status and metrics show it, and the optional `size_bytes_max` too.
 """
 
 from __future__ import annotations

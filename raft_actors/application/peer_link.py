@@ -30,7 +30,7 @@ from raft_actors.process import keep_from_forks, pid_behind, same_user
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attached, encode_slice
 from raft_actors.protocol.codec import Malformed
-from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
+from raft_actors.protocol.frames import PROPOSE_KINDS, FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.protocol.peer_messages import PeerEnded, encode_ended
 from raft_actors.protocol.slices import Slice
 from raft_actors.retry import Backoff
@@ -105,8 +105,7 @@ class PeerLink(asyncio.Protocol):
 
     def propose(self, proposal: Proposal) -> None:
         """Put one entry into the log. `peer_refuses` follows, or an apply call that names the number."""
-        kind = IpcKind.PROPOSE_URGENTLY if proposal.is_urgent else IpcKind.PROPOSE
-        self._write(kind, proposal.number, proposal.data)
+        self._write(PROPOSE_KINDS[proposal.write_class], proposal.number, proposal.data)
 
     def read(self, ended: Callable[[application_messages.ReadAnswer | None], None]) -> None:
         """Request a read index. `ended` is called once, with the answer or with None if there is none."""

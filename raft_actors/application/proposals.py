@@ -15,15 +15,17 @@ it must not prove that answer wrong.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final, TypeAlias
 
 from raft_actors.application.settings import HostLimits, Ticket
-from raft_actors.core.types import LogIndex, Term
+from raft_actors.core.types import LogIndex, Term, WriteClass
 from raft_actors.protocol.application_messages import NotLeader, Overloaded, ProposeRefusal
 from raft_actors.protocol.batches import (
     FRAME_BYTES,
+    ClientId,
     Computed,
     Outcome,
     SequenceTaken,
@@ -50,7 +52,7 @@ class Proposal:
     number: int
     """Rises with every proposal of one `Proposals`."""
     data: bytes
-    is_urgent: bool
+    write_class: WriteClass
 
 
 class EndedAttempts:
@@ -136,7 +138,7 @@ class Proposals:
             refusal = self._refusal(attempt)
             if refusal is None:
                 waiting = self._waiting[attempt.key] = self._queue[attempt.key] = _Waiting(attempt=attempt)
-                if attempt.is_urgent:
+                if attempt.write_class is WriteClass.URGENT:
                     self._queue.move_to_end(attempt.key, last=False)
                 self._waiting_commands += attempt.command_count
                 self._waiting_bytes += attempt.size_bytes
@@ -152,7 +154,7 @@ class Proposals:
         if attempt.size_bytes > limits.proposal_bytes_max:
             return TooLarge(bytes_max=limits.proposal_bytes_max - FRAME_BYTES)
         attempts_max, commands_max, bytes_max = (
-            room if attempt.is_urgent else room - room // URGENT_SHARE
+            room if attempt.write_class is WriteClass.URGENT else room - room // URGENT_SHARE
             for room in (
                 limits.attempts_waiting_max,
                 limits.attempts_waiting_commands_max,
@@ -179,8 +181,8 @@ class Proposals:
     def next_proposal(self, preface: bytes | None) -> Proposal | None:
         """Returns the next log entry, oldest attempts first; None if nothing is queued or too many are in flight.
 
-        Urgent attempts go first, the newest in front, and get their own entry, for which the peer has extra capacity.
-        `preface`: a command without a session, applied right before the clients' commands.
+        Urgent attempts go first, the newest in front. An entry holds one class, by which the peer accepts or refuses
+        it. `preface`: a command without a session, applied right before the clients' commands.
         """
         if not self._queue or len(self._handed) >= self._limits.proposals_in_flight_max:
             return None
@@ -192,7 +194,7 @@ class Proposals:
             if not self._queue:
                 return None
         key_count = 0
-        for waiting in self._queue.values():
+        for waiting in self._of_first_class():
             command_count += waiting.attempt.command_count
             key_count += waiting.attempt.key_count
             size_bytes += waiting.attempt.size_bytes
@@ -200,7 +202,6 @@ class Proposals:
                 command_count > self._limits.proposal_commands_max
                 or key_count > self._limits.proposal_keys_max
                 or size_bytes > self._limits.proposal_bytes_max
-                or waiting.attempt.is_urgent != entry[0].attempt.is_urgent
             ):
                 break
             entry.append(waiting)
@@ -210,9 +211,19 @@ class Proposals:
         self._handed[self._proposal_count] = tuple(entry)
         return Proposal(
             number=self._proposal_count,
-            is_urgent=entry[0].attempt.is_urgent,
+            write_class=entry[0].attempt.write_class,
             data=join_batches([*before, *(waiting.attempt.batch for waiting in entry)]),
         )
+
+    def _of_first_class(self) -> Iterator[_Waiting]:
+        """Yields the queued attempts of the first attempt's class. None overtakes an attempt of its own client."""
+        write_class = next(iter(self._queue.values())).attempt.write_class
+        passed: set[ClientId] = set()
+        for (client_id, _, _), waiting in islice(self._queue.items(), self._limits.proposal_commands_max):
+            if waiting.attempt.write_class is write_class and client_id not in passed:
+                yield waiting
+            else:
+                passed.add(client_id)
 
     def _refuse_above(self, room_bytes: int) -> None:
         """Refuse the queued attempts that need more room. The peer would say `Overloaded`, which clients retry."""

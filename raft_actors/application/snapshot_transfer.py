@@ -9,14 +9,13 @@ import asyncio
 import os
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from typing import Any, Final
+from dataclasses import dataclass, replace
+from typing import Any, Final, Protocol
 
 import ray
 from ray.exceptions import RayError
 
 from raft_actors.application.host import ApplicationHost
-from raft_actors.application.peer_link import PeerLink
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import SnapshotFailed, SnapshotGone
 from raft_actors.network.head import check_head
@@ -107,6 +106,27 @@ class _Giving:
     gathering: bool = False
 
 
+class SliceReceiver(Protocol):
+    """Where a slice goes: the peer's link, or a backup's call."""
+
+    def slice(self, job: int, slice_: Slice, data: bytes) -> None: ...
+
+    def refuse_slice(self, refused: SliceRefused) -> None: ...
+
+
+@dataclass(slots=True)
+class _Reply:
+    """Keeps the answer to one call of a backup."""
+
+    found: tuple[Slice, bytes] | None = None
+
+    def slice(self, job: int, slice_: Slice, data: bytes) -> None:
+        self.found = slice_, data
+
+    def refuse_slice(self, refused: SliceRefused) -> None:
+        self.found = None
+
+
 class SnapshotTransfer:
     """Sends or restores one state at a time. Runs on the application's loop, except for fetching and copying."""
 
@@ -131,7 +151,7 @@ class SnapshotTransfer:
         if self._giving is not None and time.monotonic() - self._asked_s > IDLE_S_MAX:
             self._giving = None
 
-    async def give(self, host: ApplicationHost | None, asked: AskSlice, link: PeerLink) -> None:
+    async def give(self, host: ApplicationHost | None, asked: AskSlice, link: SliceReceiver) -> None:
         """Answer the peer's request for a slice. An exception from the machine only refuses this snapshot."""
         self._asked_s = time.monotonic()
         giving = self._giving
@@ -166,7 +186,16 @@ class SnapshotTransfer:
         else:
             await self._send(giving.asked, *found, link)
 
-    def _refuse(self, job: int, failure: Exception, link: PeerLink) -> None:
+    async def export(self, host: ApplicationHost | None, asked: AskSlice) -> tuple[Slice, bytes] | None:
+        """Returns a slice for a backup; None if there is none, or another backup is being read."""
+        reply = _Reply()
+        if self._giving is None or self._giving.job == asked.job:
+            await self.give(host, replace(asked, by_reference=False), reply)
+        if reply.found is not None and reply.found[0].ends:
+            self._giving = None
+        return reply.found
+
+    def _refuse(self, job: int, failure: Exception, link: SliceReceiver) -> None:
         link.refuse_slice(SliceRefused(job=job, why=f"the state cannot be read: {type(failure).__name__}"))
 
     async def _slice(self, giving: _Giving) -> tuple[Slice, bytes] | None:
@@ -187,7 +216,7 @@ class SnapshotTransfer:
             found = await asyncio.to_thread(slicer.take, giving.asked.bytes_max)  # copies and checksums megabytes
         return found
 
-    async def _send(self, asked: AskSlice, slice_: Slice, data: bytes, link: PeerLink) -> None:
+    async def _send(self, asked: AskSlice, slice_: Slice, data: bytes, link: SliceReceiver) -> None:
         """Send the slice through the object store if the peer asked for that and there is room; else by socket."""
         if asked.by_reference and len(data) > INLINE_BYTES_MAX:
             peer = await self._find_peer()

@@ -438,8 +438,8 @@ class ClientEngine:
                     self._pending[call.kind].backoff.grow(now_ms, self._timeouts.usual_ms)
             case SessionExpired(applied_index=applied_index):
                 self._expired(batch, applied_index)
-            case LogFull():
-                batch.final = batch.final or outcomes.log_full
+            case LogFull(is_disk=is_disk, why=why):
+                batch.final = batch.final or partial(outcomes.no_room, is_disk=is_disk, why=why)
             case TooLarge(bytes_max=bytes_max):
                 batch.final = batch.final or partial(outcomes.too_large, bytes_max=bytes_max)
             case Unreadable() | SequenceTaken():

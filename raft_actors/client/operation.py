@@ -18,12 +18,12 @@ application/sessions.py. The client's rules, and what goes wrong without each:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
 
-from raft_actors.core.types import MemberId, Term
+from raft_actors.core.types import MemberId, Term, WriteClass
 from raft_actors.errors import OperationError
 from raft_actors.protocol.batches import Batch, ClientId
 from raft_actors.recording.schema import Row
@@ -161,6 +161,8 @@ class Request(Generic[T]):
     """Whether a write goes ahead of others (`OperationKind.URGENT`)."""
     is_exempt = False
     """Whether a write is accepted when the log or the disk is full, because it is a way to make room."""
+    keys: Collection[str] = ()
+    """The keys that a write names. It does not overtake an earlier write of one of them that has another class."""
     count = 1
     """The most keys or items that it touches. Batches and log entries are cut by the sum (hazards.md#large-call)."""
 
@@ -172,6 +174,12 @@ class Request(Generic[T]):
     """Returns the record's columns for the request (raft_actors/recording/schema.py); called only when recording."""
     measure: Callable[[bytes], Row]
     """Returns the record's columns for the result."""
+
+    @property
+    def write_class(self) -> WriteClass:
+        if self.is_urgent:
+            return WriteClass.URGENT
+        return WriteClass.EXEMPT if self.is_exempt else WriteClass.ORDINARY
 
     @property
     def kind(self) -> OperationKind:
@@ -195,6 +203,9 @@ class Operation:
     """Records the outcome, before `waiter` receives it."""
     count: int = 1
     """The most keys or items that it touches (`Request.count`)."""
+    is_exempt: bool = False
+    keys: Collection[str] = ()
+    """These two are copied from its `Request`."""
     outcome: Result | None = None
     """The outcome given to `waiter`. Written by the sender."""
     number: int = 0
@@ -249,6 +260,13 @@ class PendingBatch:
     final: Callable[[Operation], OperationError] | None = None
     """Set when a retry cannot help: builds the error to report if no open attempt succeeds."""
     ended: bool = False
+
+    @property
+    def write_class(self) -> WriteClass:
+        """The class of a batch of commands. A fence is exempt: it adds nothing to the state."""
+        if self.kind is OperationKind.URGENT:
+            return WriteClass.URGENT
+        return WriteClass.EXEMPT if not self.operations or self.operations[0].is_exempt else WriteClass.ORDINARY
 
     @property
     def can_still_happen(self) -> bool:

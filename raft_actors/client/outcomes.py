@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 from raft_actors.client.operation import Operation, OperationKind, PendingBatch, Result, ServerCall
 from raft_actors.errors import (
     ClientClosed,
+    DiskFull,
     LogFull,
     NoQuorum,
     OperationError,
@@ -40,10 +41,13 @@ FIRST_CONTACT: Final = b""
 def encode_call(kind: OperationKind, batch: PendingBatch | None, timeout_ms: int) -> bytes:
     """Encode an attempt at `batch`, or the first contact for None. The server may hold the call for `timeout_ms`."""
     if batch is not None and kind.is_command:
-        is_urgent = kind is OperationKind.URGENT
         key_count = sum([operation.count for operation in batch.operations])
         return encode_submit(
-            batch.data, timeout_ms=timeout_ms, attempt=batch.attempt_number, is_urgent=is_urgent, key_count=key_count
+            batch.data,
+            timeout_ms=timeout_ms,
+            attempt=batch.attempt_number,
+            write_class=batch.write_class,
+            key_count=key_count,
         )
     requests = [FIRST_CONTACT] if batch is None else [operation.request for operation in batch.operations]
     return encode_query(Query(timeout_ms=timeout_ms, linearizable=kind is not OperationKind.STALE, requests=requests))
@@ -128,8 +132,14 @@ def withdrawn() -> OperationError:
     return OperationError("the operation was cancelled before it was sent, nothing happened", outcome="not_done")
 
 
-def log_full(operation: Operation) -> OperationError:
-    return _failed(LogFull, operation, "the group's log is full and takes no writes ({tried}): raise log_bytes_max")
+def no_room(operation: Operation, *, is_disk: bool, why: str) -> OperationError:
+    """No majority has room for the command. `why` names the members that lack it."""
+    advice = "raise log_bytes_max, or see in `raft-kv status` why no snapshot is taken"
+    if is_disk:
+        is_growth = operation.kind is OperationKind.COMMAND and not operation.is_exempt
+        advice = "delete data, or free space there" if is_growth else "free space there"
+    sentence = f"no majority of the members has room for this write ({{tried}}), because {why}: {advice}"
+    return _failed(DiskFull if is_disk else LogFull, operation, sentence)
 
 
 def too_large(operation: Operation, bytes_max: int) -> OperationError:

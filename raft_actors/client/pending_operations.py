@@ -85,7 +85,8 @@ class PendingOperations:
     def cut(self, count_max: int) -> list[Operation]:
         """Dequeue at most `count_max` operations for the next batch. The list is empty if none are waiting.
 
-        Operations whose deadline is too far from the others' keep their place in the queue. An operation beyond
+        Operations whose deadline is too far from the others' keep their place in the queue. So do those of another
+        class than the first (hazards.md#way-out-behind-the-limit), and later writes of their keys. An operation beyond
         `batch_bytes_max` or `batch_keys_max` is sent alone.
         """
         waiting, bytes_left, keys_left = self.waiting, self._limits.batch_bytes_max, self._limits.batch_keys_max
@@ -94,8 +95,14 @@ class PendingOperations:
         count_max = min(count_max, self._limits.batch_count_max)
         earliest_ms = latest_ms = waiting[0].deadline_ms if waiting else 0
         shortest_ms = waiting[0].timeout_ms if waiting else 0
+        is_exempt = bool(waiting) and waiting[0].is_exempt
+        passed_keys: set[str] = set()
         while waiting and len(taken) < count_max and len(left) < self._limits.batch_count_max:
             operation = waiting[0]
+            if operation.is_exempt != is_exempt or (passed_keys and not passed_keys.isdisjoint(operation.keys)):
+                passed_keys.update(operation.keys)
+                left.append(waiting.popleft())
+                continue
             deadline_ms, timeout_ms = operation.deadline_ms, operation.timeout_ms
             if not latest_ms - SPREAD_MS <= deadline_ms <= earliest_ms + SPREAD_MS:
                 spread_ms = max(SPREAD_MS, min(shortest_ms, timeout_ms) // SPREAD_SHARE)

@@ -17,7 +17,7 @@ import random
 import secrets
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -230,11 +230,13 @@ class GroupClient:
         *,
         observe: Observe | None = None,
         count: int = 1,
+        is_exempt: bool = False,
+        keys: Collection[str] = (),
     ) -> Future[T]:
-        """Like `submit` and `query`, but `decode` converts the result, in the thread that asks for it. `count`: the
-        most keys or items that the request touches."""
+        """Like `submit` and `query`, but `decode` converts the result, in the thread that asks for it. `count`,
+        `is_exempt` and `keys` are those of a `Request`."""
         future = DecodedFuture(decode, self._callbacks)
-        self._start(kind, request, timeout_s, future, observe, count)
+        self._start(kind, request, timeout_s, future, observe, count, is_exempt, keys)
         self._ring()
         return future
 
@@ -247,6 +249,8 @@ class GroupClient:
         *,
         observe: Observe | None = None,
         count: int = 1,
+        is_exempt: bool = False,
+        keys: Collection[str] = (),
     ) -> T:
         """Like `begin`, for a coroutine, which decodes the result itself.
 
@@ -255,7 +259,7 @@ class GroupClient:
         """
         loop = asyncio.get_running_loop()
         awaited: asyncio.Future[None] = loop.create_future()
-        operation = self._start(kind, request, timeout_s, awaited, observe, count)
+        operation = self._start(kind, request, timeout_s, awaited, observe, count, is_exempt, keys)
         if loop not in self._turns:
             self._turns.add(loop)
             loop.call_soon(self._turn_ended, loop)
@@ -281,11 +285,15 @@ class GroupClient:
         waiter: Waiter,
         observe: Observe | None = None,
         count: int = 1,
+        is_exempt: bool = False,
+        keys: Collection[str] = (),
     ) -> Operation:
         """Begin an operation. `waiter` gets the outcome from the sender thread, or a refusal from this thread."""
         check_timeout(timeout_s)
         timeout_ms = int(timeout_s * 1000) or 1
-        operation = Operation(kind, request, timeout_ms, self._clock.now_ms() + timeout_ms, waiter, observe, count)
+        operation = Operation(
+            kind, request, timeout_ms, self._clock.now_ms() + timeout_ms, waiter, observe, count, is_exempt, keys
+        )
         begun, pool = self._begun, _POOLS[kind]
         with self._lock:
             refusal = self._refusal(pool, len(request))

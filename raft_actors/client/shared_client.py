@@ -130,7 +130,16 @@ class Requester:
         """Send the request; its result is decoded in the thread that asks for it. Raises `ConfigError`, `ClientClosed`,
         and any error from connecting."""
         client, timeout_s, record = self._prepare(request, timeout_s)
-        return client.begin(request.kind, request.data, timeout_s, request.decode, observe=record, count=request.count)
+        return client.begin(
+            request.kind,
+            request.data,
+            timeout_s,
+            request.decode,
+            observe=record,
+            count=request.count,
+            is_exempt=request.is_exempt,
+            keys=request.keys,
+        )
 
     def perform(
         self, request: Request[T], timeout_s: float | None, decode: Callable[[bytes], Any] | None = None
@@ -138,7 +147,14 @@ class Requester:
         """Like `submit`, to be awaited at once; `decode` runs in the coroutine."""
         client, timeout_s, record = self._prepare(request, timeout_s)
         return client.perform(
-            request.kind, request.data, timeout_s, decode or request.decode, observe=record, count=request.count
+            request.kind,
+            request.data,
+            timeout_s,
+            decode or request.decode,
+            observe=record,
+            count=request.count,
+            is_exempt=request.is_exempt,
+            keys=request.keys,
         )
 
     def close(self) -> None:

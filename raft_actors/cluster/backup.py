@@ -4,16 +4,17 @@ See also: the file's form (raft_actors/storage/backups.py), the new group's dire
 
 A backup holds every write acknowledged before it was requested. The leader confirms its leadership with a round of
 heartbeats (dissertation §6.4), which yields an index; any member's snapshot that covers this index will do. A follower
-takes the snapshot if possible, to spare the leader.
+takes the snapshot if possible, to spare the leader. If it cannot write one, its server sends the state from memory.
 """
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from ray.exceptions import GetTimeoutError, RayError, RayTaskError
@@ -40,14 +41,18 @@ from raft_actors.errors import (
     UnknownGroup,
 )
 from raft_actors.network.actors import answers_of, begin, find_actor, get, require_ray
-from raft_actors.network.names import check_group, keeper_name, peer_name
-from raft_actors.protocol.application_messages import ClusterId, Restore
+from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
+from raft_actors.protocol.application_messages import AskSlice, ClusterId, Restore
 from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.entries import CHUNK_BYTES_MAX
+from raft_actors.protocol.slices import Slice, checked
 from raft_actors.storage.backups import BackupReader, BackupWriter, header_of
 from raft_actors.storage.snapshots import SnapshotHeader, encode_header
 
 OnCount = Callable[[int], None]
 """Progress callback: receives the number of state bytes copied since its last call."""
+_Source = tuple[MemberId, SnapshotHeader, Iterator[memoryview]]
+"""A member, and the header and the bytes of its state."""
 
 FOLLOWERS_S: Final = 2.0
 """How long a follower may take to apply what the leader has; then the leader's snapshot is taken."""
@@ -98,11 +103,11 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
         raise NoQuorum(f"no member of group {group!r} leads with a majority: nothing was saved; see `raft-kv status`")
     last: Exception | None = None
     while time.monotonic() < deadline_s:
-        member, header = _snapshot_behind(group, view.commit_index, deadline_s)
+        member, header, chunks = _state_behind(group, view.commit_index, deadline_s)
         begun(member)
         writer = BackupWriter(path, header, replace=replace)
         try:
-            for chunk in _state_of(group, member, header):
+            for chunk in chunks:
                 writer.write(chunk)
                 on_bytes(len(chunk))
             writer.commit()
@@ -118,8 +123,8 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
     )
 
 
-def _snapshot_behind(group: str, index: LogIndex, deadline_s: float) -> tuple[MemberId, SnapshotHeader]:
-    """Returns a member and the header of its snapshot covering `index`. The member takes a snapshot if needed."""
+def _state_behind(group: str, index: LogIndex, deadline_s: float) -> _Source:
+    """Returns a member's state that covers `index`. The member takes a snapshot if needed."""
     leaders_turn_s = time.monotonic() + FOLLOWERS_S
     last: object = "no member has applied what the leader has"
     while time.monotonic() < deadline_s:
@@ -130,9 +135,12 @@ def _snapshot_behind(group: str, index: LogIndex, deadline_s: float) -> tuple[Me
                 raise
             except (OperationError, RayError, ValueError) as failure:
                 last = failure
+                is_refused = isinstance(failure, OperationError) and failure.outcome == "not_done"
+                if is_refused and (source := _state_in_memory(group, row.member_id, index)) is not None:
+                    return source
                 continue
             if header is not None and header.meta.last.index >= index:
-                return row.member_id, header
+                return row.member_id, header, _state_of(group, row.member_id, header)
         time.sleep(POLL_S)
     raise BackupFailed(f"no snapshot of group {group!r} was taken in time ({last}); nothing was saved, try again")
 
@@ -183,6 +191,36 @@ def _state_of(group: str, member: MemberId, header: SnapshotHeader) -> Iterator[
         index=at.index,
     )
     return read_snapshot(peer, wanted)
+
+
+def _state_in_memory(group: str, member: MemberId, index: LogIndex) -> _Source | None:
+    """Returns the state of the member's server, which needs no room on its disk; None if it cannot be read now."""
+    peer, server = find_actor(peer_name(group, member)), find_actor(server_name(group, member))
+    if peer is None or server is None:
+        return None
+
+    def read(asked: AskSlice) -> tuple[Slice, bytes]:
+        found: tuple[Slice, bytes] | None = get(server.read_state.remote(asked), SAVE_CALL_S)
+        if found is None:
+            raise SnapshotGone(f"the server of member {member} has let go of the state")
+        return found
+
+    def chunks(asked: AskSlice, slice_: Slice, data: bytes) -> Iterator[memoryview]:
+        yield from checked(slice_, memoryview(data))
+        while not slice_.ends:
+            slice_, data = read(replace(asked, offset=slice_.behind))
+            yield from checked(slice_, memoryview(data))
+
+    with suppress(*_LOST_ON_THE_WAY):
+        if (provenance := get(peer.provenance.remote(), ASK_TIMEOUT_S)) is None:
+            return None
+        job = secrets.randbits(63)
+        asked = AskSlice(job=job, offset=0, bytes_max=CHUNK_BYTES_MAX, by_reference=False, provenance=provenance)
+        first, data = read(asked)
+        record = get(peer.state_header.remote(first.term, first.index), ASK_TIMEOUT_S)
+        if record is not None and first.index >= index:
+            return member, header_of(record), chunks(asked, first, data)
+    return None
 
 
 # -- from a file ----------------------------------------------------------------------------------------------------

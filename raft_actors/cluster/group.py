@@ -45,7 +45,7 @@ from raft_actors.cluster.recorder import RemoteRecorder, find_recorder, start_re
 from raft_actors.cluster.shutdown import stop_group
 from raft_actors.config import RaftConfig
 from raft_actors.core.configuration import majority
-from raft_actors.core.types import MemberId
+from raft_actors.core.types import MemberId, WriteClass
 from raft_actors.errors import StartFailed, StartTimeout, UnknownGroup
 from raft_actors.network.actors import NICENESS_VARIABLE, begin_named, find_actor, get, head_timeout
 from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
@@ -239,12 +239,13 @@ class Group:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def submit(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
+    def submit(self, command: bytes, *, timeout_s: float | None = None, exempt: bool = False) -> bytes:
         """Applies a command exactly once.
 
         Args:
             command: The bytes for `StateMachine.apply`.
             timeout_s: Seconds that the call may take; by default the handle's.
+            exempt: Whether the command passes a full log or disk. Set it for commands that do not grow the state.
 
         Returns:
             The state machine's result.
@@ -252,7 +253,7 @@ class Group:
         Raises:
             OperationError: The call failed. Its `outcome` says whether the command may still be applied.
         """
-        return self._requester.submit(_Command(command), timeout_s).result()
+        return self._requester.submit(_Command(command, exempt), timeout_s).result()
 
     def query(
         self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency = "linearizable"
@@ -315,12 +316,13 @@ class AsyncGroup:
     def __init__(self, requester: Requester) -> None:
         self._requester = requester
 
-    async def submit(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
+    async def submit(self, command: bytes, *, timeout_s: float | None = None, exempt: bool = False) -> bytes:
         """Applies a command exactly once.
 
         Args:
             command: The bytes for `StateMachine.apply`.
             timeout_s: Seconds that the call may take; by default the handle's.
+            exempt: Whether the command passes a full log or disk. Set it for commands that do not grow the state.
 
         Returns:
             The state machine's result.
@@ -328,7 +330,7 @@ class AsyncGroup:
         Raises:
             OperationError: The call failed. Its `outcome` says whether the command may still be applied.
         """
-        return await self._requester.perform(_Command(command), timeout_s)
+        return await self._requester.perform(_Command(command, exempt), timeout_s)
 
     async def query(
         self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency = "linearizable"
@@ -353,6 +355,7 @@ class AsyncGroup:
 class _Command(Request[bytes]):
     op, read, decode = "submit", None, bytes
     data: bytes
+    is_exempt: bool = False
 
     def asked(self) -> Row:
         return {"value_size": len(self.data)}
@@ -415,6 +418,12 @@ class MemberStatus:
     """The snapshot being written, and its progress."""
     snapshot_error: str | None = None
     """Why the last snapshot failed; cleared when a snapshot succeeds."""
+    pressure: str | None = None
+    """How close its disk or log is to the limit: "ok", "low", "short" (no room for growth) or "full" (no entries)."""
+    warning: str | None = None
+    """What is short and what to do, unless the pressure is "ok"."""
+    disk_free_bytes: int | None = None
+    disk_total_bytes: int | None = None
     directory_id: str | None = None
     incarnation: int | None = None
     uptime_s: float | None = None
@@ -573,6 +582,7 @@ def _warn(group: str, began: Began) -> None:
     sentences = [
         each_reason_once({row.id: row.failure for row in rows if row.failure}),
         next((row.keeper_failure for row in rows), None),
+        *(row.warning for row in rows),
         None if began == "running" else low_priority(rows),
     ]
     for sentence in filter(None, sentences):
@@ -626,7 +636,7 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float) -> int:
 
 def _try_to_write(group: str, member_id: MemberId) -> int | None:
     attempt = int.from_bytes(os.urandom(7))  # all starters of a group use the same client id and sequence
-    request = encode_submit(raw_batch([]), timeout_ms=WRITE_ATTEMPT_MS, attempt=attempt)
+    request = encode_submit(raw_batch([]), timeout_ms=WRITE_ATTEMPT_MS, attempt=attempt, write_class=WriteClass.EXEMPT)
     try:
         if (server := find_actor(server_name(group, member_id))) is None:
             return None

@@ -23,6 +23,8 @@ from ray.util.metrics import Counter, Gauge, Metric
 from raft_actors.cluster.actors import MemberAnswers, ask_members, members_with_actors
 from raft_actors.core.configuration import majority
 from raft_actors.failures import Failures
+from raft_actors.peer.capacity import Pressure
+from raft_actors.peer.status import PeerRow
 from raft_actors.process import BOUNDS_S
 
 PERIOD_S: Final = 5.0
@@ -39,6 +41,9 @@ METRICS: Final = {
     "raft_applied_index": "Index up to which the member's state machine has applied them.",
     "raft_snapshot_index": "Index up to which the member's newest snapshot reaches.",
     "raft_log_bytes": "Size of the member's log files.",
+    "raft_disk_free_bytes": "Free space on the member's disk, its reserve included.",
+    "raft_disk_total_bytes": "Size of the member's disk.",
+    "raft_pressure": "Room on the member's disk and in its log: 0 enough, 1 little, 2 none for growth, 3 none at all.",
     "raft_state_bytes": "Size of the state, as its machine counts it. For a store: its estimated memory.",
     "raft_state_bytes_max": "The quota of a store: above it, growth is refused.",
     "raft_memory_bytes": "Resident memory of the member's peer process.",
@@ -90,6 +95,7 @@ def samples(rows: list[MemberAnswers]) -> Iterator[Sample]:
             for name, field in _OF_PEER.items():
                 if field in row.peer:
                     yield name, member, row.peer[field]  # type: ignore[literal-required]
+            yield from _room(member, row.peer)
             if "stall_ms_max" in row.peer:
                 yield "raft_stall_seconds", member, row.peer["stall_ms_max"] / 1000
         if row.server is not None:
@@ -100,6 +106,17 @@ def samples(rows: list[MemberAnswers]) -> Iterator[Sample]:
                 yield "raft_state", {**member, "what": what}, count
             for kind, times in row.server["requests"].items():
                 yield from _requests({**member, "kind": kind}, times)
+
+
+def _room(member: dict[str, str], peer: PeerRow) -> Iterator[Sample]:
+    """These samples name the node and the directory, so that an alert can."""
+    if "pressure" not in peer:
+        return
+    labels = {**member, "node": peer["node"], "path": peer.get("path", "")}
+    yield "raft_pressure", labels, Pressure[peer["pressure"].upper()].value
+    if "disk_free_bytes" in peer:
+        yield "raft_disk_free_bytes", labels, peer["disk_free_bytes"]
+        yield "raft_disk_total_bytes", labels, peer["disk_total_bytes"]
 
 
 def _requests(labels: dict[str, str], times: dict[str, Any]) -> Iterator[Sample]:

@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 from raft_actors.core.entries import Member, SnapshotMeta
 from raft_actors.core.messages import Envelope
-from raft_actors.core.types import DirectoryId, Incarnation, LogIndex, MemberId, RequestId, RpcId, WriteSeq
+from raft_actors.core.types import DirectoryId, Incarnation, LogIndex, MemberId, RequestId, Room, RpcId, WriteSeq
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +68,14 @@ class Durable:
 
     now_ms: int
     seq: WriteSeq
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoomMeasured:
+    """This member has this much room, after all writes issued so far; None: plenty (room.py)."""
+
+    now_ms: int
+    room: Room | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -219,6 +227,7 @@ Event: TypeAlias = (
     | ElectionTimedOut
     | HeartbeatDue
     | Durable
+    | RoomMeasured
     | Proposed
     | ReadRequested
     | ReadAbandoned

@@ -15,6 +15,7 @@ from raft_actors.core.log_time import hear_log_time
 from raft_actors.core.messages import AppendEntries, AppendEntriesReply, Envelope
 from raft_actors.core.persistence import append_to_log, commit, truncate_log
 from raft_actors.core.roles import follow, is_second_leader
+from raft_actors.core.room import takes
 from raft_actors.core.state import State
 from raft_actors.core.types import EntryId, LogIndex, Term
 
@@ -34,29 +35,31 @@ def handle_append_entries(
     if not state.log.covers(request.prev_entry):
         conflict = state.log.last_at_or_before(request.prev_entry.index, request.prev_entry.term)
         return _reply(state, request, success=False, conflict=conflict)
-    _take_entries(state, request, out)
-    covered = LogIndex(request.prev_entry.index + len(request.entries))
+    held_count = _take_entries(state, request, out)
+    covered = LogIndex(request.prev_entry.index + held_count)
     if covered == state.log.last.index:
         hear_log_time(state, state.log.last, request.log_time_ms)
     # 5. "commitIndex = min(leaderCommit, index of last new entry)". The last entry that the *request* covers, never
     # our own end: what follows it may be another leader's (bug B3).
     commit(state, min(request.leader_commit, covered), out)
-    return _reply(state, request, success=True, match_index=covered)
+    return _reply(state, request, success=True, match_index=covered, declined=held_count < len(request.entries))
 
 
-def _take_entries(state: State, request: AppendEntries, out: list[Effect]) -> None:
+def _take_entries(state: State, request: AppendEntries, out: list[Effect]) -> int:
     """Apply rules 3 and 4 of Fig. 2. Truncates only at a conflict: a late duplicate must not cut off newer entries.
+    Returns how many of the request's entries the log holds: all, unless there is no room for the new ones.
 
     A request without new entries causes no write, but its reply still waits for the newest write issued: an earlier
     copy of the request may have appended the entries, and that write may still be in flight (effects.py).
     """
     known = state.log.first_conflict(request.entries)
     fresh = request.entries[known:]
-    if not fresh:
-        return
+    if not fresh or not takes(state, state.room, fresh):
+        return known
     if fresh[0].index <= state.log.last.index:
         truncate_log(state, fresh[0].index, out)
     append_to_log(state, fresh, out)
+    return len(request.entries)
 
 
 def _refusal(state: State, envelope: Envelope, request: AppendEntries) -> DropReason | None:
@@ -111,6 +114,7 @@ def _reply(
     success: bool,
     match_index: LogIndex = LogIndex(0),
     conflict: EntryId | None = None,
+    declined: bool = False,
 ) -> AppendEntriesReply:
     return AppendEntriesReply(
         term=state.current_term,
@@ -120,4 +124,6 @@ def _reply(
         match_index=match_index,
         conflict=conflict,
         beat=request.beat,
+        room=state.room,
+        declined=declined,
     )

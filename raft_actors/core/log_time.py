@@ -26,6 +26,7 @@ could have renewed their leases.
   restoring, replaying the log, busy with one entry, or waiting for entries that hung disks do not commit. A new leader
   counts nothing until a heartbeat reports a sign, so elections among members without servers add no time. This wait is
   never counted either.
+- *Time stands still while no majority has room for a delete* (room.py): renewals are the next to be refused.
 
 So a stall of peers costs lease holders at most `election_timeout_ms_min` of their remaining time, and a stall of
 servers at most `SERVED_MS` from the last sign. Lower caps would make log time lag only because the machine is busy.
@@ -44,6 +45,7 @@ from __future__ import annotations
 from typing import Final
 
 from raft_actors.core.configuration import majority_reached
+from raft_actors.core.room import is_stopped
 from raft_actors.core.state import Leading, State, per_voter
 from raft_actors.core.types import EntryId
 
@@ -83,5 +85,7 @@ def count_log_time(state: State, leading: Leading, now_ms: int) -> None:
         leading.counted_ms if leading.served_ms is None else leading.served_ms + max(SERVED_MS, gap_max_ms)
     )
     counts_until_ms = min(counts_until_ms, served_until_ms)
+    if is_stopped(state, leading, now_ms):
+        counts_until_ms = leading.counted_ms
     state.log_time_ms += min(max(0, counts_until_ms - leading.counted_ms), gap_max_ms)
     leading.counted_ms = now_ms

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from raft_actors.core.entries import Entry, SnapshotMeta
-from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Term
+from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Room, Term
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,6 +87,10 @@ class AppendEntriesReply:
     conflict: EntryId | None
     """On failure: the follower's last entry at or before prev_entry whose term is not above prev_entry's term."""
     beat: int
+    room: Room | None = None
+    """The follower's room after this request; None: plenty (room.py)."""
+    declined: bool = False
+    """On success: the follower had no room for the request's entries after `match_index`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,6 +120,8 @@ class InstallSnapshotReply:
     match_index: LogIndex
     """The follower's commit index, durable; the leader holds all committed entries too. 0 for a stale leader."""
     beat: int
+    room: Room | None = None
+    """The follower's room, as in AppendEntriesReply."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

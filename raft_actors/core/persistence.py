@@ -46,6 +46,8 @@ def append_to_log(state: State, entries: Sequence[Entry], out: list[Effect]) -> 
     state.log.append(entries)
     _persist(state, Append(entries=tuple(entries)), out)
     state.pending_writes.append(PendingWrite(seq=state.write_seq, last_index=entries[-1].index))
+    if state.room is not None:
+        state.room = state.room.after(state.log.size_of_last(len(entries)))
     if state.configurations.appended(entries):
         out.append(ConfigurationChanged(index=state.configurations.in_force_index))
 

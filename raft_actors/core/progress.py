@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from raft_actors.core.entries import Member
-from raft_actors.core.types import DirectoryId, LogIndex, MemberId, RpcId
+from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Room, RpcId
 
 
 @dataclass(slots=True, kw_only=True)
@@ -32,6 +32,8 @@ class Progress:
     """Highest read-index round that the member answered (dissertation §6.4)."""
     restarted: bool = False
     """Whether the member restarted during this leadership; `match_index` may then be below what it acknowledged."""
+    room: Room | None = None
+    """The room that the member reported last; None: plenty (room.py)."""
 
     @classmethod
     def begin(cls, member: Member, next_index: LogIndex, now_ms: int) -> Progress:

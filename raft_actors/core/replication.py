@@ -22,8 +22,9 @@ from raft_actors.core.log_time import KEPT_MS, count_log_time
 from raft_actors.core.messages import AppendEntries, AppendEntriesReply, Envelope, InstallSnapshot, InstallSnapshotReply
 from raft_actors.core.persistence import append_to_log, commit, send_request
 from raft_actors.core.progress import Progress
+from raft_actors.core.room import has_room, is_stopped, takes
 from raft_actors.core.state import Leading, State, per_voter
-from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, RpcId
+from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, RpcId, WriteClass
 
 URGENT_BYTES_MAX: Final = 1024 * 1024
 """Room beyond `uncommitted_bytes_max` that only urgent proposals take."""
@@ -58,6 +59,8 @@ def append_when_due(state: State, leading: Leading, entry_due_ms: int | None, no
     next leader may know the time only from the log (log_time.py)."""
     count_log_time(state, leading, now_ms)
     if entry_due_ms is None or leading.transfer is not None:
+        return
+    if not has_room(state, WriteClass.URGENT, ENTRY_OVERHEAD_BYTES) or is_stopped(state, leading, now_ms):
         return
     if state.log_time_ms >= min(entry_due_ms, state.log.last_stamp_ms + KEPT_MS):
         append_as_leader(state, leading, Noop(), now_ms, out)
@@ -114,7 +117,16 @@ def feed(state: State, leading: Leading, progress: Progress, out: list[Effect]) 
             _send_append(state, leading, progress, out)
         return
     while progress.next_index <= state.log.last.index and len(progress.appends) < state.settings.appends_in_flight_max:
+        if _lacks_room(state, progress):
+            return
         _send_append(state, leading, progress, out)
+
+
+def _lacks_room(state: State, progress: Progress) -> bool:
+    """Whether the member would decline its next entry. It gets only heartbeats then, and its answers report room."""
+    if progress.room is None or not state.log.base.index < progress.next_index <= state.log.last.index:
+        return False
+    return not takes(state, progress.room, [state.log.entry_at(progress.next_index)])
 
 
 def broadcast(state: State, leading: Leading, now_ms: int, out: list[Effect]) -> None:
@@ -138,12 +150,15 @@ def _send_append(state: State, leading: Leading, progress: Progress, out: list[E
         _offer_snapshot(state, leading, progress, out)
         return
     prev = LogIndex(progress.next_index - 1)
+    bytes_max = state.settings.append_bytes_max
     entries = state.log.read(
         progress.next_index,
         state.log.last.index,
-        bytes_max=state.settings.append_bytes_max,
+        bytes_max=bytes_max if progress.room is None else min(bytes_max, progress.room.urgent_bytes),
         entries_max=state.settings.append_entries_max,
     )
+    if _lacks_room(state, progress):
+        entries = ()  # a probe still finds the match, so that the member learns what is committed
     rpc_id = _send(state, leading, progress, state.log.entry_id_at(prev), entries, out)
     progress.appends.add(rpc_id)
     if not progress.probing:
@@ -212,6 +227,7 @@ def handle_follower_reply(
     if reply.match_index > state.log.last.index:
         return DropReason.IMPOSSIBLE_MATCH
     beat = min(reply.beat, leading.beat)
+    progress.room = reply.room
     match reply:
         case AppendEntriesReply(success=False, conflict=None):
             return DropReason.IMPOSSIBLE_MATCH
@@ -227,6 +243,9 @@ def handle_follower_reply(
             progress.answered(rpc_id, beat, now_ms)
             _confirm_match(state, progress, reply.match_index)
             advance_commit_index(state, leading, out)
+            if isinstance(reply, AppendEntriesReply) and reply.declined:
+                progress.probe(LogIndex(progress.match_index + 1))
+                return None  # the next heartbeat asks again
     feed(state, leading, progress, out)
     return None
 

@@ -22,7 +22,7 @@ Everything acknowledged is durable: the file before the core learns of it, and t
 leaves (`SendReply.after`).
 
 The log begins at the snapshot before the newest (ADR 10), which leaves slow members a snapshot's worth of entries. An
-idle log that is too large for that begins at the newest.
+idle log that is too large for that begins at the newest, and so does the log on a disk that is low on room.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def handle_install_snapshot(
             out.append(FetchSnapshot(source=envelope.sender, snapshot=request.snapshot, after=state.write_seq))
         match_index = state.commit_index
     return InstallSnapshotReply(
-        term=state.current_term, request_term=request.term, match_index=match_index, beat=request.beat
+        term=state.current_term, request_term=request.term, match_index=match_index, beat=request.beat, room=state.room
     )
 
 

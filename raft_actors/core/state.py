@@ -24,6 +24,7 @@ from raft_actors.core.types import (
     LogIndex,
     MemberId,
     Role,
+    Room,
     RpcId,
     Term,
     WriteSeq,
@@ -122,6 +123,8 @@ class State:
     durable_index: LogIndex = LogIndex(0)
     """Highest index up to which the current log is durable on this peer's disk."""
     pending_writes: deque[PendingWrite] = field(default_factory=deque)
+    room: Room | None = None
+    """What the shell measured last, less what was appended since; None: plenty (room.py)."""
 
     # Volatile on every peer.
     role: Role = Role.FOLLOWER

@@ -36,6 +36,7 @@ from raft_actors.core.events import (
     ReplyReceived,
     RequestFailed,
     RequestReceived,
+    RoomMeasured,
     SnapshotStored,
     StepDownRequested,
     TransferRequested,
@@ -117,6 +118,8 @@ def _dispatch(state: State, event: Event, out: list[Effect]) -> None:
                 incarnations.incarnation_ended(state, incarnation, out)
         case SnapshotStored(snapshot=snapshot):
             snapshotting.snapshot_stored(state, snapshot, out)
+        case RoomMeasured(room=room):
+            state.room = room
         case CompactionRequested():
             snapshotting.compact_to_newest(state, out)
         case ChangeRequested():

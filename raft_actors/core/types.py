@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final, NewType
 
@@ -61,6 +61,44 @@ class Role(Enum):
     PRE_CANDIDATE = "pre_candidate"
     CANDIDATE = "candidate"
     LEADER = "leader"
+
+
+class WriteClass(Enum):
+    """Which limits a write may pass (docs/internals/adr/0030). A batch or an entry holds writes of one class."""
+
+    ORDINARY = 0
+    URGENT = 1
+    """It must not wait behind a backlog, like a renewal (hazards.md#starved-renewal), and is the last to be refused."""
+    EXEMPT = 2
+    """It is a way to make room, like a delete, and passes a full log or disk (hazards.md#way-out-behind-the-limit)."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Room:
+    """How many more bytes of entries a member can take, by class (room.py)."""
+
+    ordinary_bytes: int
+    exempt_bytes: int
+    urgent_bytes: int
+    """Beyond this it takes no entry of any class."""
+    is_disk: bool
+    """Whether the disk sets the limit; otherwise `log_bytes_max` does."""
+    cause: str
+    """Names the member, its node and what is short, for a refusal."""
+
+    def bytes_for(self, write_class: WriteClass) -> int:
+        if write_class is WriteClass.ORDINARY:
+            return self.ordinary_bytes
+        return self.exempt_bytes if write_class is WriteClass.EXEMPT else self.urgent_bytes
+
+    def after(self, size_bytes: int) -> Room:
+        """Returns the room that is left after an append of this size."""
+        return replace(
+            self,
+            ordinary_bytes=max(0, self.ordinary_bytes - size_bytes),
+            exempt_bytes=max(0, self.exempt_bytes - size_bytes),
+            urgent_bytes=max(0, self.urgent_bytes - size_bytes),
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

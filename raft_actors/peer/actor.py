@@ -21,7 +21,7 @@ from raft_actors._version import __version__
 from raft_actors.core.effects import TransferEnd, TransferEnded
 from raft_actors.core.events import TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.errors import OperationError, PeerFailed
+from raft_actors.errors import DiskFull, LogFull, OperationError, PeerFailed
 from raft_actors.failures import Failures
 from raft_actors.network.actors import DIRECT, detached
 from raft_actors.network.faulty_wire import subscribe
@@ -77,7 +77,8 @@ class RayPeer(Peer):
         self._member = str(options.member_id)
         self._rows = FetchedRecorder()
         retried = Failures(f"group={options.group} member={options.member_id}")
-        super().__init__(options, _Node(options, CallRecords(options.member_id, self._rows), retried), retried=retried)
+        environment = _Node(options, CallRecords(options.member_id, self._rows), retried)
+        super().__init__(options, environment, retried=retried, node=ray.util.get_node_ip_address())
         address = listener_address(ray.get_runtime_context().get_session_name(), options.group, options.member_id)
         self._listener = ApplicationListener(address, self.running, retried)
 
@@ -129,6 +130,8 @@ class RayPeer(Peer):
                 raise OperationError(
                     "the peer did not answer in time; the command may be in the log", outcome="unknown"
                 )
+            case application_messages.LogFull(is_disk=is_disk, why=why):
+                raise (DiskFull if is_disk else LogFull)(f"nothing was appended: {why}; make room there")
             case _:
                 raise OperationError(f"nothing was appended ({type(answer).__name__}); try again later")
 

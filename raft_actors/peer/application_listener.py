@@ -26,7 +26,7 @@ from raft_actors.process import same_user
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import decode_slice
 from raft_actors.protocol.codec import Malformed
-from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
+from raft_actors.protocol.frames import PROPOSED_CLASSES, FrameReader, IpcFrame, IpcKind, encode_frame
 
 RETRY_S: Final = 0.1
 """Seconds between retries of accept, and of bind while an exiting predecessor still holds the address."""
@@ -196,9 +196,8 @@ class ApplicationConnection:
                 peer.application_attaches(application_messages.ATTACH.decode(frame.payload), self)
             case IpcKind.APPLY_ANSWER:
                 self._calls.end(frame.number, application_messages.APPLY_ANSWER.decode(frame.payload))
-            case IpcKind.PROPOSE | IpcKind.PROPOSE_URGENTLY:
-                is_urgent = frame.kind is IpcKind.PROPOSE_URGENTLY
-                peer.application_proposes(frame.payload, self, frame.number, is_urgent=is_urgent)
+            case IpcKind.PROPOSE | IpcKind.PROPOSE_URGENTLY | IpcKind.PROPOSE_EXEMPT:
+                peer.application_proposes(frame.payload, self, frame.number, PROPOSED_CLASSES[frame.kind])
             case IpcKind.READ:
                 peer.application_reads(self, frame.number)
             case IpcKind.SLICE:

@@ -31,12 +31,15 @@ from typing import Final, TypeAlias
 from raft_actors.core.effects import Compact, Persist
 from raft_actors.errors import StorageError
 from raft_actors.peer.effect_runner import Queues
-from raft_actors.peer.snapshot_files import SnapshotFileWriter, SnapshotSliceReader
+from raft_actors.peer.snapshot_files import FileStep, SnapshotFileWriter, SnapshotSliceReader
 from raft_actors.peer.turn import Daemon
 from raft_actors.storage.interface import Storage
 
 SWEEP_S: Final = 10.0
 """Seconds between two checks for snapshot files that are no longer read."""
+MEASURE_S: Final = 1.0
+MEASURE_BYTES: Final = 256 * 1024
+"""The disk is measured this often, and after this much log: other programs fill it too."""
 
 
 class Disk:
@@ -55,6 +58,9 @@ class Disk:
         """Time of the last write; None once the log is marked as synced."""
         self._failure: BaseException | None = None
         self._over = False
+        self._measure_at_s = 0.0
+        """When the disk is measured next; the snapshot daemon resets it."""
+        self._measured_log_bytes = 0
         self.write_count, self.write_s = 0, 0.0
         """Groups of writes that were synced, and how long that took."""
 
@@ -62,8 +68,8 @@ class Disk:
         """Run the disk daemon: write in order, with one sync for all queued writes, and mark an idle log as synced."""
         while True:
             wrote_s = self._wrote_s
-            idle_s = None if wrote_s is None else max(0.0, wrote_s + self._idle_mark_s - time.monotonic())
-            self._queues.disk.wait(0.0 if stop.is_set() else idle_s)
+            due_s = self._measure_at_s if wrote_s is None else min(self._measure_at_s, wrote_s + self._idle_mark_s)
+            self._queues.disk.wait(0.0 if stop.is_set() else max(0.0, due_s - time.monotonic()))
             with self._turn:
                 if self._write_present():
                     continue
@@ -113,8 +119,12 @@ class Disk:
                     continue
                 if order is None:
                     continue
-                self._queues.inbox.put(methodcaller("filed", writer.do(order)))
+                filed = writer.do(order)
                 del order  # it holds a slice, in shared memory
+                self._queues.inbox.put(methodcaller("filed", filed))
+                if filed.step is not FileStep.WRITTEN:
+                    self._measure_at_s = 0.0
+                    self._queues.disk.wake()
         finally:
             writer.abandon()
 
@@ -125,10 +135,18 @@ class Disk:
         writes = [self._queues.writes.popleft() for _ in range(len(self._queues.writes))]
         try:
             self._work_on(writes)
+            self._measure_if_due()
         except BaseException as failure:
             self._failure = failure
             raise
         return bool(writes)
+
+    def _measure_if_due(self) -> None:
+        now_s, log_bytes = time.monotonic(), self._storage.log_bytes
+        if now_s >= self._measure_at_s or log_bytes >= self._measured_log_bytes + MEASURE_BYTES:
+            self._measure_at_s, self._measured_log_bytes = now_s + MEASURE_S, log_bytes
+            if (usage := self._storage.measure()) is not None:
+                self._queues.inbox.put(methodcaller("measured", usage))
 
     def _work_on(self, writes: list[Persist | Compact]) -> None:
         """Do the writes as one group, split at each compaction."""
@@ -140,6 +158,7 @@ class Disk:
                 self._write_group(group)
                 group = []
                 self._storage.compact(each.to)
+                self._measure_at_s = 0.0
                 self._queues.inbox.put(methodcaller("compacted", self._storage.log_bytes))
         self._write_group(group)
 

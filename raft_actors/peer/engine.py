@@ -13,23 +13,26 @@ from collections.abc import Callable
 
 from raft_actors.clock import Clock
 from raft_actors.config import RaftConfig
-from raft_actors.core import effects, events
-from raft_actors.core.entries import Genesis
+from raft_actors.core import effects, events, room
+from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES, Genesis
 from raft_actors.core.invariants import check_state
 from raft_actors.core.messages import Envelope
 from raft_actors.core.outbox import Outbox, Outgoing
 from raft_actors.core.state import State
 from raft_actors.core.step import step
-from raft_actors.core.types import LogIndex, MemberId, RequestId, Role, RpcId, WriteSeq
+from raft_actors.core.types import LogIndex, MemberId, RequestId, Role, RpcId, WriteClass, WriteSeq
+from raft_actors.peer.capacity import Capacity
 from raft_actors.peer.environment import Ports
 from raft_actors.peer.feed import ApplicationFeed
-from raft_actors.peer.leadership import ElectionTimer, LeaderHealth
+from raft_actors.peer.leadership import OWN_QUESTION, ElectionTimer, LeaderHealth, Successor
 from raft_actors.peer.membership import Invitations, standing_in
 from raft_actors.peer.snapshot_files import FileOrderResult
 from raft_actors.peer.snapshots import NotSaved, SnapshotManager
 from raft_actors.peer.state_hash import ChainReport, ChainWatch
 from raft_actors.peer.window import CallWindow, Incarnations, kind_of
 from raft_actors.protocol import application_messages
+from raft_actors.protocol.codec import TEXT_CHARS_MAX
+from raft_actors.storage.interface import DiskUsage
 
 PENDING_CALLS_MAX = 64
 """Calls that Ray may hold for one target, per kind; also the limit that Ray is given (peer/actor.py)."""
@@ -61,18 +64,19 @@ class PeerEngine:
         rng: random.Random,
         ports: Ports,
         log_bytes: int = 0,
+        node: str = "localhost",
         check_every_event: bool = False,
     ) -> None:
-        """`check_every_event`: check the state's invariants after every event, not just once a second."""
+        """`node`: this member's address, for messages. `check_every_event`: check the state's invariants after every
+        event, not just once a second."""
         self.state = state
         self.genesis = genesis
         self.dropped: Counter[str] = Counter()
         """Messages from outside that were not obeyed, by reason."""
         self.log_bytes = log_bytes
         """Size of the log files, as last reported by the disk."""
-        self._log_bytes_failing = config.log_bytes_max + max(config.log_bytes_max, log_bytes)
-        """A leader refuses writes at `log_bytes_max`. A follower must accept them, and fails at twice that size, or at
-        `log_bytes_max` above its size at startup if that is more: otherwise a restart could not fix it."""
+        self.capacity = Capacity(config, state.member_id, node)
+        self._successor = Successor()
         self._config = config
         self._clock = clock
         self._ports = ports
@@ -121,24 +125,27 @@ class PeerEngine:
         elif self.feed.epoch is not None and self.feed.next_index <= self.state.commit_index:
             self._ports.tick_soon()  # no client waits for a follower's application, so it gets larger batches
 
-    def propose(self, proposal_id: int, data: bytes, *, is_urgent: bool = False) -> None:
+    def propose(self, proposal_id: int, data: bytes, write_class: WriteClass = WriteClass.ORDINARY) -> None:
         """Propose `data` as a log entry. Calls `proposal_ended` before it returns."""
+        now_ms = self._clock.now_ms()
         if self.chains.in_doubt or len(data) > self._config.proposal_bytes_max:
             self._ports.proposal_ended(proposal_id, application_messages.Overloaded())
-        elif (
-            self.state.role is Role.LEADER
-            and not is_urgent
-            and self.snapshots.behind(self.log_bytes) >= self._config.log_bytes_max
-        ):
-            self._ports.proposal_ended(proposal_id, application_messages.LogFull())
+        elif refusal := self._refusal_for_room(write_class, ENTRY_OVERHEAD_BYTES + len(data), now_ms):
+            self._ports.proposal_ended(proposal_id, refusal)
         else:
-            now_ms = self._clock.now_ms()
+            is_urgent = write_class is WriteClass.URGENT
             self.handle(events.Proposed(now_ms=now_ms, proposal_id=proposal_id, data=data, is_urgent=is_urgent))
 
     def written(self, seq: WriteSeq, log_bytes: int) -> None:
         """The disk has finished everything up to write `seq`."""
         self.log_bytes = log_bytes
         self.handle(events.Durable(now_ms=self._clock.now_ms(), seq=seq))
+        self._update_room()
+
+    def measured(self, usage: DiskUsage) -> None:
+        """Record a measurement of the disk."""
+        self.capacity.usage = usage
+        self._update_room()
 
     def compacted(self, log_bytes: int) -> None:
         """Record that the disk has deleted the entries that a snapshot covers."""
@@ -227,15 +234,62 @@ class PeerEngine:
         self._pump_application()
         if self.state.log.let_go(FORGOTTEN_AT_ONCE):
             self._ports.tick_soon()
-        if self.snapshots.behind(self.log_bytes) > self._log_bytes_failing:
-            why = self.snapshots.error or "its application is away"
-            self._ports.failed(f"its log has {self.log_bytes} bytes, and no snapshot could be taken: {why}; fix that")
+        self._update_room()
+        for write_class in (WriteClass.ORDINARY, WriteClass.URGENT):  # also without proposals: leases must expire
+            self._hand_over_if_short(write_class, ENTRY_OVERHEAD_BYTES, now_ms)
         may_take = self.feed.epoch is not None and not self.chains.in_doubt
         self.snapshots.poll(
             now_ms, applied_index=self.feed.applied_index if may_take else None, log_bytes=self.log_bytes
         )
         if self.snapshots.needs_compaction(self.log_bytes, now_ms):
             self.handle(events.CompactionRequested(now_ms=now_ms))
+
+    # -- room ---------------------------------------------------------------------------------------------------------
+
+    def _update_room(self) -> None:
+        """Recompute this member's room, tell the core, log a change of pressure, and drop what the disk can spare."""
+        state, capacity, snapshots = self.state, self.capacity, self.snapshots
+        before, snapshots.size_bytes = capacity.pressure, self.feed.state_bytes
+        capacity.update(
+            log_bytes=self.log_bytes,
+            unwritten=state.log.size_of_last(state.log.last.index - state.durable_index),
+            behind=snapshots.behind(self.log_bytes),
+            grown=snapshots.grown(self.log_bytes),
+            snapshot_error=snapshots.error,
+        )
+        snapshots.disk = capacity.disk
+        if capacity.pressure is not before:
+            self._ports.note("pressure", {"pressure": capacity.pressure.name.lower(), "warning": capacity.warning})
+        if capacity.room != state.room:
+            self.handle(events.RoomMeasured(now_ms=self._clock.now_ms(), room=capacity.room))
+        if snapshots.take_need_to_drop_older():
+            self._drop_older()
+
+    def _drop_older(self) -> None:
+        snapshot = self.state.snapshot
+        if snapshot is not None and snapshot.last.index == self.state.log.base.index:
+            self._perform(effects.Compact(to=snapshot.last.index))  # a crash may have left the older files
+        else:
+            self.handle(events.CompactionRequested(now_ms=self._clock.now_ms()))
+
+    def _refusal_for_room(
+        self, write_class: WriteClass, size_bytes: int, now_ms: int
+    ) -> application_messages.LogFull | application_messages.Overloaded | None:
+        """Returns why this leader cannot append such an entry, or None. Clients retry after `Overloaded`."""
+        if self.state.leading is None:
+            return None
+        self._update_room()
+        if rooms := room.shortage(self.state, self.state.leading, write_class, size_bytes, now_ms):
+            why = "; ".join(each.cause for each in rooms)[:TEXT_CHARS_MAX]
+            return application_messages.LogFull(is_disk=any(each.is_disk for each in rooms), why=why)
+        if room.has_room(self.state, write_class, size_bytes):
+            return None
+        self._hand_over_if_short(write_class, size_bytes, now_ms)
+        return application_messages.Overloaded()
+
+    def _hand_over_if_short(self, write_class: WriteClass, size_bytes: int, now_ms: int) -> None:
+        if (request := self._successor.request(self.state, write_class, size_bytes, now_ms)) is not None:
+            self.handle(request)
 
     # -- the application ----------------------------------------------------------------------------------------------
 
@@ -350,6 +404,8 @@ class PeerEngine:
                 pass  # handle() pumps the application after every event
             case effects.ConfigurationChanged(index=index):
                 self._configuration_changed(index)
+            case answer if answer.question_id == OWN_QUESTION:
+                pass
             case answer:  # any `Answer`, so a new kind of question needs no change here
                 self._ports.answered(answer)
 

@@ -69,6 +69,8 @@ class ApplicationFeed:
         self._absent_since_ms: int | None = now_ms
         self._due_ms: int | None = None
         self.applied_index = LogIndex(0)
+        self.state_bytes: int | None = None
+        """The size of the state at `applied_index`; None if the application has not reported one."""
         self.served_ms: int | None = None
         """When the attached application last showed that it takes commands; None if it has not."""
         self._target_index: LogIndex | None = None
@@ -86,7 +88,7 @@ class ApplicationFeed:
         self.next_index = LogIndex(applied_index + 1)
         self._under_way.clear()
         self._proposals.clear()
-        self._absent_since_ms = self._due_ms = self.served_ms = self._target_index = None
+        self._absent_since_ms = self._due_ms = self.served_ms = self._target_index = self.state_bytes = None
         self.applied_index = applied_index
 
     def detach(self, now_ms: int) -> None:
@@ -157,6 +159,7 @@ class ApplicationFeed:
         match answer:
             case Applied(applied_index=applied_index, checkpoints=checkpoints, next_due_ms=due_ms):
                 self.applied_index, self._due_ms = max(self.applied_index, applied_index), due_ms
+                self.state_bytes = answer.state_bytes
                 self._note_progress(last_index, now_ms)
                 for index in [index for index in self._proposals if index <= applied_index]:
                     del self._proposals[index]

@@ -1,4 +1,4 @@
-"""The election timer, and the health check that makes an unfit leader step down.
+"""The election timer, the health check that makes an unfit leader step down, and a full leader's successor.
 
 See also: handling timeouts and silent voters (core/election.py), acting on bad health (engine.py).
 
@@ -17,7 +17,11 @@ import random
 from dataclasses import dataclass
 from typing import Final
 
+from raft_actors.core.configuration import majority
+from raft_actors.core.events import TransferRequested
+from raft_actors.core.room import has_room, voters_with_room
 from raft_actors.core.state import State
+from raft_actors.core.types import WriteClass
 
 FIRST_TURN_MS = 10
 """Delay before the first follower campaigns once the leader is known to be gone. By then the other followers know it
@@ -86,3 +90,28 @@ class LeaderHealth:
         if now_ms - self._wrote_ms > DISK_SILENT_MS_MAX:
             return "its disk stands still"
         return None
+
+
+OWN_QUESTION: Final = -1
+"""The id of a question that no other process waits for."""
+HAND_OVER_PAUSE_MS: Final = 3_000
+"""Pause between two attempts to hand over. A leader takes no write during one, not even a renewal."""
+
+
+class Successor:
+    """Finds a successor for a leader that lacks room while a majority has some (docs/internals/adr/0030)."""
+
+    def __init__(self) -> None:
+        self._paused_until_ms = 0
+
+    def request(self, state: State, write_class: WriteClass, size_bytes: int, now_ms: int) -> TransferRequested | None:
+        """Returns the transfer to begin now so that such an entry can be appended, or None."""
+        if state.leading is None or has_room(state, write_class, size_bytes) or now_ms < self._paused_until_ms:
+            return None
+        able = voters_with_room(state, state.leading, write_class, size_bytes, now_ms)
+        able = [progress for progress in able if progress.has_answered]
+        if len(able) < majority(len(state.configurations.in_force.voters())):
+            return None
+        self._paused_until_ms = now_ms + HAND_OVER_PAUSE_MS
+        best = max(able, key=lambda progress: progress.match_index)
+        return TransferRequested(now_ms=now_ms, question_id=OWN_QUESTION, to=best.directory_id)

@@ -24,10 +24,11 @@ from functools import partial
 from typing import Final
 
 from raft_actors.core.effects import Answer
-from raft_actors.core.entries import Genesis
+from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.events import Question
+from raft_actors.core.snapshotting import snapshot_of
 from raft_actors.core.state import State
-from raft_actors.core.types import Role
+from raft_actors.core.types import EntryId, LogIndex, Role, Term
 from raft_actors.errors import (
     DaemonFailed,
     DirectoryLocked,
@@ -83,8 +84,11 @@ class Peer:
         *,
         rng: random.Random | None = None,
         retried: Failures | None = None,
+        node: str = "localhost",
     ) -> None:
-        """`retried` has the exceptions that the retry loops of this process survive; `describe` reports them."""
+        """`retried` has the exceptions that the retry loops of this process survive; `describe` reports them. `node`:
+        the address of this member's node, for messages."""
+        self._node = node
         self._options = options
         self._environment = environment
         self._rng = rng or random.Random()
@@ -194,6 +198,7 @@ class Peer:
             note=self.journal.note,
             failed=self._fail,
             trace=self.journal.trace if self.journal.is_tracing else None,
+            node=self._node,
             check_every_event=self._options.faults,
         )
         self._writers = self.runtime.writers
@@ -440,6 +445,22 @@ class Peer:
         runtime = self.runtime
         meta = None if runtime is None else runtime.engine.snapshots.stored
         return None if meta is None else self._status.snapshot_header(meta)
+
+    def provenance(self) -> application_messages.Provenance | None:
+        """Returns what a snapshot of the application's state says of its origin; None while that state is in doubt."""
+        runtime = self.runtime
+        if runtime is None or runtime.engine.chains.in_doubt:
+            return None
+        found = runtime.query(lambda engine: engine.chains.provenance(), ASK_TIMEOUT_MS)
+        return found if isinstance(found, application_messages.Provenance) else None
+
+    def state_header(self, term: Term, index: LogIndex) -> bytes | None:
+        """Returns the header record of a snapshot up to this entry; None unless it is committed and held here."""
+        last, runtime = EntryId(Term(int(term)), LogIndex(int(index))), self.runtime
+        if runtime is None:
+            return None
+        meta = runtime.query(lambda engine: snapshot_of(engine.state, last), ASK_TIMEOUT_MS)
+        return self._status.snapshot_header(meta) if isinstance(meta, SnapshotMeta) else None
 
     # -- questions ----------------------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from raft_actors.core.entries import Genesis
 from raft_actors.core.events import HelloReceived, IncarnationEnded, Question, RequestReceived
 from raft_actors.core.messages import Envelope
 from raft_actors.core.state import State
-from raft_actors.core.types import RequestId, Role
+from raft_actors.core.types import RequestId, Role, WriteClass
 from raft_actors.errors import DaemonFailed, SnapshotDamaged, StorageFailed
 from raft_actors.peer.disk import Disk
 from raft_actors.peer.effect_runner import OWNER, TICK_S, EffectRunner, Note, Queues, resolve, result
@@ -77,6 +77,7 @@ class Runtime:
         note: Note,
         failed: Callable[[str, BaseException | None], None],
         trace: Callable[[str], None] | None = None,
+        node: str = "localhost",
         check_every_event: bool = False,
     ) -> None:
         self._config = config
@@ -95,6 +96,7 @@ class Runtime:
             rng=rng,
             ports=ports,
             log_bytes=storage.log_bytes,
+            node=node,
             check_every_event=check_every_event,
         )
         self._cluster_id = genesis.cluster_id
@@ -250,11 +252,11 @@ class Runtime:
 
         self._queues.inbox.put(job)
 
-    def application_proposes(self, data: bytes, link: ApplicationLink, number: int, *, is_urgent: bool) -> None:
+    def application_proposes(self, data: bytes, link: ApplicationLink, number: int, write_class: WriteClass) -> None:
         """Handle the application's proposal. Only a refusal is answered; an apply call names appended proposals."""
         proposal_id, future = self._queues.waiting.begin()
         future.add_done_callback(lambda ended: self._proposal_ended(link, number, ended.result()))
-        self._queues.inbox.put_and_work(lambda engine: engine.propose(proposal_id, data, is_urgent=is_urgent))
+        self._queues.inbox.put_and_work(lambda engine: engine.propose(proposal_id, data, write_class))
 
     def _proposal_ended(
         self, link: ApplicationLink, number: int, answer: application_messages.ProposeAnswer | None

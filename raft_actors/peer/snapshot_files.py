@@ -133,6 +133,7 @@ class _Reading:
     source: SnapshotSource
     slicer: StateSlicer
     read_ms: int
+    is_open: bool = True
 
     def at(self, offset: int, bytes_max: int, now_ms: int) -> tuple[Slice, bytes] | None:
         """Returns the slice at `offset`; None if that is before the kept slice or beyond the read position."""
@@ -140,7 +141,14 @@ class _Reading:
         found = self.slicer.again(offset, bytes_max)
         if found is None and offset == self.slicer.offset:
             found = self.slicer.read(bytes_max)
+            if found[0].ends:
+                self.close()  # a removed file frees its room only then; a retry gets the kept slice
         return found
+
+    def close(self) -> None:
+        if self.is_open:
+            self.is_open = False
+            self.source.close()
 
 
 class SnapshotSliceReader:
@@ -223,4 +231,4 @@ class SnapshotSliceReader:
         return True
 
     def _close(self, asker: DirectoryId) -> None:
-        self._readings.pop(asker).source.close()
+        self._readings.pop(asker).close()

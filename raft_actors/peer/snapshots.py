@@ -21,6 +21,8 @@ The argument.
 - An idle log shrinks to its target size. A burst of writes beside a slow snapshot leaves it larger, and no further
   growth comes to trigger the next snapshot. So that snapshot is taken anyway. If the newest snapshot covers the whole
   log, there is no next one to take, and the log is compacted up to the newest.
+- A member that is low on room makes room (ADR 30). It takes a snapshot when its state has shrunk or its log has used a
+  part of what is left, and then keeps only that snapshot. It spends its reserve only on one that is likely to fit.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.snapshotting import snapshot_of
 from raft_actors.core.state import State
 from raft_actors.core.types import LogIndex, MemberId, WriteSeq
+from raft_actors.peer.capacity import DiskBudget, Pressure
 from raft_actors.peer.snapshot_files import (
     AbandonSnapshot,
     FileOrder,
@@ -64,6 +67,8 @@ class Job:
     after: WriteSeq = WriteSeq(0)
     log_bytes: int = 0
     """Size of the log when the job began."""
+    size_bytes: int | None = None
+    """The size that our application reported when the job began."""
     received: int = 0
     """Bytes received so far."""
     in_hand: int = 0
@@ -89,6 +94,8 @@ SMALL_STATE_BYTES: Final = 64 * 1024
 """A state up to this size takes no longer to write than an empty state."""
 IDLE_MS: Final = 250
 """A log without a write for this long is idle."""
+SHRUNK_PAUSE_MS: Final = 250
+"""A snapshot for a smaller state waits this long after the last one, plus twice as long as that one took."""
 OFFERS_APART: Final = 4
 """Number of heartbeat intervals after which an offer expires unless it is repeated."""
 
@@ -170,6 +177,16 @@ class SnapshotManager:
         self._wanted: dict[int, LogIndex] = {}
         self.error: str | None = None
         """Why the last job failed; None after a success."""
+        self.disk: DiskBudget | None = None
+        self.size_bytes: int | None = None
+        """The size that the application reports for its state, if any. The engine keeps this and `disk` current."""
+        self._stored_size_bytes: int | None = 0 if self.stored is None else None
+        """That size at the newest snapshot; None unless this process took it."""
+        self._paused_until_ms = 0
+        self._failed_with: tuple[int, int] | None = None
+        """The room for a snapshot and the state's size when the last job failed."""
+        self._kept_alone = LogIndex(0)
+        """The newest snapshot for which the older ones were dropped to make room."""
 
     @property
     def _stored_index(self) -> LogIndex:
@@ -223,6 +240,7 @@ class SnapshotManager:
         """Advance or start a job; called on every tick. `applied_index` is None if no application may be asked."""
         if self._written is None or self._written[0] != self._state.write_seq:
             self._written = self._state.write_seq, now_ms
+        self._retry_if_roomier()
         job = self._job
         if job is not None:
             self._supervise(job, now_ms)
@@ -230,8 +248,12 @@ class SnapshotManager:
             if self._wanted:
                 self._not_saved("this member's application is away, or states are being compared; ask again")
         elif not self._is_lacking(now_ms) and self._is_due(applied_index, log_bytes, now_ms):
+            if self._would_waste_reserve():
+                self.error = "the disk has no room for a snapshot: delete data, or free space on that disk"
+                self._not_saved(self.error)
+                return
             job = self._begin(None, now_ms)
-            job.log_bytes = log_bytes
+            job.log_bytes, job.size_bytes = log_bytes, self.size_bytes
             self._ask(job, now_ms)
 
     def _is_lacking(self, now_ms: int) -> bool:
@@ -244,7 +266,61 @@ class SnapshotManager:
             return False
         is_wanted = any(index <= applied_index for index in self._wanted.values())
         has_grown = self.behind(log_bytes) >= self._target_bytes() // 2
-        return is_wanted or has_grown or self._is_idle_and_too_large(log_bytes, now_ms)
+        makes_room = self._makes_room(log_bytes, now_ms)
+        return is_wanted or has_grown or makes_room or self._is_idle_and_too_large(log_bytes, now_ms)
+
+    # -- room ---------------------------------------------------------------------------------------------------------
+
+    def grown(self, log_bytes: int) -> int:
+        """Estimates by how many bytes the next snapshot exceeds the newest."""
+        return max(self.behind(log_bytes), -(self._shrunk() or 0))
+
+    def _shrunk(self) -> int | None:
+        """Returns by how many bytes the state's reported size fell since the newest snapshot; None if unknown."""
+        if self.size_bytes is None or self._stored_size_bytes is None:
+            return None
+        return self._stored_size_bytes - self.size_bytes
+
+    def _makes_room(self, log_bytes: int, now_ms: int) -> bool:
+        """Whether the disk needs a snapshot now. A state of unknown size may have shrunk with any entry."""
+        disk, shrunk = self.disk, self._shrunk()
+        if disk is None:
+            return False
+        if self.grown(log_bytes) >= disk.growth_between_snapshots:
+            return True
+        if disk.pressure is Pressure.OK or now_ms < self._paused_until_ms:
+            return False
+        if disk.pressure is Pressure.LOW:
+            return self.size_bytes is not None and (shrunk is None or shrunk >= disk.step)
+        return shrunk is None or shrunk > 0
+
+    def _would_waste_reserve(self) -> bool:
+        """Whether the next snapshot would come out of the reserve, and probably not fit. The program that has filled
+        the disk could take the room of the abandoned file. A snapshot is no larger than the memory of its state."""
+        disk = self.disk
+        if disk is None or self.size_bytes is None or disk.free > disk.reserve + disk.step:
+            return False
+        return min(self.size_bytes, disk.next_snapshot) > disk.for_snapshot
+
+    def _retry_if_roomier(self) -> None:
+        """End the backoff after a failure once the disk has more room, or the state is much smaller."""
+        if self._failed_with is not None and self.disk is not None:
+            room_bytes, size_bytes = self._failed_with
+            is_smaller = self.size_bytes is not None and self.size_bytes < size_bytes * 7 // 8
+            if is_smaller or self.disk.for_snapshot >= room_bytes + self.disk.step:
+                self._failed_with = None
+                self._taking.shorten(0)
+                self._fetching.shorten(0)
+
+    def take_need_to_drop_older(self) -> bool:
+        """Whether the disk needs the room of the older snapshot and its log; true once for each snapshot."""
+        snapshot = self._state.snapshot
+        if self.disk is None or not self.disk.should_drop_older or snapshot is None:
+            return False
+        is_new, self._kept_alone = snapshot.last.index > self._kept_alone, snapshot.last.index
+        return is_new
+
+    # -- the log's size -----------------------------------------------------------------------------------------------
 
     def needs_compaction(self, log_bytes: int, now_ms: int) -> bool:
         """Whether the log is idle and too large, and only a compaction up to the newest snapshot can shrink it."""
@@ -407,7 +483,8 @@ class SnapshotManager:
         assert job.meta is not None, "a snapshot without a place in the log has got a name"
         self.stored, self._lacking_ms, self.error = job.meta, None, None
         self._taking, self._fetching = RetryTimer(*RETRY_MS), RetryTimer(*RETRY_MS)
-        self._state_bytes = job.received
+        self._state_bytes, self._stored_size_bytes, self._failed_with = job.received, job.size_bytes, None
+        self._paused_until_ms = now_ms + SHRUNK_PAUSE_MS + 2 * (now_ms - job.began_ms)
         self._covered_bytes = log_bytes if job.source is not None else job.log_bytes
         index = job.meta.last.index
         self._ports.note(
@@ -435,6 +512,7 @@ class SnapshotManager:
 
     def _failed(self, job: Job, why: str, now_ms: int) -> None:
         self.error = why
+        self._failed_with = None if self.disk is None else (self.disk.for_snapshot, self.size_bytes or 0)
         (self._taking if job.source is None else self._fetching).grow(now_ms)
         self._ports.note("snapshot_failed", {"why": why, "source": job.source})
         if job.source is None:

@@ -21,6 +21,7 @@ from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, Incarnation, MemberId
 from raft_actors.failures import Failures
+from raft_actors.peer.capacity import Capacity
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.runtime import Gauges, Runtime
 from raft_actors.protocol.codec import TEXT_CHARS_MAX
@@ -63,7 +64,8 @@ class EventJournal:
         self._lock = threading.Lock()
 
     def note(self, kind: str, details: dict[str, object], *, level: int = logging.INFO) -> None:
-        """Keep one event and log it."""
+        """Keep one event and log it; as a warning if its details hold one."""
+        level = logging.WARNING if details.get("warning") else level
         with self._lock:
             term = details.get("term")
             if isinstance(term, int):
@@ -178,6 +180,14 @@ class RunningRow(Gauges, total=False):
     snapshot: str | None
     """The snapshot being taken or fetched, and how much of it has arrived."""
     snapshot_error: str | None
+    pressure: str
+    """A name of `Pressure`, in lower case."""
+    warning: str | None
+    """What is short, unless the pressure is "ok"."""
+    path: str
+    """Its data directory."""
+    disk_free_bytes: int
+    disk_total_bytes: int
     application: bool
     """Whether its application is attached."""
     reads_waiting: int
@@ -297,5 +307,14 @@ def status_of_running(runtime: Runtime) -> RunningRow:
         "snapshot_error": snapshots.error,
         "application": feed.epoch is not None,
         "reads_waiting": 0 if state.leading is None else len(state.leading.reads),
+        **_room_of(runtime.engine.capacity),
         **runtime.gauges(),
     }
+
+
+def _room_of(capacity: Capacity) -> RunningRow:
+    row: RunningRow = {"pressure": capacity.pressure.name.lower(), "warning": capacity.warning}
+    if (usage := capacity.usage) is not None:
+        row["path"] = usage.path
+        row["disk_free_bytes"], row["disk_total_bytes"] = usage.free_bytes, usage.total_bytes
+    return row

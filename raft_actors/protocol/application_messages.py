@@ -131,6 +131,8 @@ class Applied:
     """The checkpoints within the request's entries, reported again if the request is a retry."""
     next_due_ms: int | None = None
     """The log time at which the state machine next needs an entry of any kind, or None."""
+    state_bytes: int | None = None
+    """The state machine's `size_bytes`; None if it has none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -219,9 +221,14 @@ class Overloaded:
     """Definite, nothing was appended or read: too many requests are already waiting."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LogFull:
-    """Definite, nothing was appended: the log reached its limit."""
+    """Definite, nothing was appended: no majority has room for a write of this class."""
+
+    is_disk: bool
+    """Whether a disk is full; otherwise a log has reached `log_bytes_max`."""
+    why: str
+    """Names the members that lack room, their nodes and their disks."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from struct import Struct
 from typing import Final, TypeAlias
 
-from raft_actors.core.types import LogIndex, Term
+from raft_actors.core.types import LogIndex, Term, WriteClass
 from raft_actors.protocol.application_messages import LogFull, NotLeader, Overloaded
 from raft_actors.protocol.batches import (
     FRAME_BYTES,
@@ -30,7 +30,7 @@ from raft_actors.protocol.codec import Codec, Malformed, join_pieces, split_piec
 
 PROTOCOL_VERSION: Final = 4
 _SUBMIT: Final = Struct("<BIQBI")
-"""Version, timeout in ms, number of the attempt, 1 if it is urgent, key count. The batch follows."""
+"""Version, timeout in ms, number of the attempt, `WriteClass`, key count. The batch follows."""
 _QUERY: Final = Struct("<BI?")
 """Version, timeout in ms, linearizable. The requests follow, as pieces."""
 
@@ -51,8 +51,7 @@ class Attempt:
     command_count: int
     key_count: int = 0
     """The most keys or items that the commands touch, as their client counts them (hazards.md#large-call)."""
-    is_urgent: bool = False
-    """Whether the attempt goes ahead of others and may use reserved capacity (hazards.md#starved-renewal)."""
+    write_class: WriteClass = WriteClass.ORDINARY
 
     @property
     def size_bytes(self) -> int:
@@ -133,23 +132,25 @@ ANSWER: Final[Codec[Answer]] = Codec(Answer, version=PROTOCOL_VERSION)
 QUERY_ANSWER: Final[Codec[QueryAnswer]] = Codec(QueryAnswer, version=PROTOCOL_VERSION)
 
 
-def encode_submit(batch: bytes, *, timeout_ms: int, attempt: int, is_urgent: bool = False, key_count: int = 0) -> bytes:
+def encode_submit(
+    batch: bytes, *, timeout_ms: int, attempt: int, write_class: WriteClass = WriteClass.ORDINARY, key_count: int = 0
+) -> bytes:
     """Encode the argument of a server's `submit`. `timeout_ms`: how long the client waits for the answer. `attempt`:
     the attempt number in the `AttemptKey`."""
-    return _SUBMIT.pack(PROTOCOL_VERSION, timeout_ms, attempt, is_urgent, key_count) + batch
+    return _SUBMIT.pack(PROTOCOL_VERSION, timeout_ms, attempt, write_class.value, key_count) + batch
 
 
 def decode_submit(data: bytes) -> tuple[Attempt, int]:
     """Returns the attempt and its timeout in ms. Raises `Malformed`, also for a batch with a wrong head or length."""
     _check(data, _SUBMIT)
-    _, timeout_ms, attempt, is_urgent, key_count = _SUBMIT.unpack_from(data)
+    _, timeout_ms, attempt, class_number, key_count = _SUBMIT.unpack_from(data)
     batch = data[_SUBMIT.size :]
-    if is_urgent > 1:
-        raise Malformed("the urgent flag of an attempt must be 0 or 1")
+    if class_number >= len(WriteClass):
+        raise Malformed(f"an attempt of the unknown class {class_number}")
     client_id, sequence, command_count = read_batch_head(batch)
     key = client_id, sequence, attempt
     return Attempt(
-        key=key, batch=batch, command_count=command_count, key_count=key_count, is_urgent=bool(is_urgent)
+        key=key, batch=batch, command_count=command_count, key_count=key_count, write_class=WriteClass(class_number)
     ), timeout_ms
 
 

@@ -10,6 +10,7 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple
 
+from raft_actors.core.types import WriteClass
 from raft_actors.protocol.codec import Malformed
 
 PAYLOAD_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -39,12 +40,21 @@ class IpcKind(IntEnum):
     SLICE_REFUSED = 12
     PROPOSE_URGENTLY = 13
     SUBMIT = 14
-    """This and the following kinds pass between client and server, with the payloads of the server's methods."""
+    """This and the next four kinds pass between client and server, with the payloads of the server's methods."""
     QUERY = 15
     WATCH = 16
     ANSWER = 17
     NO_ANSWER = 18
     """The method failed, and may have done something."""
+    PROPOSE_EXEMPT = 19
+
+
+PROPOSE_KINDS: Final = {
+    WriteClass.ORDINARY: IpcKind.PROPOSE,
+    WriteClass.URGENT: IpcKind.PROPOSE_URGENTLY,
+    WriteClass.EXEMPT: IpcKind.PROPOSE_EXEMPT,
+}
+PROPOSED_CLASSES: Final = {kind: write_class for write_class, kind in PROPOSE_KINDS.items()}
 
 
 _KINDS: Final = {kind.value: kind for kind in IpcKind}

@@ -40,6 +40,7 @@ from raft_actors.storage.protection import (
 )
 from raft_actors.storage.records import IDENTITY as IDENTITY_RECORD
 from raft_actors.storage.records import Identity, decode_identity, encode_identity, read_frame, refuse_other_format
+from raft_actors.storage.reserve import Reserve
 
 IDENTITY: Final = "IDENTITY"
 LOCK: Final = "LOCK"
@@ -66,6 +67,7 @@ class DataDirectory:
     lock: int
     """Descriptor of LOCK; closing it releases the lock."""
     identity: Identity
+    reserve: Reserve
     naming: threading.Lock = field(default_factory=threading.Lock, compare=False)
     """Held from a change of names that must be durable until the directory is synced, so that the log thread and the
     snapshot thread never sync each other's names. Otherwise one sync could fail and the other's report success,
@@ -82,6 +84,14 @@ class DataDirectory:
             raise
         return descriptor
 
+    def create(self, name: str) -> int:
+        """Creates a file, from the reserve if the disk is full. Raises OSError."""
+        return self.reserve.backing(lambda: self.open(name, CREATE_NEW), 0)
+
+    def write(self, descriptor: int, data: bytes | memoryview, offset: int) -> None:
+        """Writes all of `data` without a sync, from the reserve if the disk is full. Raises OSError."""
+        self.reserve.backing(lambda: write_all(self.files, descriptor, data, offset), len(data))
+
     def is_in_place(self) -> bool:
         """Whether its path still leads to it: it may have been removed, or set aside for another. Raises OSError."""
         try:
@@ -90,6 +100,7 @@ class DataDirectory:
             return False
 
     def close(self) -> None:
+        self.reserve.close()
         self.files.close(self.lock)
         self.files.close(self.descriptor)
 
@@ -132,7 +143,14 @@ def open_data_directory(
             for each in reversed(held):
                 files.close(each)
             raise
-        return DataDirectory(files=files, path=path, descriptor=descriptor, lock=lock, identity=identity)
+        return DataDirectory(
+            files=files,
+            path=path,
+            descriptor=descriptor,
+            lock=lock,
+            identity=identity,
+            reserve=Reserve(files, descriptor),
+        )
 
 
 @contextmanager

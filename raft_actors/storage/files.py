@@ -42,7 +42,7 @@ class FileStatus:
     """How many names it has, in this directory and in others."""
 
 
-class Room(NamedTuple):
+class Space(NamedTuple):
     """Free and total bytes of a file system."""
 
     free: int
@@ -94,6 +94,17 @@ class Files:
         os.fchmod(descriptor, FILE_MODE)
         return descriptor
 
+    def open_unnamed(self, directory: int) -> int:
+        """Descriptor of a new file that has no name, and goes when the descriptor is closed."""
+        return os.open(".", os.O_RDWR | os.O_TMPFILE | os.O_EXCL | os.O_CLOEXEC, FILE_MODE, dir_fd=directory)
+
+    def allocate(self, descriptor: int, size: int) -> None:
+        """Makes the file occupy `size` bytes of the disk. A failure may leave a part allocated."""
+        os.posix_fallocate(descriptor, 0, size)
+
+    def truncate(self, descriptor: int, size: int) -> None:
+        os.ftruncate(descriptor, size)
+
     def close(self, descriptor: int) -> None:
         os.close(descriptor)
 
@@ -113,10 +124,10 @@ class Files:
             raise OSError(code, os.strerror(code))
         return int(answer[0]) & 0xFFFFFFFF
 
-    def room(self, descriptor: int) -> Room:
+    def space(self, descriptor: int) -> Space:
         """Free and total bytes of the file system of an open file or directory."""
         answer = os.fstatvfs(descriptor)
-        return Room(free=answer.f_bavail * answer.f_frsize, total=answer.f_blocks * answer.f_frsize)
+        return Space(free=answer.f_bavail * answer.f_frsize, total=answer.f_blocks * answer.f_frsize)
 
     def list_names(self, directory: int) -> list[str]:
         """Lists the directory's names in no particular order. Thread-safe."""

@@ -86,7 +86,7 @@ def try_place(path: str, *, allow_unsafe_data_dir: bool, files: Files) -> None:
                 "fdatasync": lambda: files.sync_data(file),
                 "fsync of a directory": lambda: files.sync(directory),
                 "hard links": lambda: files.link(directory, LOCK, IDENTITY),
-                "fstatvfs": lambda: files.room(directory),
+                "fstatvfs": lambda: files.space(directory),
             }
             for need, attempt in needs.items():
                 try:

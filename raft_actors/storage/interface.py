@@ -50,6 +50,24 @@ class Recovered:
     """A sentence for each newer snapshot that is damaged; the log was enough without them."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiskUsage:
+    """One measurement of a member's disk."""
+
+    path: str
+    """The data directory."""
+    free_bytes: int
+    """What this member can still write, its reserve included."""
+    total_bytes: int
+    log_bytes: int
+    snapshot_bytes: int
+    """Size of the newest snapshot's file."""
+    older_bytes: int
+    """Size of the snapshots before it."""
+    unfinished_bytes: int
+    """Size of the snapshot that is being written."""
+
+
 class SnapshotSink(Protocol):
     """A snapshot that is being written."""
 
@@ -90,6 +108,9 @@ class Storage(Protocol):
     @property
     def log_bytes(self) -> int:
         """Bytes of all log files now."""
+
+    def measure(self) -> DiskUsage | None:
+        """Refill the reserve and measure the disk; None if there is none, or it cannot be measured now."""
 
     def write_genesis(self, genesis: Genesis) -> None:
         """Make the genesis durable, once per directory. A second, different one is an AssertionError."""

@@ -36,7 +36,7 @@ from raft_actors.protocol.entries import (
     encode_genesis,
 )
 from raft_actors.storage.directory import SNAPSHOT_SUFFIX, UNFINISHED_SUFFIX, DataDirectory
-from raft_actors.storage.files import CREATE_NEW, READ, Files, read_all, write_all
+from raft_actors.storage.files import READ, Files, read_all, write_all
 from raft_actors.storage.log_state import ImpossibleRecord
 from raft_actors.storage.records import (
     FORMAT_VERSION,
@@ -55,6 +55,7 @@ from raft_actors.storage.records import (
     read_name,
     refuse_other_format,
 )
+from raft_actors.storage.reserve import SNAPSHOT_LEAVES_SHARE, reserve_of
 
 HEADER_BYTES_MAX: Final = 4 * 1024 * 1024
 """Longest header: two configurations of at most 65,535 members of 21 bytes, the genesis's and its own, and settings."""
@@ -62,11 +63,6 @@ HEADER_BYTES_MAX: Final = 4 * 1024 * 1024
 _HEADER: Final = Struct("<16sIqQQIIB")  # directory id, member id, stamp, configuration's index, term; three lengths
 _END: Final = Struct("<Q")  # bytes of the state
 _SNAPSHOT_NAME: Final = re.compile(r"snap-(\d{20})-(\d{8})\.snap", re.ASCII)
-
-RESERVE_BYTES_MAX: Final = 64 * 1024 * 1024
-RESERVE_SHARE: Final = 16
-"""A snapshot leaves 1/`RESERVE_SHARE` of the disk free, capped at `RESERVE_BYTES_MAX`. If it filled the disk, the next
-log write would fail and end the process."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -211,12 +207,15 @@ class RecordsWriter(ABC):
     def _append(self, *parts: bytes | memoryview) -> None:
         assert self._descriptor is not None, "this snapshot is written, abandoned or failed"
         for part in parts:
-            write_all(self._files, self._descriptor, part, self._at)
+            self._write(self._descriptor, part)
             self._at += len(part)
             self._unsynced += len(part)
         if self._unsynced >= CHUNK_BYTES_MAX:
             self._files.sync_data(self._descriptor)  # one large final sync would compete with a member's log
             self._unsynced = 0
+
+    def _write(self, descriptor: int, part: bytes | memoryview) -> None:
+        write_all(self._files, descriptor, part, self._at)
 
     def _close(self) -> None:
         descriptor, self._descriptor = self._descriptor, None
@@ -252,7 +251,7 @@ class SnapshotWriter(RecordsWriter):
         try:
             with suppress(FileNotFoundError):  # a failed writer may have been unable to remove its file
                 self._remove()
-            self._descriptor = directory.open(self._name, CREATE_NEW)
+            self._descriptor = directory.create(self._name)
             self._begin(header)
         except OSError as refusal:
             self._fail(refusal)
@@ -269,10 +268,14 @@ class SnapshotWriter(RecordsWriter):
 
     def _append(self, *parts: bytes | memoryview) -> None:
         assert self._descriptor is not None, "this snapshot is written, abandoned or failed"
-        room = self._files.room(self._descriptor)
-        if room.free - sum(map(len, parts)) < min(RESERVE_BYTES_MAX, room.total // RESERVE_SHARE):
+        space = self._files.space(self._descriptor)
+        left_bytes = space.free + self._directory.reserve.held_bytes - sum(map(len, parts))
+        if left_bytes < reserve_of(space.total) // SNAPSHOT_LEAVES_SHARE:
             raise OSError(errno.ENOSPC, "the disk is nearly full, and the log needs the rest")
         super()._append(*parts)
+
+    def _write(self, descriptor: int, part: bytes | memoryview) -> None:
+        self._directory.write(descriptor, part, self._at)
 
     def _name_durably(self) -> None:
         with self._directory.naming:

@@ -1,6 +1,7 @@
 """Writes a member's log: groups, marks, segments, compaction, and how a start takes over the files it finds.
 
-Never:  retries. After a disk error the file's state is unknown, so nothing more is written (`StorageFailed`).
+After a disk error the file's state is unknown, so nothing more is written (`StorageFailed`), and no sync is retried.
+Only a write that finds the disk full is repeated, before its sync, with room from the reserve (reserve.py).
 
 **Writing.** `write` appends one group and returns after its fdatasync. The next group's header, or the idle mark that
 `mark_synced` writes and syncs, records that. A full segment is followed by a new one: created, header written, synced,
@@ -36,19 +37,22 @@ import errno
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import NoReturn
+from typing import Final, NoReturn
 
 from raft_actors.core.effects import HardState, Record
 from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.types import EntryId, Incarnation, LogIndex, MemberId
 from raft_actors.errors import SnapshotFailed, StorageFailed
-from raft_actors.storage.directory import DataDirectory, named_os_errors, open_data_directory
-from raft_actors.storage.files import CREATE_NEW, Files, write_all
-from raft_actors.storage.interface import Recovered
+from raft_actors.storage.directory import UNFINISHED_SUFFIX, DataDirectory, named_os_errors, open_data_directory
+from raft_actors.storage.files import READ, Files, closed_after
+from raft_actors.storage.interface import DiskUsage, Recovered
 from raft_actors.storage.log_state import ImpossibleRecord, LogRecord, LogState
 from raft_actors.storage.records import Position, SegmentHeader, encode_group, encode_mark, encode_segment_header
 from raft_actors.storage.recovery import LogFile, RecoveredLog, first_needed, recover, segment_name
+from raft_actors.storage.reserve import reserve_of
 from raft_actors.storage.snapshots import SnapshotHeader, SnapshotName, SnapshotReader, SnapshotWriter, newest_names
+
+SEGMENTS_IN_RESERVE: Final = 4
 
 
 class FileStorage:
@@ -120,6 +124,33 @@ class FileStorage:
     @property
     def log_bytes(self) -> int:
         return sum(each.size for each in self._log_files) + self._end.offset
+
+    def measure(self) -> DiskUsage | None:
+        """Refill the reserve and measure the disk; None if the disk refuses that."""
+        directory = self._directory
+        try:
+            is_free_usable = directory.reserve.refill()
+            space = self._files.space(directory.descriptor)
+            names = self._files.list_names(directory.descriptor)
+            snapshots = [self._size_of(name.file) for name in newest_names(names).values()]
+            unfinished = [self._size_of(name) for name in names if name.endswith(UNFINISHED_SUFFIX)]
+        except OSError:
+            return None
+        # Only whole segments are removed, so one that could hold the reserve would never give it back.
+        self._segment_bytes_max = min(self._segment_bytes_max, max(1, reserve_of(space.total) // SEGMENTS_IN_RESERVE))
+        return DiskUsage(
+            path=directory.path,
+            free_bytes=directory.reserve.held_bytes + (space.free if is_free_usable else 0),
+            total_bytes=space.total,
+            log_bytes=self.log_bytes,
+            snapshot_bytes=sum(snapshots[-1:]),
+            older_bytes=sum(snapshots[:-1]),
+            unfinished_bytes=sum(unfinished),
+        )
+
+    def _size_of(self, name: str) -> int:
+        with closed_after(self._files, self._files.open(self._directory.descriptor, name, READ)) as descriptor:
+            return self._files.fstat(descriptor).size
 
     def write_genesis(self, genesis: Genesis) -> None:
         """Make the genesis durable; the same one again writes nothing. Raises `StorageFailed`."""
@@ -266,10 +297,10 @@ class FileStorage:
         self._end = Position(number, 0, 0)
         try:
             with self._directory.naming:
-                descriptor = self._directory.open(segment_name(number), CREATE_NEW)
+                descriptor = self._directory.create(segment_name(number))
                 self._close_segment()
                 self._descriptor = descriptor
-                write_all(self._files, descriptor, data, 0)
+                self._directory.write(descriptor, data, 0)
                 self._files.sync(descriptor)
                 self._files.sync(self._directory.descriptor)
         except OSError as refusal:
@@ -311,7 +342,7 @@ class FileStorage:
         """Write at the end and sync. Raises `StorageFailed`."""
         assert self._descriptor is not None, "a storage that is open has a segment"
         try:
-            write_all(self._files, self._descriptor, data, self._end.offset)
+            self._directory.write(self._descriptor, data, self._end.offset)
             self._files.sync_data(self._descriptor)
         except OSError as refusal:
             self._fail(refusal)

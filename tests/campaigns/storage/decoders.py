@@ -8,6 +8,7 @@ Never:  what is on a disk (on_disk.py), how bytes are changed and what is judged
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -26,7 +27,7 @@ from raft_actors.core.messages import (
     TimeoutNow,
     TimeoutNowReply,
 )
-from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Term
+from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Room, Term
 from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv import config
 from raft_actors.kv.errors import (
@@ -72,6 +73,9 @@ def _envelope(message: Message) -> bytes:
     )
 
 
+_ROOM = Room(ordinary_bytes=0, exempt_bytes=70, urgent_bytes=900, is_disk=True, cause="the disk of member 1")
+
+
 def _reply(conflict: EntryId | None) -> AppendEntriesReply:
     return AppendEntriesReply(
         term=Term(5),
@@ -102,6 +106,8 @@ _MESSAGES: Final[tuple[Message, ...]] = (
     _append_entries(command(5, 10), entry(5, 11), entry(5, 12, CONFIGURATION)),
     _reply(None),
     _reply(_AT),
+    replace(_reply(None), room=_ROOM, declined=True),
+    InstallSnapshotReply(term=Term(5), request_term=Term(5), match_index=LogIndex(9), beat=3, room=_ROOM),
     InstallSnapshot(term=Term(5), snapshot=meta(5, 9), beat=3, log_time_ms=90),
     InstallSnapshotReply(term=Term(5), request_term=Term(5), match_index=LogIndex(9), beat=3),
 )

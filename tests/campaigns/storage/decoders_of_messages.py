@@ -115,7 +115,7 @@ APPLICATION: Final = (
             read[0].batch,
             timeout_ms=read[1],
             attempt=read[0].key[2],
-            is_urgent=read[0].is_urgent,
+            write_class=read[0].write_class,
             key_count=read[0].key_count,
         ),
         exact=True,

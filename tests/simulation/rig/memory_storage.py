@@ -124,6 +124,9 @@ class MemoryStorage:
         assert records, "a write group of nothing: the caller should have skipped it"
         self._write_group(tuple(records))
 
+    def measure(self) -> None:
+        """It has no disk."""
+
     def mark_synced(self) -> None:
         """Nothing to do: what was written is durable here."""
         self._require_usable()

@@ -185,7 +185,9 @@ class ClientProcess(Process):
         self.world.operation_invoked(self, number, wanted)
         kind = KINDS.get(op, OperationKind.COMMAND)
         deadline_ms = self.clock.now_ms() + timeout_ms
-        self.begin_operation(Operation(kind, request_of(wanted), timeout_ms, deadline_ms, waiter=number))
+        self.begin_operation(
+            Operation(kind, request_of(wanted), timeout_ms, deadline_ms, waiter=number, is_exempt=op == "delete")
+        )
         return number
 
     def begin_operation(self, operation: Operation) -> None:

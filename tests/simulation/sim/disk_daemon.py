@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from raft_actors.core.effects import Compact, Persist, Record
 from raft_actors.core.types import LogIndex, WriteSeq
 from raft_actors.errors import StorageFailed
+from raft_actors.peer.disk import MEASURE_S
 from tests.simulation.sim.steps import Step
 
 if TYPE_CHECKING:
@@ -35,6 +36,19 @@ class DiskDaemon:
         self._compacting: LogIndex | None = None
         """A compaction is under way, up to there."""
         self._marked = True
+        if (disk_bytes := self._world.options.disk_bytes) is not None:
+            if not self._member.disk.files.counts_files:
+                self._member.disk.files.limit(disk_bytes)
+            self._timeline.after(0, process, self._measure_for_ever)
+
+    def measure(self) -> None:
+        """Report the disk's usage, in a world whose disks can fill."""
+        if self._world.options.disk_bytes is not None and (usage := self._process.storage.measure()) is not None:
+            self._process.hears(self._process.engine.measured, usage)
+
+    def _measure_for_ever(self) -> None:
+        self.measure()
+        self._timeline.after(round(MEASURE_S * 1e6), self._process, self._measure_for_ever)
 
     def write(self, persist: Persist) -> None:
         """As soon as the group before is durable."""
@@ -88,6 +102,7 @@ class DiskDaemon:
         self._world.checks.wrote(process.engine.state.directory_id, records)
         self._world.watch.wrote(records)
         process.hears(self._hear, seq, process.storage.log_bytes)
+        self.measure()
         if not self._next() and self._member.disk.is_files:
             self._timeline.after(self._world.options.idle_mark_ms * 1000, process, self._mark)
 
@@ -104,6 +119,7 @@ class DiskDaemon:
         self._world.watch.count("log compacted")
         self._world.snapshot_step(Step.COMPACTED, self._member)
         process.hears(process.engine.compacted, process.storage.log_bytes)
+        self.measure()
         self._next()
 
     def _next(self) -> bool:

@@ -16,7 +16,16 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import StorageFailed
 from raft_actors.storage.interface import Storage
 from tests.simulation.rig.disks import Disks, FaultyDisks
-from tests.support.storage.faulty_files import Keep, MachineStopped, everything, first, nothing, only_sizes, some
+from tests.support.storage.faulty_files import (
+    FaultyFiles,
+    Keep,
+    MachineStopped,
+    everything,
+    first,
+    nothing,
+    only_sizes,
+    some,
+)
 
 CALLS_IN_A_WRITE: Final = 3
 """System calls among which one is refused."""
@@ -42,6 +51,11 @@ class Disk:
     def is_files(self) -> bool:
         """Whether this is the product's file code: it can tear, refuse and be damaged."""
         return self._files is not None
+
+    @property
+    def files(self) -> FaultyFiles:
+        assert self._files is not None, "a storage in memory has no files"
+        return self._files
 
     def open(self) -> Storage:
         """A process starts. Raises what the storage raises, and `MachineStopped` when `stop_while_opening` was said."""

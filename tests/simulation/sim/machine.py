@@ -32,6 +32,10 @@ class WatchedMachine:
     def next_due_ms(self) -> object:
         return getattr(self.machine, "next_due_ms", None)
 
+    @property
+    def size_bytes(self) -> object:
+        return getattr(self.machine, "size_bytes", None)
+
     def begin_entry(self, index: int, stamp_ms: int) -> None:
         self._index = index
         before = self._lease_ids()

@@ -143,6 +143,8 @@ class Options:
     """The same, in events; what comes first counts."""
     faults: tuple[str, ...]
     """Kinds of faults, by name; one that is there twice is twice as likely."""
+    disk_bytes: int | None = None
+    """Size of each member's disk, in a world with `files`; None: disks never fill, and are not measured."""
 
     def lines(self) -> list[str]:
         """For a reader."""

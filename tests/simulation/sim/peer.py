@@ -27,7 +27,7 @@ from raft_actors.core.events import (
 )
 from raft_actors.core.messages import Envelope
 from raft_actors.core.state import State
-from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, RequestId, RpcId
+from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, RequestId, RpcId, WriteClass
 from raft_actors.network.fault_rules import Message, Part
 from raft_actors.peer.effect_runner import METHODS
 from raft_actors.peer.engine import PeerEngine
@@ -185,6 +185,9 @@ class PeerProcess(Administration, Process):
 
     def compact(self, to: LogIndex) -> None:
         self._disk.compact(to)
+
+    def measure_disk(self) -> None:
+        self._disk.measure()
 
     def file(self, order: FileOrder) -> None:
         self._snapshot_writer.file(order)
@@ -363,7 +366,7 @@ class PeerProcess(Administration, Process):
     def application_proposes(self, link: Link, proposal: Proposal) -> None:
         """It wants one entry in the log."""
         self.propose(
-            proposal.data, lambda answer: self._proposal_ended(link, proposal.number, answer), proposal.is_urgent
+            proposal.data, lambda answer: self._proposal_ended(link, proposal.number, answer), proposal.write_class
         )
 
     def _proposal_ended(self, link: Link, number: int, answer: application_messages.ProposeAnswer) -> None:
@@ -374,12 +377,15 @@ class PeerProcess(Administration, Process):
             self.engine.feed.appended(answer.index, number)
 
     def propose(
-        self, data: bytes, known: Callable[[application_messages.ProposeAnswer], object], is_urgent: bool = False
+        self,
+        data: bytes,
+        known: Callable[[application_messages.ProposeAnswer], object],
+        write_class: WriteClass = WriteClass.ORDINARY,
     ) -> None:
         """Somebody wants one entry in the log, and is told what came of it, in this call."""
         self._numbers = proposal_id = self._numbers + 1
         self.proposals[proposal_id] = known
-        self.engine.propose(proposal_id, data, is_urgent=is_urgent)
+        self.engine.propose(proposal_id, data, write_class)
 
     def application_reads(self, link: Link, number: int) -> None:
         """It wants to know from which index on a state is new enough."""

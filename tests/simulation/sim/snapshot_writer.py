@@ -79,5 +79,7 @@ class SnapshotWriterDaemon:
         elif naming is not None and filed.why:
             self._world.checks.maybe_named(process.engine.state.directory_id, naming)
         process.hears(process.engine.filed, filed)
+        if filed.step is not FiledStep.WRITTEN:
+            process.measure_disk()
         if self._waiting and self._doing is None:
             self._begin()

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from raft_actors.storage.files import FileStatus, Room
+from raft_actors.storage.files import FileStatus, Space
 
 SECTOR_BYTES = 512
 PATH = "/data/member"
@@ -35,6 +35,8 @@ class Inode:
     cache: bytearray = field(default_factory=bytearray)
     platter: bytearray = field(default_factory=bytearray)
     mode: int = stat.S_IFREG | 0o600
+    allocated: int = 0
+    """Bytes that it occupies without holding data."""
 
 
 @dataclass(slots=True)
@@ -93,7 +95,10 @@ class FaultyFiles:
         """What of its file's changes a sync that fails has brought to the platter."""
         self.short_writes = False
         self.short_reads = False
-        self.room_left = Room(free=1 << 40, total=1 << 40)
+        self.space_left = Space(free=1 << 40, total=1 << 40)
+        self.counts_files = False
+        self.foreign_bytes = 0
+        """What other programs take of a disk with a `limit`."""
 
     # -- faults
 
@@ -246,9 +251,41 @@ class FaultyFiles:
     def filesystem_type(self, descriptor: int) -> int:
         return 0xEF53  # ext4
 
-    def room(self, descriptor: int) -> Room:
+    def space(self, descriptor: int) -> Space:
         self._look()
-        return self.room_left
+        return Space(free=self.free_bytes, total=self.space_left.total)
+
+    @property
+    def free_bytes(self) -> int:
+        """A file takes its room until it has no name and no descriptor."""
+        if not self.counts_files:
+            return self.space_left.free
+        inodes = (*self.cached_names.values(), *(each.inode for each in self.descriptors.values()))
+        used = {id(inode): len(inode.cache) + inode.allocated for inode in inodes if inode is not None}
+        return max(0, self.space_left.total - self.foreign_bytes - sum(used.values()))
+
+    def limit(self, total_bytes: int) -> None:
+        """From now on the disk has this size, and refuses what does not fit."""
+        self.counts_files, self.space_left = True, Space(free=0, total=total_bytes)
+
+    def fill(self) -> None:
+        """Another program takes all that is free."""
+        self.foreign_bytes += self.free_bytes
+
+    def _require_room(self, size_bytes: int) -> None:
+        if self.counts_files and size_bytes > self.free_bytes:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def open_unnamed(self, directory: int) -> int:
+        return self._descriptor(Descriptor(inode=Inode()))
+
+    def allocate(self, descriptor: int, size: int) -> None:
+        self._require_room(size - self._file(descriptor).allocated)
+        self._file(descriptor).allocated = size
+
+    def truncate(self, descriptor: int, size: int) -> None:
+        assert not self._file(descriptor).cache, "only the reserve is truncated"
+        self._file(descriptor).allocated = size
 
     def list_names(self, directory: int) -> list[str]:
         self._look()
@@ -270,6 +307,9 @@ class FaultyFiles:
     def write(self, descriptor: int, data: bytes | memoryview, offset: int) -> int:
         inode = self._file(descriptor)
         count = len(data) if not self.short_writes or len(data) == 1 else self.rng.randrange(1, len(data))
+        if self.counts_files:  # as a kernel does: a short write first, and the error with the next call
+            self._require_room(offset + 1 - len(inode.cache))
+            count = min(count, len(inode.cache) - offset + self.free_bytes)
         self.writing = Change(inode=inode, offset=offset, data=bytes(data))
         try:
             self._call("write")

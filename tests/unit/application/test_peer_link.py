@@ -15,7 +15,7 @@ from raft_actors.application.proposals import Proposal
 from raft_actors.core.types import LogIndex
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Applied, Attach, NotLeader, NotReady, ReadAt, TermLost, WrongEpoch
-from raft_actors.protocol.frames import IpcKind
+from raft_actors.protocol.frames import PROPOSED_CLASSES, IpcKind
 from tests.support.application.builders import EPOCH, apply_request, encoded, entry
 from tests.support.application.fake_peer import LONG_S, Connection, FakePeer, attached, ending, fresh_address
 
@@ -162,8 +162,8 @@ class TestProposals:
         async def story() -> None:
             async with connected() as pair:
                 for number, data, kind in ((4, b"one", IpcKind.PROPOSE_URGENTLY), (5, b"two", IpcKind.PROPOSE)):
-                    is_urgent = kind is IpcKind.PROPOSE_URGENTLY
-                    pair.link.propose(Proposal(number=number, data=data, is_urgent=is_urgent))
+                    write_class = PROPOSED_CLASSES[kind]
+                    pair.link.propose(Proposal(number=number, data=data, write_class=write_class))
                     frame = await pair.peer.take(kind)
                     assert (frame.number, frame.payload) == (number, data)
                 refusal = NotLeader(leader=None)

@@ -17,7 +17,7 @@ from raft_actors.application.proposals import (
     Proposal,
 )
 from raft_actors.application.settings import HostLimits, SessionLimits
-from raft_actors.core.types import MemberId
+from raft_actors.core.types import MemberId, WriteClass
 from raft_actors.errors import ConfigError
 from raft_actors.protocol.application_messages import (
     LogFull,
@@ -116,7 +116,9 @@ class TestAProposalEnds:
         apply(host, 1, entry_of(proposal, term=3))
         assert answers(host) == {1: done(b"1", 1, term=3)}
 
-    @pytest.mark.parametrize("refusal", [NotLeader(leader=MemberId(2)), Overloaded(), LogFull()])
+    @pytest.mark.parametrize(
+        "refusal", [NotLeader(leader=MemberId(2)), Overloaded(), LogFull(is_disk=False, why="a long log")]
+    )
     def test_with_the_peers_refusal(self, refusal: ProposeRefusal) -> None:
         host = attached_host()
         proposal = self.proposed(host, 1)
@@ -225,7 +227,7 @@ class TestAnAttemptIsProposedOnce:
         host = attached_host(limits=HostLimits(attempts_remembered_max=2))
         for sequence in (1, 2, 3):
             submit(host, sequence, attempt(sequence))
-            host.proposal_refused(propose(host).number, LogFull())
+            host.proposal_refused(propose(host).number, LogFull(is_disk=False, why="a long log"))
         submit(host, 4, attempt(2))
         submit(host, 5, attempt(1))
         assert answers(host)[4] == DUPLICATE
@@ -312,7 +314,7 @@ class TestBatchesAndBounds:
         if end == "applied":
             apply(host, 1, entry_of(first))
         else:
-            host.proposal_refused(first.number, LogFull())
+            host.proposal_refused(first.number, LogFull(is_disk=False, why="a long log"))
         propose(host)
         assert host.next_proposal() is None
 
@@ -328,23 +330,33 @@ class TestBatchesAndBounds:
         submit(host, 1, attempt(1, b"a", b"b"))
         submit(host, 2, attempt(2, b"c", b"d"))
         assert answers(host) == {2: Overloaded()}
-        host.proposal_refused(propose(host).number, LogFull())
+        host.proposal_refused(propose(host).number, LogFull(is_disk=False, why="a long log"))
         submit(host, 3, attempt(3, b"c", b"d", b"e"))
-        assert answers(host) == {1: LogFull()}
+        assert answers(host) == {1: LogFull(is_disk=False, why="a long log")}
 
     def test_too_many_bytes_are_refused_until_some_have_ended(self) -> None:
         host = attached_host(limits=HostLimits(attempts_waiting_bytes_max=1_000))
         submit(host, 1, attempt(1, bytes(500)))
         submit(host, 2, attempt(2, bytes(500)))
         assert answers(host) == {2: Overloaded()}
-        host.proposal_refused(propose(host).number, LogFull())
+        host.proposal_refused(propose(host).number, LogFull(is_disk=False, why="a long log"))
         submit(host, 3, attempt(3, bytes(500)))
-        assert answers(host) == {1: LogFull()}
+        assert answers(host) == {1: LogFull(is_disk=False, why="a long log")}
 
     @pytest.mark.parametrize(("name", "value"), [("proposal_commands_max", 0), ("proposals_in_flight_max", 0)])
     def test_limits_that_make_no_sense_are_refused(self, name: str, value: int) -> None:
         with pytest.raises(ConfigError, match=name):
             HostLimits(**{name: value})
+
+
+def test_an_entry_has_one_class_and_no_batch_overtakes_one_of_its_client() -> None:
+    host = attached_host()
+    for sequence, (client, write_class) in enumerate(
+        (("a", "EXEMPT"), ("b", "ORDINARY"), ("b", "EXEMPT"), ("c", "EXEMPT"), ("c", "ORDINARY")), 1
+    ):
+        submit(host, sequence, replace(attempt(sequence, by=client), write_class=WriteClass[write_class]))
+    entries = [(each.write_class.name, sequences_in(each)) for each in (propose(host) for _ in range(3))]
+    assert entries == [("EXEMPT", [1, 4]), ("ORDINARY", [2, 5]), ("EXEMPT", [3])]
 
 
 class TestWhatIsUrgent:
@@ -355,10 +367,10 @@ class TestWhatIsUrgent:
         for sequence in (1, 2):
             submit(host, sequence, attempt(sequence))
         for sequence in (3, 4):
-            submit(host, sequence, replace(attempt(sequence), is_urgent=True))
+            submit(host, sequence, replace(attempt(sequence), write_class=WriteClass.URGENT))
         first, second = propose(host), propose(host)
-        assert (first.is_urgent, sorted(sequences_in(first))) == (True, [3, 4])
-        assert (second.is_urgent, sequences_in(second)) == (False, [1, 2])
+        assert (first.write_class, sorted(sequences_in(first))) == (WriteClass.URGENT, [3, 4])
+        assert (second.write_class, sequences_in(second)) == (WriteClass.ORDINARY, [1, 2])
 
     def test_has_the_last_sixteenth_of_the_room(self) -> None:
         host = attached_host(limits=HostLimits(attempts_waiting_max=32))
@@ -366,9 +378,9 @@ class TestWhatIsUrgent:
             submit(host, sequence, attempt(sequence))
         assert answers(host) == {31: Overloaded()}
         for sequence in (32, 33):
-            submit(host, sequence, replace(attempt(sequence), is_urgent=True))
+            submit(host, sequence, replace(attempt(sequence), write_class=WriteClass.URGENT))
         assert answers(host) == {}
-        submit(host, 34, replace(attempt(34), is_urgent=True))
+        submit(host, 34, replace(attempt(34), write_class=WriteClass.URGENT))
         assert answers(host) == {34: Overloaded()}
 
 
@@ -381,11 +393,13 @@ def test_whatever_the_peer_says_a_caller_gets_one_answer(order: tuple[str, ...])
     for step in order:
         match step:
             case "refuse":
-                host.proposal_refused(proposal.number, LogFull())
+                host.proposal_refused(proposal.number, LogFull(is_disk=False, why="a long log"))
             case "apply":
                 apply(host, 1, entry_of(proposal))
             case _:
                 host.term_lost(TermLost(epoch=EPOCH, proposals=(proposal.number,)))
     host.expire(LATE_MS)
-    assert answers(host) == {1: {"refuse": LogFull(), "apply": done(b"1", 1), "lose": TERM_LOST}[order[0]]}
+    assert answers(host) == {
+        1: {"refuse": LogFull(is_disk=False, why="a long log"), "apply": done(b"1", 1), "lose": TERM_LOST}[order[0]]
+    }
     assert host.waiting_count == 0

@@ -517,7 +517,7 @@ class TestOutcomes:
 
     def test_a_full_log_is_definite_at_once(self) -> None:
         rig = Rig().connected()
-        rig.group.refusal = ServerLogFull()
+        rig.group.refusal = ServerLogFull(is_disk=False, why="a long log")
         number = rig.submit()
         rig.pump()
         assert type(rig.result(number)) is LogFull
@@ -528,7 +528,7 @@ class TestOutcomes:
         rig.fate = lambda call: "lose" if len(rig.calls) == 1 else "deliver"
         number = rig.submit(timeout_ms=1_000)
         rig.pass_time(399)
-        rig.group.refusal = ServerLogFull()
+        rig.group.refusal = ServerLogFull(is_disk=False, why="a long log")
         rig.pass_time(601)
         assert type(rig.result(number)) is LogFull
         assert rig.result(number).outcome == "unknown"
@@ -540,7 +540,7 @@ class TestOutcomes:
         rig.pass_time(399)
         first = rig.held.pop()
         answer = rig.group.serve(first.member_id, "submit", first.data)
-        rig.group.refusal = ServerLogFull()
+        rig.group.refusal = ServerLogFull(is_disk=False, why="a long log")
         rig.pass_time(100)
         assert number not in rig.outcomes
         rig.engine.answered(first.number, answer, rig.now_ms)

@@ -47,3 +47,12 @@ def test_no_more_are_looked_at_than_a_batch_may_hold() -> None:
     given.waiting.extend(far)
     assert given.cut(2) == far[:1]
     assert list(given.waiting) == far[1:]
+
+
+def test_a_batch_has_one_class_and_no_write_overtakes_one_of_its_key() -> None:
+    given = pending()
+    delete_a, put_b, delete_b, ack, put_c = operations = [operation() for _ in range(5)]
+    delete_a.is_exempt = delete_b.is_exempt = ack.is_exempt = True
+    delete_a.keys, put_b.keys, delete_b.keys, put_c.keys = ("a",), ("b",), ("b",), ("c",)
+    given.waiting.extend(operations)
+    assert [given.cut(9) for _ in range(3)] == [[delete_a, ack], [put_b, put_c], [delete_b]]

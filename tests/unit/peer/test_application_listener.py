@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from raft_actors.core.entries import Command, Entry
-from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.core.types import EntryId, LogIndex, Term, WriteClass
 from raft_actors.failures import Failures
 from raft_actors.peer import application_listener
 from raft_actors.peer.application_listener import ApplicationConnection, ApplicationListener
@@ -70,7 +70,7 @@ class Host:
     def application_attaches(self, request: application_messages.Attach, link: ApplicationLink) -> None:
         self.links.put(link)
 
-    def application_proposes(self, data: bytes, link: ApplicationLink, number: int, *, is_urgent: bool) -> None:
+    def application_proposes(self, data: bytes, link: ApplicationLink, number: int, write_class: WriteClass) -> None:
         self.asked.put(("proposes", data, number))
 
     def application_reads(self, link: ApplicationLink, number: int) -> None:
@@ -196,7 +196,7 @@ class TestQuestionsOfTheApplication:
         client.send(IpcKind.READ, 8)
         assert house.host.asked.get(timeout=LONG_S) == ("proposes", b"batch", 7)
         assert house.host.asked.get(timeout=LONG_S) == ("reads", 8)
-        refusal, read_at = LogFull(), ReadAt(index=LogIndex(1))
+        refusal, read_at = LogFull(is_disk=False, why="a long log"), ReadAt(index=LogIndex(1))
         link.read_answered(8, read_at)
         link.proposal_refused(7, refusal)
         read, proposal = client.take(), client.take()

@@ -49,6 +49,8 @@ class Noting:
         self.did.append(("compact", to))
         self.log_bytes -= 100
 
+    def measure(self) -> None: ...
+
     def mark_synced(self) -> None:
         self.did.append(("mark", None))
 
@@ -267,7 +269,7 @@ class TestTheTurn:
         storage = Held()
         storage.may_end.set()
         bench, stop = Bench(storage), threading.Event()
-        bench.disk._idle_mark_s = 60.0
+        bench.disk._idle_mark_s, bench.disk._measure_at_s = 60.0, time.monotonic() + 3600
         waits: list[float | None] = []
 
         def wait(timeout_s: float | None) -> None:
@@ -280,7 +282,8 @@ class TestTheTurn:
 
         bench.queues.disk.wait = wait  # type: ignore[method-assign]
         bench.disk.write(stop)
-        assert waits[0] is None
+        assert waits[0] is not None
+        assert waits[0] > 60
         assert waits[1] is not None
         assert waits[1] <= 59.99
 

@@ -24,7 +24,7 @@ from raft_actors.protocol.application_messages import (
     Checkpoint,
     ClusterId,
     Epoch,
-    LogFull,
+    Overloaded,
     ProposeAnswer,
     Provenance,
     Restore,
@@ -37,6 +37,7 @@ from tests.support.core.builders import (
     append,
     configuration,
     directory,
+    entry,
     incarnation,
     leader_of_all,
     offer,
@@ -343,7 +344,9 @@ class TestTaking:
         bench.attach(9)
         bench.engine.log_bytes = CONFIG.log_bytes_max
         bench.engine.propose(1, b"x")
-        assert bench.ports.proposed == {1: LogFull()}
+        assert bench.ports.proposed == {1: Overloaded()}, "its followers have room, so one of them is to lead"
+        assert bench.engine.state.leading is not None
+        bench.engine.state.leading.transfer = None  # which none does
         bench.engine.tick()
         job = bench.ports.asked[0].job
         slice_ = describe(EntryId(1, 9), 0, b"state", ends=True)
@@ -354,14 +357,13 @@ class TestTaking:
         bench.engine.propose(2, b"x")
         assert isinstance(bench.ports.proposed[2], Started)
 
-    def test_a_follower_that_is_sent_too_much_fails_and_may_be_restarted(self) -> None:
-        for log_bytes in (0, 10 * CONFIG.log_bytes_max):
-            bench = Bench(restored(log=TEN), log_bytes=log_bytes)
-            bench.engine.log_bytes += CONFIG.log_bytes_max
-            bench.engine.tick()
-            bench.engine.log_bytes += CONFIG.log_bytes_max + 1
-            with pytest.raises(AssertionError, match="no snapshot could be taken"):
-                bench.engine.tick()
+    def test_a_follower_that_is_sent_too_much_declines_it_and_lives(self) -> None:
+        bench = Bench(restored(log=TEN), log_bytes=2 * CONFIG.log_bytes_max + CONFIG.uncommitted_bytes_max)
+        bench.engine.tick()
+        last = bench.engine.state.log.last
+        bench.receive(append(1, last, [entry(1, last.index + 1)]))
+        assert bench.engine.state.log.last == last
+        assert "takes no entries" in (bench.engine.capacity.warning or "")
 
     def test_a_compaction_makes_the_log_smaller(self) -> None:
         bench = Bench()

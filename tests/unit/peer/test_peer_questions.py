@@ -11,7 +11,7 @@ import pytest
 from raft_actors.core.effects import TransferEnd, TransferEnded
 from raft_actors.core.entries import Genesis
 from raft_actors.core.events import ChangeRequested, ReadAbandoned, RemovePlace, TransferRequested
-from raft_actors.core.types import MemberId
+from raft_actors.core.types import MemberId, WriteClass
 from raft_actors.errors import ConfigError, StorageError
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Epoch, NotLeader, NotReady, Overloaded, ReadAt
@@ -173,11 +173,11 @@ class TestApplication:
         assert link.ready.wait(LONG_S)
         submit(link.host, 1, attempt(1, b"x"))
         proposal = propose(link.host)
-        runtime_of(peer).application_proposes(proposal.data, link, proposal.number, is_urgent=False)
+        runtime_of(peer).application_proposes(proposal.data, link, proposal.number, WriteClass.ORDINARY)
         wait_for(lambda: link.journal.commands == [b"x"])
         [(_, answer)] = link.host.take_answers()[0]
         assert isinstance(answer, Done)
-        runtime_of(peer).application_proposes(bytes(QUICK.proposal_bytes_max + 1), link, 41, is_urgent=False)
+        runtime_of(peer).application_proposes(bytes(QUICK.proposal_bytes_max + 1), link, 41, WriteClass.ORDINARY)
         assert link.answered.get(timeout=LONG_S) == (41, Overloaded())
         runtime_of(peer).application_reads(link, 42)
         number, read_at = link.answered.get(timeout=LONG_S)

@@ -136,7 +136,7 @@ class TestReading:
         reader = SliceReader()
         reader.all_from(0, 60)
         assert reader.all_from(offset, 60) == STATE[offset:]
-        assert reader.files.open_count == 1
+        assert reader.files.open_count == 0, "a file that was read to its end must not hold its room on the disk"
 
     @pytest.mark.parametrize("offset", [201, 10**12])
     def test_nothing_is_behind_the_end(self, offset: int) -> None:

@@ -59,6 +59,7 @@ class TestFormat:
             "WATCH": 16,
             "ANSWER": 17,
             "NO_ANSWER": 18,
+            "PROPOSE_EXEMPT": 19,
         }
 
     def test_a_payload_that_nobody_would_read_is_not_made(self) -> None:
@@ -93,7 +94,7 @@ class TestReader:
             pass
         assert noise.startswith(b"".join(map(encoded, found)))
 
-    @pytest.mark.parametrize("kind", [0, 19, 255])
+    @pytest.mark.parametrize("kind", [0, 20, 255])
     def test_an_unknown_kind_is_refused_before_its_payload_comes(self, kind: int) -> None:
         with pytest.raises(Malformed, match=f"kind {kind}, length 5"):
             list(FrameReader().feed(head(5, kind)))

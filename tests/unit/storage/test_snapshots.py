@@ -13,7 +13,7 @@ import pytest
 from raft_actors.config import MIB
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.errors import ForeignDirectory, LogDamaged, NewerFormat, SnapshotDamaged, SnapshotFailed, StorageFailed
-from raft_actors.storage.files import Room
+from raft_actors.storage.files import Space
 from raft_actors.storage.records import FORMAT_VERSION, SNAPSHOT_CHUNK, encode_frame, read_frame
 from raft_actors.storage.recovery import segment_name
 from raft_actors.storage.snapshots import newest_names
@@ -339,19 +339,19 @@ class TestWhatGoes:
 
 class TestAWriter:
     @pytest.mark.parametrize(
-        ("room", "fits"),
+        ("space", "fits"),
         [
-            (Room(free=65 * MIB, total=1 << 40), True),
-            (Room(free=64 * MIB, total=1 << 40), False),
-            (Room(free=3 * MIB, total=32 * MIB), True),
-            (Room(free=2 * MIB, total=32 * MIB), False),
+            (Space(free=5 * MIB, total=1 << 40), True),
+            (Space(free=4 * MIB, total=1 << 40), False),
+            (Space(free=MIB // 2, total=32 * MIB), True),
+            (Space(free=MIB // 4, total=32 * MIB), False),
         ],
     )
-    def test_it_leaves_room_for_the_log(self, room: Room, fits: bool) -> None:
+    def test_it_leaves_room_for_the_log(self, space: Space, fits: bool) -> None:
         """One that took the last byte would end the process with the log's next write, again and again."""
         files = FaultyFiles()
         storage = with_entries(files, 5)
-        files.room_left = room
+        files.space_left = space
         if fits:
             take_snapshot(storage, 1, 3)
         else:

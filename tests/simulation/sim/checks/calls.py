@@ -178,7 +178,8 @@ class Calls:
                     f"{name_of(disk.votes.get(reply.term))}",
                 )
         elif isinstance(reply, AppendEntriesReply) and reply.success and isinstance(request, AppendEntries):
-            covered = request.entries[-1].id if request.entries else request.prev_entry
+            held = [entry for entry in request.entries if not reply.declined or entry.index <= reply.match_index]
+            covered = held[-1].id if held else request.prev_entry
             self._require_entry(peer, disk, covered, reply)
         elif isinstance(reply, InstallSnapshotReply):
             self._require_covered(peer, disk, reply)

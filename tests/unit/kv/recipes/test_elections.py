@@ -82,7 +82,7 @@ class TestAnElection:
     ) -> None:
         monkeypatch.setattr("raft_actors.kv.recipes.lock.PAUSE_S", 0.01)
         store.put("a", 1)
-        servers.group.refusal = LogFull()
+        servers.group.refusal = LogFull(is_disk=False, why="a long log")
         with pytest.raises(kv.LogFull):  # who has a time hears why
             store.lock("x").acquire()
         with ThreadPoolExecutor(2) as threads:

@@ -1,0 +1,187 @@
+"""How much more a member can take, by its disk and by the limit of its log (docs/internals/adr/0030).
+
+See also: what room decides (core/room.py), measuring the disk (storage/wal.py), making room (snapshots.py).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Final
+
+from raft_actors.config import MIB, RaftConfig
+from raft_actors.core.types import MemberId, Room
+from raft_actors.storage.interface import DiskUsage
+from raft_actors.storage.reserve import SNAPSHOT_LEAVES_SHARE, reserve_of
+
+GROWTH_RESERVES: Final = 3
+"""Growth leaves room for a snapshot and this many reserves: deletes go on while that snapshot is written."""
+CAUSE_CHARS_MAX: Final = 600
+
+
+class Pressure(IntEnum):
+    """How close a member is to its limits. The values are those of the metric `raft_pressure`."""
+
+    OK = 0
+    LOW = 1
+    """It has less than twice the room at which it is short, or its log is at three quarters of the limit."""
+    SHORT = 2
+    """It has no room for growth."""
+    FULL = 3
+    """It takes no entries."""
+
+
+_MEANING: Final = {
+    Pressure.LOW: "little room is left",
+    Pressure.SHORT: "there is no room for growth",
+    Pressure.FULL: "the member takes no entries",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiskBudget:
+    """A member's disk, as its limits see it. All fields are bytes."""
+
+    free: int
+    """What the member can still write, its reserve included."""
+    usable: int
+    """`free`, and the snapshots that the member can drop."""
+    unfinished: int
+    reserve: int
+    next_snapshot: int
+    """The estimated size of the next snapshot."""
+
+    @property
+    def needed(self) -> int:
+        """Room that growth must leave."""
+        return self.next_snapshot + GROWTH_RESERVES * self.reserve
+
+    @property
+    def pressure(self) -> Pressure:
+        """Refusals begin before the room is 0, as soon as the next entry does not fit."""
+        return _pressure(
+            is_low=self.usable < 2 * self.needed,
+            is_short=self.for_growth < self.step,
+            is_full=self.for_entries < self.step // 4,
+        )
+
+    @property
+    def step(self) -> int:
+        """A change of this size is worth a snapshot."""
+        return self.reserve // 4
+
+    @property
+    def should_drop_older(self) -> bool:
+        """Whether the older snapshot and its log take room that the next snapshot may need."""
+        return self.free + self.unfinished < 2 * self.needed
+
+    @property
+    def for_snapshot(self) -> int:
+        return self.free + self.unfinished - self.reserve // SNAPSHOT_LEAVES_SHARE
+
+    @property
+    def growth_between_snapshots(self) -> int:
+        """Growth at which a snapshot is due, so that the log alone never stops a state that fits."""
+        return max(self.step, self.for_growth)
+
+    @property
+    def for_growth(self) -> int:
+        """A byte of growth takes room twice: in the log, and in the next snapshot."""
+        return min((self.usable - self.needed) // 2, self.for_exempt)
+
+    @property
+    def for_exempt(self) -> int:
+        return self.for_entries - self.reserve // 8
+
+    @property
+    def for_entries(self) -> int:
+        """An unfinished snapshot gives way to the log, though not at once. The rest is for votes and new terms."""
+        return min(self.free + self.unfinished - self.reserve * 3 // 8, self.free - self.reserve // 16)
+
+
+class Capacity:
+    """A member's room and pressure, as of the last `update`."""
+
+    def __init__(self, config: RaftConfig, member_id: MemberId, node: str) -> None:
+        limit = config.log_bytes_max
+        self._log_limits = limit, limit * 3 // 2, 2 * limit + config.uncommitted_bytes_max
+        """For ordinary, exempt and all writes. No snapshot covers a deposed leader's uncommitted entries."""
+        self._entry_bytes_max = config.proposal_bytes_max
+        self._ample_bytes = config.uncommitted_bytes_max + config.proposal_bytes_max
+        self._member = f"member {member_id} on node {node}"
+        self.usage: DiskUsage | None = None
+        """The last measurement; None for a storage that has no disk."""
+        self.disk: DiskBudget | None = None
+        self.room: Room | None = None
+        self.pressure = Pressure.OK
+
+    def update(self, *, log_bytes: int, unwritten: int, behind: int, grown: int, snapshot_error: str | None) -> None:
+        """Recomputes the room. All numbers are bytes: of the log files, of the entries on their way there, of the log
+        after the newest snapshot, and the estimated growth of the state since that snapshot."""
+        limit, logged = self._log_limits[0], behind + unwritten
+        # A log below a limit takes any one entry, which may be larger than the limit.
+        rooms = [each - logged + self._entry_bytes_max if logged < each else 0 for each in self._log_limits]
+        pressure = _pressure(is_low=4 * logged >= 3 * limit, is_short=not rooms[0], is_full=not rooms[2])
+        is_disk = False
+        if (usage := self.usage) is not None:
+            disk = self.disk = _budget(usage, log_bytes - usage.log_bytes + unwritten, grown + unwritten)
+            is_disk = (disk.pressure, -disk.for_growth) > (pressure, -rooms[0])
+            rooms = list(map(min, rooms, (disk.for_growth, disk.for_exempt, disk.for_entries)))
+            pressure = max(pressure, disk.pressure)
+        self.pressure, self.room = pressure, None
+        if pressure is not Pressure.OK or rooms[0] < self._ample_bytes:
+            self.room = Room(
+                ordinary_bytes=max(0, rooms[0]),
+                exempt_bytes=max(0, rooms[1]),
+                urgent_bytes=max(0, rooms[2]),
+                is_disk=is_disk,
+                cause=(self._disk_cause() if is_disk else self._log_cause(logged, snapshot_error))[:CAUSE_CHARS_MAX],
+            )
+
+    @property
+    def warning(self) -> str | None:
+        """What is short, what follows from that, and what to do; None while nothing is."""
+        room, pressure = self.room, self.pressure
+        if room is None or pressure is Pressure.OK:
+            return None
+        advice = "delete data, or free space on that disk" if room.is_disk else "let it take a snapshot"
+        return f"{room.cause}; {_MEANING[pressure]}: {advice}"
+
+    def _disk_cause(self) -> str:
+        assert self.usage is not None, "the disk is the cause, so it was measured"
+        assert self.disk is not None, "the disk is the cause, so it has a budget"
+        return (
+            f"the disk of {self._member} ({self.usage.path}) has {_mib(max(0, self.disk.usable))} left of "
+            f"{_mib(self.usage.total_bytes)}, and growth must leave {_mib(self.disk.needed)}"
+        )
+
+    def _log_cause(self, logged: int, snapshot_error: str | None) -> str:
+        path = "" if self.usage is None else f" ({self.usage.path})"
+        why = "" if snapshot_error is None else f" (the last snapshot failed: {snapshot_error})"
+        return (
+            f"the log of {self._member}{path} has {_mib(logged)} after its newest snapshot, and log_bytes_max is "
+            f"{_mib(self._log_limits[0])}{why}"
+        )
+
+
+def _budget(usage: DiskUsage, logged_since: int, grown: int) -> DiskBudget:
+    free, reserve = usage.free_bytes - logged_since, reserve_of(usage.total_bytes)
+    return DiskBudget(
+        free=free,
+        usable=free + usage.older_bytes + usage.unfinished_bytes,
+        unfinished=usage.unfinished_bytes,
+        reserve=reserve,
+        next_snapshot=usage.snapshot_bytes + grown,
+    )
+
+
+def _pressure(*, is_low: bool, is_short: bool, is_full: bool) -> Pressure:
+    if is_full:
+        return Pressure.FULL
+    if is_short:
+        return Pressure.SHORT
+    return Pressure.LOW if is_low else Pressure.OK
+
+
+def _mib(size_bytes: int) -> str:
+    return f"{size_bytes / MIB:,.1f} MiB"

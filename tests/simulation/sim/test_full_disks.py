@@ -1,0 +1,246 @@
+"""Groups on small disks (docs/internals/adr/0030): real peers, files, servers and client, in simulated time."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raft_actors.application.settings import HostLimits, SessionLimits
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.operation import Operation, Result
+from raft_actors.config import MIB, RaftConfig
+from raft_actors.core.types import MemberId, Role
+from raft_actors.errors import DiskFull, OperationError
+from raft_actors.kv.protocol.requests import Requests, StoreRequest
+from raft_actors.peer.capacity import Pressure
+from raft_actors.peer.engine import PeerEngine
+from tests.simulation.sim.client import LIMITS
+from tests.simulation.sim.options import RATE_ONE, draw
+from tests.simulation.sim.timeline import SECOND_US
+from tests.simulation.sim.world import Simulation
+from tests.support.storage.faulty_files import FaultyFiles
+
+DISK_BYTES = 2 * MIB
+VALUE = bytes(8_000)
+REQUESTS = Requests(group="rig", allow_pickle=False, limits=LIMITS)
+CALM: dict[str, Any] = {
+    **dict.fromkeys(("non_voters", "leased", "drop", "duplicate", "reorder", "delay_ms", "in_parallel"), 0),
+    **dict.fromkeys(("stall_probability", "lost_reference"), 0.0),
+    **dict.fromkeys(("hoarders", "profiles", "faults"), ()),
+    **dict.fromkeys(("network_us", "disk_us", "socket_us", "work_us", "filing_us", "naming_us"), (100, 1000)),
+    "members": 3,
+    "places": 3,
+    "clients": 1,
+    "administered": False,
+    "rates": (RATE_ONE,) * 3,
+    "files": True,
+    "codec": True,
+    "segment_bytes_max": 8 * MIB,
+    "disk_bytes": DISK_BYTES,
+    "compare_every": 1024,
+    "config": RaftConfig(),
+    "sessions": SessionLimits(),
+    "host": HostLimits(),
+    "client": ClientLimits(),
+}
+
+
+class Store:
+    """Three members with the default settings and no faults, and one client."""
+
+    def __init__(self) -> None:
+        self.world = Simulation(1, options=replace(draw(random.Random(1)), **CALM))
+        self.keys: list[str] = []
+        self.put()
+        self._engines = self.engines
+
+    @property
+    def engines(self) -> list[PeerEngine]:
+        return [member.engine for member in self.world.members.values() if member.engine is not None]
+
+    @property
+    def leader(self) -> MemberId:
+        return next(engine.state.member_id for engine in self.engines if engine.state.role is Role.LEADER)
+
+    @property
+    def pressures(self) -> list[Pressure]:
+        return [engine.capacity.pressure for engine in self.engines]
+
+    def engine(self, member: MemberId) -> PeerEngine:
+        return next(engine for engine in self.engines if engine.state.member_id == member)
+
+    def files(self, member: MemberId) -> FaultyFiles:
+        return self.world.members[member].disk.files
+
+    def do(self, request: StoreRequest[Any]) -> Any:
+        client, results = self.world.clients[0], list[Result]()
+        deadline_ms = client.clock.now_ms() + 10_000
+        operation = Operation(request.kind, request.data, 10_000, deadline_ms, results.append)
+        operation.is_exempt = request.is_exempt
+        client.begin_operation(operation)
+        self.until(lambda: bool(results), step_us=2_000)
+        assert self.engines == getattr(self, "_engines", self.engines), "a peer's process has ended"
+        if isinstance(results[0], OperationError):
+            raise results[0]
+        return request.decode(results[0])
+
+    def put(self, value: bytes = VALUE) -> None:
+        key = f"big/{len(self.keys)}"
+        self.do(REQUESTS.put(key, value, None))
+        self.keys.append(key)
+
+    def put_until_refused(self, after_each: Callable[[], object] = lambda: None) -> DiskFull:
+        for _ in range(DISK_BYTES // len(VALUE)):
+            try:
+                self.put()
+            except DiskFull as refusal:
+                return refusal
+            after_each()
+        raise AssertionError("the disks took more than their size")
+
+    def delete(self, keys: Iterable[str]) -> None:
+        for key in keys:
+            assert self.do(REQUESTS.delete(key, None))
+
+    def until(self, is_done: Callable[[], bool], *, step_us: int = 50_000) -> None:
+        until_us = self.world.timeline.now_us + 20 * SECOND_US
+        while not is_done():
+            assert self.world.timeline.now_us < until_us, [engine.capacity.warning for engine in self.engines]
+            self.world.timeline.play_for(step_us, 100_000)
+
+    def wait(self, seconds: float) -> None:
+        self.world.timeline.play_for(round(seconds * SECOND_US), 100_000)
+
+    def fill(self, members: Iterable[MemberId]) -> None:
+        """Another program takes all that is free on these members' disks."""
+        for member in members:
+            self.files(member).fill()
+
+    def free(self) -> None:
+        for member in self.world.members:
+            self.files(member).foreign_bytes = 0
+
+
+def test_a_store_that_fills_its_disks_warns_then_refuses_growth_and_heals_by_deletes() -> None:
+    store, seen = Store(), list[Pressure]()
+    refusal = store.put_until_refused(lambda: seen.append(max(store.pressures)))
+    assert seen.count(Pressure.LOW) > 30, "the warning comes long before the refusal"
+    assert refusal.outcome == "not_done"
+    assert f"the disk of member {store.leader} on node localhost (/data/member)" in str(refusal)
+    assert len(store.keys) * len(VALUE) > 0.35 * DISK_BYTES, "the log alone must not stop a state that fits"
+    assert store.do(REQUESTS.get(f"big/{len(store.keys)}", None, "linearizable")) is None
+    assert store.do(REQUESTS.get("big/0", None, "linearizable")) == VALUE
+    store.delete(store.keys[:-3])
+    store.until(lambda: store.pressures == [Pressure.OK] * 3)
+    store.put()
+
+
+def test_deletes_go_on_though_they_take_more_log_than_the_disk_has() -> None:
+    store = Store()
+    store.put_until_refused()
+    missing = dict.fromkeys((f"{number:0900}" for number in range(10)), None)
+    for _ in range(DISK_BYTES // 9_000):
+        store.do(REQUESTS.commit_encoded([], missing, {}, {}, {}))
+    store.delete(store.keys)
+    store.until(lambda: store.pressures == [Pressure.OK] * 3)
+
+
+@pytest.mark.parametrize("leads", [False, True], ids=["a follower", "the leader"])
+def test_one_full_disk_costs_no_write_and_its_member_catches_up(leads: bool) -> None:
+    store = Store()
+    full = store.leader if leads else MemberId(store.leader % 3 + 1)
+    for _ in range(50):
+        store.fill([full])
+        store.put()
+    assert store.leader != full
+    assert store.engine(full).capacity.pressure is Pressure.FULL
+    assert store.engine(full).state.log.last < store.engine(store.leader).state.log.last
+    assert store.engine(full).state.leader_hint == store.leader
+    store.free()
+    store.until(lambda: len({engine.feed.applied_index for engine in store.engines}) == 1)
+    assert store.pressures == [Pressure.OK] * 3
+
+
+def test_deletes_pass_and_heal_after_another_program_has_filled_every_disk() -> None:
+    store = Store()
+    for _ in range(80):
+        store.put()
+    store.fill(store.world.members)
+    store.wait(1.5)
+    with pytest.raises(DiskFull):
+        store.put()
+    store.delete(store.keys[1:])
+    store.until(lambda: max(store.pressures) <= Pressure.LOW)
+    store.put()
+
+
+def test_without_any_room_a_new_leader_serves_reads_and_no_lease_runs_out() -> None:
+    store = Store()
+    for _ in range(40):
+        store.put()
+    store.do(REQUESTS.put("brief", 1, None, ttl_s=10))
+    missing = dict.fromkeys((f"{number:0900}" for number in range(2)), None)
+    exempt = REQUESTS.commit_encoded([], missing, {}, {}, {})
+    urgent = replace(exempt, is_urgent=True)
+    passed: Counter[str] = Counter()
+    for name, request in (("exempt", exempt), ("urgent", urgent), ("small", REQUESTS.end_lease(1))):
+        with pytest.raises(DiskFull, match="free space there"):  # noqa: PT012
+            while True:
+                store.fill(store.world.members)
+                store.do(request)
+                passed[name] += 1
+    assert passed["exempt"] > 20
+    assert passed["urgent"] > 3, "renewals have room after the last delete"
+    before = store.leader
+    store.world.members[before].end_peer("is killed")
+    store._engines = store.engines
+    store.wait(15)
+    assert store.do(REQUESTS.get("brief", None, "linearizable")) == 1
+    store.free()
+    store.until(lambda: store.pressures == [Pressure.OK] * 2)
+    store.wait(1)
+    store.put()
+    assert store.do(REQUESTS.get("brief", None, "linearizable")) == 1
+
+
+class Crowded(Simulation):
+    """A world with its usual faults, in which another program fills and frees tiny disks at random."""
+
+    def __init__(self, seed: int) -> None:
+        options = draw(random.Random(seed))
+        super().__init__(seed, options=replace(options, files=True, disk_bytes=random.Random(seed).choice(TINY_BYTES)))
+        self.pressures: set[Pressure] = set()
+        self._meddle()
+
+    def _meddle(self) -> None:
+        for member in self.everybody():
+            files = member.disk.files
+            if member.engine is not None:
+                self.pressures.add(member.engine.capacity.pressure)
+            if self.resting:
+                files.foreign_bytes = 0
+                files.limit(1 << 40)
+            elif files.counts_files and self.rng.random() < 0.3:
+                files.fill()
+            elif self.rng.random() < 0.1:
+                files.foreign_bytes = 0
+        if not self.resting:
+            self.timeline.after(self.rng.randint(10_000, 300_000), None, self._meddle)
+
+
+TINY_BYTES = (32 * 1024, 128 * 1024)
+
+
+@pytest.mark.slow
+def test_worlds_whose_disks_fill_at_random_lose_nothing_and_come_to_rest() -> None:
+    pressures: set[Pressure] = set()
+    for seed in range(1, 9):
+        world = Crowded(seed)
+        world.run(600)
+        pressures |= world.pressures
+    assert pressures >= {Pressure.SHORT, Pressure.FULL}
