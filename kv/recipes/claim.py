@@ -72,7 +72,9 @@ class _Batch(BaseClaim):
         return iter(self.values)
 
 
-class _Blocking(BaseClaim, Lease):
+class BlockingClaimCalls(BaseClaim, Lease):
+    """The calls of `Claim` and `BatchClaim`."""
+
     def ack(self, *, timeout_s: float | None = None) -> None:
         """Removes what was claimed from the queue, as done.
 
@@ -106,7 +108,9 @@ class _Blocking(BaseClaim, Lease):
             super().__exit__(kind, failure, traceback)
 
 
-class _Awaited(BaseClaim, AsyncLease):
+class AsyncClaimCalls(BaseClaim, AsyncLease):
+    """The calls of `AsyncClaim` and `AsyncBatchClaim`."""
+
     async def ack(self, *, timeout_s: float | None = None) -> None:
         """Like `Claim.ack`."""
         await self._held.ack(LoopWaiter(self._held.leases.calls), timeout_s)
@@ -126,7 +130,7 @@ class _Awaited(BaseClaim, AsyncLease):
             await super().__aexit__(kind, failure, traceback)
 
 
-class Claim(_OneItem, _Blocking):
+class Claim(_OneItem, BlockingClaimCalls):
     """An item of a queue that this process works on. `Queue.claim` returns it, and `value` is the item.
 
     No other consumer gets the item while the claim lasts. If this process dies, the claim expires and the next consumer
@@ -144,7 +148,7 @@ class Claim(_OneItem, _Blocking):
     """
 
 
-class BatchClaim(_Batch, _Blocking):
+class BatchClaim(_Batch, BlockingClaimCalls):
     """Several items under one claim, which `Queue.claim_many` returns. It is used like a `Claim`; its items are
     acknowledged or released together. Iterating over it gives their values.
 
@@ -155,11 +159,11 @@ class BatchClaim(_Batch, _Blocking):
     """
 
 
-class AsyncClaim(_OneItem, _Awaited):
+class AsyncClaim(_OneItem, AsyncClaimCalls):
     """A `Claim` for a coroutine. If it is lost, the body of its block is cancelled, which raises `ClaimLost`."""
 
 
-class AsyncBatchClaim(_Batch, _Awaited):
+class AsyncBatchClaim(_Batch, AsyncClaimCalls):
     """A `BatchClaim` for a coroutine. If it is lost, the body of its block is cancelled, which raises `ClaimLost`."""
 
 
