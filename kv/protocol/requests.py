@@ -42,7 +42,7 @@ from raft_actors.kv.protocol.names import Declared, Named, NameKind, Settings
 from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Claimed, QueueState
 from raft_actors.kv.protocol.rate_limits import encode_take
 from raft_actors.kv.protocol.results import Committed, Contender, Page, PrefixDeleted, Quota, WaitPosition
-from raft_actors.kv.protocol.transactions import PointRead, ReadAt, Transact
+from raft_actors.kv.protocol.transactions import PointQuery, PointRead, Transact
 from raft_actors.kv.protocol.values import decode, encode, plain
 from raft_actors.recording.schema import Row
 
@@ -287,7 +287,7 @@ class Requests:
 
         return StoreRequest(
             read.op,
-            transactions.encode_read_at(ReadAt(point, read.data, compare.data)),
+            transactions.encode_read_at(PointQuery(point, read.data, compare.data)),
             decode,
             "linearizable",
             partial(dict, consistency="linearizable" if point is None else "stale"),

@@ -22,7 +22,7 @@ from raft_actors.kv.protocol.results import Added, Committed, malformed
 T = TypeVar("T")
 
 
-class ReadAt(NamedTuple):
+class PointQuery(NamedTuple):
     """A query that reads at a point. Its result is a `PointRead`, or the refusal `HistoryGone`."""
 
     point: int | None
@@ -34,7 +34,7 @@ class ReadAt(NamedTuple):
 
 
 class PointRead(NamedTuple, Generic[T]):
-    """What a `ReadAt` has found."""
+    """What a `PointQuery` has found."""
 
     point: int
     failed: int | None
@@ -53,7 +53,7 @@ class Transact(NamedTuple):
 # -- the client's side ------------------------------------------------------------------------------------------------
 
 
-def encode_read_at(read: ReadAt) -> bytes:
+def encode_read_at(read: PointQuery) -> bytes:
     return bytes((Opcode.READ_AT,)) + pack_many(read)
 
 
@@ -90,12 +90,12 @@ def decode_transacted(
 # -- the store's side -------------------------------------------------------------------------------------------------
 
 
-def decode_read_at(query: bytes) -> ReadAt:
+def decode_read_at(query: bytes) -> PointQuery:
     match fields_of(query):
         case [None | int() as point, bytes(wrapped), bytes(compare)] if _is_a(Opcode.COMMIT, compare) and (
             _is_a(Opcode.GET_MANY, wrapped) or _is_a(Opcode.SCAN, wrapped)
         ):
-            return ReadAt(point, wrapped, compare)
+            return PointQuery(point, wrapped, compare)
         case _:
             raise CommandMalformed.of()
 

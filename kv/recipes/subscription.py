@@ -38,7 +38,10 @@ class Subscription:
         since: int | None = None,
         silence_s: float = math.inf,
         is_one_key: bool = False,
+        poll_s: float = POLL_S,
     ) -> None:
+        """`poll_s`: seconds between two checks of what wakes no reader: the store's silence, or a lost lease."""
+        self._poll_s = poll_s
         self._waiter = waiter
         self._calls = waiter.calls
         self._until_s = until_s
@@ -57,7 +60,7 @@ class Subscription:
         self.close()
 
     def close(self) -> None:
-        """Leaves the hub. A wait in another thread or task raises `ClientClosed` within `POLL_S`."""
+        """Leaves the hub. A wait in another thread or task raises `ClientClosed`."""
         self._leave()
 
     def begin(self) -> None:
@@ -95,12 +98,18 @@ class Subscription:
     async def receive(self) -> Delivery | None:
         """Returns the next news; None: there is a gap. Raises `Timeout`, `NoQuorum` and `ClientClosed`."""
         while True:
-            with contextlib.suppress(Late):
+            self.inbox.is_awaited = True  # before the check for a `close`, so that one of the two notices the other
+            try:
                 item = await self._mailbox.get(self._next_wait_s())
-                if not isinstance(item, ClientClosed):
-                    return self._accept(item)
-                self._change_hub(item)
-                self._join()
+            except Late:
+                continue
+            finally:
+                self.inbox.is_awaited = False
+            if not isinstance(item, ClientClosed):
+                return self._accept(item)
+            self._require_open()
+            self._change_hub(item)
+            self._join()
 
     async def until_fresh(self) -> list[News] | None:
         """Collects news until it covers every write acknowledged before this call. Returns None on a gap."""
@@ -130,7 +139,7 @@ class Subscription:
                 "watch again with since= the version of the last change"
             )
             raise self._calls.shared.explained(silence)
-        return min(POLL_S, self._until_s - now_s)
+        return min(self._poll_s, self._until_s - now_s)
 
     def _accept(self, item: Delivery | None) -> Delivery | None:
         """Accounts for one inbox item. Rejoins the hub after a gap."""

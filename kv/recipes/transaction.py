@@ -139,9 +139,9 @@ class _Transaction:
     def __reduce__(self) -> NoReturn:
         raise TypeError("a transaction stays in its process: give the store to the task, and begin one there")
 
-    def _require_own(self, handle: Any, kinds: tuple[type, ...], rule: str) -> None:
-        is_of_the_kind = isinstance(handle, kinds)
-        if not is_of_the_kind or handle._requests.group != self._requests.group:
+    def _require_own(self, given: Any, kinds: tuple[type, ...], rule: str) -> None:
+        is_of_the_kind = isinstance(given, kinds)
+        if not is_of_the_kind or given._requests.group != self._requests.group:
             raise ArgumentInvalid(f"{rule} of the transaction's own store, and nothing was done: pass that")
 
     def _name(self, keys: Iterable[str]) -> None:

@@ -34,6 +34,8 @@ SILENCE_S: Final = 60.0
 """Seconds of silence from the store after which a watch raises `NoQuorum`."""
 PAUSE_S: Final = 0.05
 """Seconds before `wait_for` repeats a read that has failed."""
+IDLE_S: Final = 60.0
+"""Seconds for which `wait_for` sleeps at a time. It has nothing to check, and thousands may wait in one process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +96,7 @@ class _Watch:
 
     def close(self) -> None:
         """Stops the watch, as leaving its `with` block or garbage collection does. An iteration that is waiting in
-        another thread or task ends within a second."""
+        another thread or task ends."""
         self._subscription.close()
 
     async def _begin(self) -> Self:
@@ -187,7 +189,7 @@ async def wait_for_value(waiter: Waiter, key: str, predicate: Callable[[Any], bo
     """
     requests = waiter.calls.requests
     key = requests.key(key)
-    with Subscription(waiter, key.encode(), until_s, is_one_key=True) as subscription:
+    with Subscription(waiter, key.encode(), until_s, is_one_key=True, poll_s=IDLE_S) as subscription:
         wait = _ValueWait(waiter, subscription, key, until_s)
         while True:
             for encoded in await wait.next_values():

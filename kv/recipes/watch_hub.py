@@ -84,6 +84,8 @@ class WatchInbox:
     lease_id: int = 0
     """The lease that is in a wait queue. A change there concerns it only if it, or a later lease, now has a permit.
     Set before the inbox joins."""
+    is_awaited: bool = False
+    """Whether the reader is waiting for an item."""
     asked: int = 0
     """How often the reader has asked for fresh news."""
     fresh: int = 0
@@ -105,7 +107,11 @@ class WatchInbox:
         return self.asked
 
     def leave(self) -> None:
+        """Leaves the hub, and ends the reader's wait."""
         self.hub.leave(self)
+        if self.is_awaited:
+            with contextlib.suppress(RuntimeError):
+                self.deliver(ClientClosed("the watch was closed"))
 
     @property
     def topic(self) -> bytes:
@@ -178,6 +184,7 @@ class _Readers:
             if inbox.position == self.position and asked == inbox.fresh:
                 del self.catching_up[inbox]
                 self.current[inbox] = None
+        self.catching_up = dict(self.catching_up.items())  # a dict that was large stays slow to iterate
         return due
 
 
@@ -208,7 +215,8 @@ class Hub:
         self._to_review: dict[WatchInbox, None] = {}
         """The inboxes that have joined, left, asked for fresh news or are full. The next call takes account of them."""
         self._call: _Call | None = None
-        self._has_superseded = False
+        self._superseded_count = 0
+        """How many calls were abandoned since the last answer."""
         self._numbers = 0
         self._topics_at: MemberId | None = None
         """The member that should have the topics of the last call."""
@@ -285,14 +293,16 @@ class Hub:
     def _woken(self, inbox: WatchInbox) -> None:
         """Abandons the call in flight, which omits the inbox or will not bring the fresh news that it wants.
 
-        The call that replaces it is a fresh one. That is answered at once, so it is kept. If every new watch restarted
-        the call, a rapid series of them would starve all watches, and the hub would never leave a silent server.
+        A fresh call is answered at once, so it is kept; and after two abandoned calls the next one is fresh. If every
+        new watch restarted the call, a rapid series of them would starve all watches, and the hub would never leave a
+        silent server.
         """
         self._to_review[inbox] = None
         if not self._readers.by_topic:
             self._not_before_s = 0.0
         if self._call is not None and not self._call.is_fresh and self._is_ready(inbox):
-            self._call, self._has_superseded = None, True
+            self._call = None
+            self._superseded_count += 1
 
     def _is_ready(self, inbox: WatchInbox) -> bool:
         """Whether the next call serves this inbox."""
@@ -317,12 +327,14 @@ class Hub:
             self._not_before_s = now_s + (PAUSE_S[0] if readers.by_topic else POLL_S)
             return
         member = MemberId(members[self._member_place % len(members)])
-        is_fresh = self._has_superseded or any(asked > inbox.fresh for inbox, asked in readers.catching_up.items())
+        is_fresh = self._superseded_count > 1 or any(
+            asked > inbox.fresh for inbox, asked in readers.catching_up.items()
+        )
         base = self._numbers if member == self._topics_at else 0
         edits = readers.edits if base else dict.fromkeys(readers.by_topic, True)
         added = tuple(topic for topic, is_added in edits.items() if is_added)
         removed = tuple(topic for topic, is_added in edits.items() if not is_added)
-        readers.edits, self._topics_at, self._has_superseded = {}, member, False
+        readers.edits, self._topics_at = {}, member
         number = self._numbers = self._numbers + 1
         self._call = _Call(number, now_s + HOLD_MS / 1000 + LATE_S, is_fresh, len(members))
         data = encode_call(WatchCall(self._process, number, base, is_fresh, readers.positions(), added, removed))
@@ -351,7 +363,7 @@ class Hub:
             self._gone_count += 1  # another member may have the changes: this one may have just started
             self._member_place += 1
         else:
-            self._gone_count, self._answered_s = 0, time.monotonic()
+            self._gone_count, self._superseded_count, self._answered_s = 0, 0, time.monotonic()
             self._backoff.reset()
             if isinstance(answer, Gone):
                 for inbox in self._readers.at(answer.position):

@@ -156,7 +156,8 @@ OPS: Final = FrameSchema(
         _details(
             "parts",
             "[version, fingerprint] by key, of put_many, commit, get_many and scan; [0, null]: a missing key,"
-            " [number, null] for one that a commit removed; null for too many keys",
+            " [number, null] for one that a commit removed,"
+            ' [null, "?"] for a counter whose sum is not known; null for too many keys',
             since=2,
         ),
         _details("conditions", "the versions by key that a commit depended on; 0 for a missing key", since=5),

@@ -272,8 +272,8 @@ _MEET: Final = lease_commands.encode_enter("line", 15_000, 1, b"me", is_barrier=
 _COORDINATING: Final = (_GRANT, _ENTER, _MEET, _ADD, _TAKE, _ENQUEUE, _CLAIM, _PURGE)
 _NO_COMMIT: Final = commands.encode_commit((), {}, {}, limits=_LIMITS)
 _READS_AT: Final = (
-    transactions.encode_read_at(transactions.ReadAt(None, _QUERIES[1], _COMMANDS[6])),
-    transactions.encode_read_at(transactions.ReadAt(3, _QUERIES[2], _NO_COMMIT)),
+    transactions.encode_read_at(transactions.PointQuery(None, _QUERIES[1], _COMMANDS[6])),
+    transactions.encode_read_at(transactions.PointQuery(3, _QUERIES[2], _NO_COMMIT)),
 )
 _TRANSACT: Final = transactions.encode_transact(transactions.Transact(_NO_COMMIT, [_ADD]), limits=_LIMITS)
 _CHANGED: Final = change_log.Changed(8, b"k", 7, watch_messages.Kind.PUT, Rope.of(b"\x01x", 8), 3)
