@@ -338,6 +338,18 @@ class QueueName(str):
         return self
 
 
+class ExpiringKey(str):
+    """A key with a time to live."""
+
+    ttl_s: float
+    """The seconds that are left."""
+
+    def __new__(cls, key: str, ttl_s: float) -> Self:
+        self = super().__new__(cls, key)
+        self.ttl_s = ttl_s
+        return self
+
+
 class SettingsName(str):
     """The name of a queue, semaphore, barrier or rate limiter, in place of a key whose value is a dict of settings."""
 
@@ -385,8 +397,14 @@ class SavedStore:
                     encoded = encode(dict(values), allow_pickle=False, value_bytes_max=len(value) + 1024)
                     settings.append((SettingsName(name.decode(), kind), Versioned(encoded, stored.version)))
                 elif key < INTERNAL and not stored.lease_id:
-                    yield key.decode("utf-8"), Versioned(Encoded(value), stored.version)
+                    yield self._key(key, stored.expires_ms), Versioned(Encoded(value), stored.version)
         yield from settings
+
+    def _key(self, key: bytes, expires_ms: int) -> str:
+        """An overdue key exists until an entry removes it, so it gets the shortest time to live."""
+        if not expires_ms:
+            return key.decode("utf-8")
+        return ExpiringKey(key.decode("utf-8"), max(1, expires_ms - self._reader.snapshot_header.meta.stamp_ms) / 1000)
 
     def _queue_name(self, item: QueueEntry) -> QueueName:
         """A claimed item returns without its try, as after a restore."""

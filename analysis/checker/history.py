@@ -220,7 +220,7 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
     several = (row[column] for row in promised for column in ("parts", "conditions") if row.get(column))
     keys = sorted(names.union(*several))
     gone = _gone(promised)
-    updated = {row["key"] for row in promised if row["op"] in (Op.APPEND.value, _ADD)}
+    updated = {key for row in promised for key in _updated(row)}
     updated.update(key for row in promised if row["op"] == _COMMIT for key in _perhaps_added(row))
     calls = []
     for row in promised:
@@ -236,6 +236,14 @@ def _perhaps_added(row: Mapping[str, Any]) -> Iterator[str]:
     conditions = row.get("conditions") or {}
     parts = row.get("parts") or {}
     return (key for key, (_, fingerprint) in parts.items() if key in conditions or fingerprint == UNKNOWN_VALUE)
+
+
+def _updated(row: Mapping[str, Any]) -> Iterable[str]:
+    """Returns the keys that the row may have appended or added to. In a commit's row, an add is a conditional put."""
+    if row["op"] != _COMMIT:
+        return (row["key"],) if row["op"] in (Op.APPEND.value, _ADD) else ()
+    is_done = row["status"] == Outcome.OK.value
+    return (key for key in row.get("parts") or () if not is_done or key in (row.get("conditions") or ()))
 
 
 def _expiry(call: Call, *, is_inherited: bool) -> Iterator[Call]:

@@ -25,12 +25,13 @@ from pathlib import PurePath
 from typing import BinaryIO, Final, NamedTuple, TypeAlias
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.backup import QueueName, SavedStore, SettingsName
+from raft_actors.kv.backup import ExpiringKey, QueueName, SavedStore, SettingsName
 from raft_actors.kv.cli.render import json_text, noted, read_json
 from raft_actors.kv.config import BATCH_BYTES_LARGEST
 from raft_actors.kv.errors import ValueUnreadable
 from raft_actors.kv.protocol.names import NameKind, check_settings
 from raft_actors.kv.protocol.queues import TRIES_MAX, ItemDetails
+from raft_actors.kv.protocol.requests import key_ttl_ms
 from raft_actors.kv.protocol.values import opened
 
 INPUT_FORMATS: Final = ("csv", "jsonl", "text")
@@ -73,6 +74,8 @@ class InputItem:
     value: object
     size_bytes: int
     """Bytes of the file that were read for this item."""
+    ttl_s: float | None = None
+    """A key's time to live."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,13 +146,16 @@ class InputFile:
                 key, value = found
                 if self._values_are_json:
                     value = read_json(str(value))
+            key, ttl_s = (str(key), key.ttl_s) if isinstance(key, ExpiringKey) else (key, None)
             if isinstance(key, QueueName):
                 self.queued_count += 1
             elif not isinstance(key, SettingsName):
                 self.count += 1
                 self.keys.add(key)
             size_bytes, before_bytes = lines.read_bytes - before_bytes, lines.read_bytes
-            yield InputItem(place=f"{self._file_name}:{lines.number}", key=key, value=value, size_bytes=size_bytes)
+            yield InputItem(
+                place=f"{self._file_name}:{lines.number}", key=key, value=value, size_bytes=size_bytes, ttl_s=ttl_s
+            )
 
     @contextmanager
     def _blaming(self, line: int | None) -> Iterator[None]:
@@ -370,6 +376,9 @@ def _json_pair(found: object, lines: _Lines) -> tuple[str, object]:
         match fields:
             case {"key": str(key), **rest} if not rest:
                 return key, found["value"]
+            case {"key": str(key), "ttl_s": ttl_s, **rest} if not rest:
+                key_ttl_ms(ttl_s)
+                return ExpiringKey(key, ttl_s), found["value"]
             case {"queue": str(name), **rest} if rest.keys() <= set(ItemDetails._fields):
                 return QueueName(name, _checked_details(ItemDetails(**rest))), found["value"]
             case {"settings": str(name), "kind": str(kind), **rest} if not rest:
@@ -475,4 +484,6 @@ def _head(key: str) -> dict[str, object]:
         return {"queue": key} | {name: field for name, field in details if field != ItemDetails._field_defaults[name]}
     if isinstance(key, SettingsName):
         return {"settings": key, "kind": key.kind.name.lower()}
+    if isinstance(key, ExpiringKey):
+        return {"key": key, "ttl_s": key.ttl_s}
     return {"key": key}

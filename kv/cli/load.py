@@ -37,6 +37,7 @@ from raft_actors.kv.cli.render import CELL_CHARACTERS_MAX, noted, pages_text, ro
 from raft_actors.kv.client import Client
 from raft_actors.kv.errors import KVError, StoreRefusal
 from raft_actors.kv.protocol.names import NameKind
+from raft_actors.kv.protocol.requests import key_ttl_ms
 
 # -- batches of puts --------------------------------------------------------------------------------------------------
 
@@ -61,7 +62,7 @@ class _Pipeline:
         self._on_written = written
         self._batch: dict[str, InputItem] = {}
         self._batch_bytes = 0
-        self._open: deque[tuple[dict[str, InputItem], Future[dict[str, int]]]] = deque()
+        self._open: deque[tuple[dict[str, InputItem], Future[Any]]] = deque()
         self._queued: list[InputItem] = []
         """Queue items not yet sent, all for the same queue."""
         self.counts = {"written": 0, "unknown": 0, "not_written": 0}
@@ -106,13 +107,23 @@ class _Pipeline:
         batch, self._batch, self._batch_bytes = self._batch, {}, 0
         if not batch or self.failure is not None:
             return
-        values = {key: item.value for key, item in batch.items()}
         try:
-            future = self._store.submit_put_many(values, timeout_s=self._timeout_s)
+            future = self._submit(batch)
         except KVError:
             self._one_by_one(batch)
             return
         self._open.append((batch, future))
+
+    def _submit(self, batch: Mapping[str, InputItem]) -> Future[Any]:
+        """Sends a put_many; or a commit, in which each key has a time to live of its own."""
+        values = {key: item.value for key, item in batch.items()}
+        ttls_ms = {key: key_ttl_ms(item.ttl_s) for key, item in batch.items() if item.ttl_s is not None}
+        if not ttls_ms:
+            return self._store.submit_put_many(values, timeout_s=self._timeout_s)
+        requests = self._store._requests
+        encoded = {key: requests.encode(value) for key, value in values.items()}
+        request = requests.commit_encoded((), encoded, {}, {}, {}, ttls_ms=ttls_ms)
+        return self._store._calls.submit(request, self._timeout_s)
 
     def _enqueue(self) -> None:
         """Sends the pending queue items and waits for the answer, so that items keep their order."""
@@ -162,7 +173,7 @@ class _Pipeline:
             if self.failure is not None:
                 return
             try:
-                self._store.put(item.key, item.value, timeout_s=self._timeout_s)
+                self._store.put(item.key, item.value, ttl_s=item.ttl_s, timeout_s=self._timeout_s)
             except KVError as refusal:
                 self._failed([item], refusal)
             except KeyboardInterrupt:

@@ -26,7 +26,7 @@ def settings_of(machine: bytes) -> bytes:
     return application_settings.encode_settings(ApplicationSettings(sessions=SESSIONS, machine=machine))
 
 
-def saved(path: Path, settings: bytes, state: bytes = STATE) -> str:
+def saved(path: Path, settings: bytes, state: bytes = STATE, stamp_ms: int = 0) -> str:
     genesis = Genesis(
         cluster_id=cluster_id_of("old", MEMBERS, settings),
         group="old",
@@ -35,7 +35,7 @@ def saved(path: Path, settings: bytes, state: bytes = STATE) -> str:
     )
     meta = SnapshotMeta(
         last=EntryId(Term(1), LogIndex(5)),
-        stamp_ms=0,
+        stamp_ms=stamp_ms,
         configuration_id=GENESIS_ID,
         configuration=genesis.configuration,
     )

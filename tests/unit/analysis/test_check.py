@@ -91,8 +91,18 @@ class TestWhatTheJudgesGet:
         assert checked(run).judgement is judgement
 
     @pytest.mark.parametrize(("column", "judgement"), [("expires", Judgement.OK), ("leased", Judgement.ILLEGAL)])
-    def test_an_append_keeps_an_expiry_but_no_lease(self, tmp_path: Path, column: str, judgement: Judgement) -> None:
-        rows = [PUT | {column: True}, op("append", 10, version=2, value=B), op("get", 20, found=False)]
+    @pytest.mark.parametrize(
+        "update",
+        [
+            op("append", 10, version=2, value=B),
+            op("commit", 10, None, found=True, conditions={"k": 1}, parts={"k": [2, B]}),
+        ],
+        ids=["append", "a transaction's add"],
+    )
+    def test_an_update_keeps_an_expiry_but_no_lease(
+        self, tmp_path: Path, update: Row, column: str, judgement: Judgement
+    ) -> None:
+        rows = [PUT | {column: True}, update, op("get", 20, found=False)]
         assert checked(recorded(tmp_path / "run", rows)).judgement is judgement
 
     @pytest.mark.parametrize(("rows", "judgement"), [([], Judgement.OK), ([AGAIN], Judgement.ILLEGAL)])

@@ -46,7 +46,7 @@ class Remembers:
         self.batches += 1
         return self.open[-1]
 
-    def put(self, key: str, value: object, *, timeout_s: float | None = None) -> int:
+    def put(self, key: str, value: object, *, ttl_s: float | None = None, timeout_s: float | None = None) -> int:
         failure = self._end(key)
         if failure is not None:
             raise failure

@@ -5,21 +5,28 @@ from __future__ import annotations
 import io
 import json
 import stat
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
 
+from raft_actors import kv
 from raft_actors.application.host import STATE_FORMAT
+from raft_actors.client.sender import GroupClient
 from raft_actors.kv.backup import QueueName, SavedStore, SettingsName
 from raft_actors.kv.cli.input_files import BadLine, FileLayout, InputFile, dump_lines
+from raft_actors.kv.cli.load import LoadStopped, put_all
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.config import encode_settings
+from raft_actors.kv.protocol.commands import encode_expiring, encode_put
 from raft_actors.protocol.codec import pack_fields
 from raft_actors.storage.backups import BackupReader
 from tests.support.kv.backups import LIMITS, saved, settings_of
 from tests.support.kv.queues import QueueStore
 from tests.support.kv.store import Store, to_encoded
+from tests.support.kv.waiters import LONG_S
+from tests.support.kv.watched import WatchedServers
 
 HOST_PART = [STATE_FORMAT, 5, 1, bytes(16), bytes(16), 0, bytes(16), -1, 0]
 """What a member writes before its store's own part: applied up to entry 5, without sessions."""
@@ -145,3 +152,35 @@ class TestFiles:
         refused = run(str(tmp_path / "none" / "old.jsonl"), "--backup", backup)
         assert refused.exit_code == 1
         assert "cannot be written: No such file or directory; check the disk" in refused.stderr
+
+
+class TestAKeyThatExpires:
+    @pytest.fixture
+    def text(self, tmp_path: Path) -> str:
+        """The dump of a store at the log time 10 s."""
+        store = Store(LIMITS)
+        store.put("stays", 1)
+        for key, ttl_ms in (("later", 70_500), ("overdue", 9_000)):
+            store.apply(encode_expiring(ttl_ms, encode_put(key, to_encoded({1}), limits=LIMITS)))
+        state = b"".join([*pack_fields(HOST_PART), *store.snapshot()])
+        return run("--backup", saved(tmp_path, settings_of(encode_settings(LIMITS)), state, stamp_ms=10_000)).stdout
+
+    @pytest.mark.parametrize("is_refused", [False, True], ids=["as a batch", "one by one"])
+    def test_is_loaded_with_the_time_that_was_left(self, text: str, is_refused: bool) -> None:
+        assert [json.loads(line).get("ttl_s") for line in text.splitlines()[1:-1]] == [60.5, 0.001, None]
+        servers = WatchedServers()
+        if is_refused:
+            text = text.replace('{"raft-kv dump": "end"}', '{"key": "", "value": 1}\n{"raft-kv dump": "end"}')
+        reading = InputFile(io.BytesIO(text.encode()), FileLayout(input_format=None), "in")
+        with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as store:
+            with pytest.raises(LoadStopped) if is_refused else nullcontext():
+                put_all(store, reading, written=lambda _: None)
+            for passed_ms, keys in ((60_499, ["later", "stays"]), (1, ["stays"])):
+                servers.group.stamp_ms += passed_ms
+                store.delete("no such key")
+                assert list(store.scan()) == keys
+
+    @pytest.mark.parametrize("ttl_s", ["0", "null", '"60"'])
+    def test_a_bad_time_names_its_line(self, text: str, ttl_s: str) -> None:
+        with pytest.raises(BadLine, match="in:2: ttl_s="):
+            read(text.replace("60.5", ttl_s))

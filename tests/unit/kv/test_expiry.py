@@ -74,9 +74,10 @@ class TestAKeyExpires:
         store.put_many({"count": 0, "text": "long enough"}, ttl_s=10)
         keys_after(store, clocks, 9)
         store.counter("count").add(1)
+        store.transact(lambda t: t.add(store.counter("count"), 1))
         store.append("text", "!")
         store.append("text", "")
-        assert store.scan() == {"count": 1, "text": "long enough!"}
+        assert store.scan() == {"count": 2, "text": "long enough!"}
         assert keys_after(store, clocks, 1) == []
         store.counter("count").add(1)
         assert keys_after(store, clocks, 1000) == ["count"]
