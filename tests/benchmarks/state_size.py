@@ -20,6 +20,8 @@ from typing import Any, Final, NamedTuple
 
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.protocol.encoded import int_value
+from raft_actors.kv.protocol.queues import NewItem
 from raft_actors.kv.protocol.requests import Requests, StoreRequest
 from raft_actors.kv.server import change_log
 from raft_actors.kv.server.machine import KVMachine
@@ -38,6 +40,12 @@ def _keys(first: int, value: Any) -> dict[str, Any]:
     return {f"key/{number * 2654435761 % 2**32:08x}": value for number in range(first, first + BATCH_COUNT)}
 
 
+def _delayed_items(first: int) -> StoreRequest[int]:
+    """Items with a `key=` and a delay, which each take an index."""
+    items = [NewItem(int_value(first), key.encode(), TTL_S * 1000) for key in _keys(first, None)]
+    return REQUESTS.enqueue(enqueue_of(name="jobs")._replace(items=items))
+
+
 class Kind(NamedTuple):
     share: float
     """Its number of keys or items, as a share of `--keys`."""
@@ -50,6 +58,7 @@ KINDS: Final = {
     "expiring keys": Kind(1, lambda first: REQUESTS.put_many(_keys(first, first), ttl_s=TTL_S)),
     "10 kB values": Kind(0.03, lambda first: REQUESTS.put_many(_keys(first, bytes(10_000)))),
     "queue items": Kind(1, lambda first: REQUESTS.enqueue(enqueue_of(*range(first, first + BATCH_COUNT), name="jobs"))),
+    "delayed items": Kind(0.5, _delayed_items),
 }
 
 
@@ -88,17 +97,20 @@ class _Server:
             step = results.decode_prefix_deleted(*self.apply(REQUESTS.delete_prefix("key/", step).data))
 
 
-def measure(name: str, key_count: int) -> dict[str, Any]:
-    """Builds one kind of state in this process, and removes its keys again."""
+def measure(name: str, key_count: int, *, is_timed: bool) -> dict[str, Any]:
+    """Builds one kind of state in this process. `is_timed`: whether to count and remove its keys, too."""
     history_bytes_max, change_log.BYTES_MAX = change_log.BYTES_MAX, 0  # the history is a reserve beside the quota
     server, kind = _Server(), KINDS[name]
     server.apply(commands.encode_skip(2**50, from_a_state=False))  # versions are as large as a real store's
     before_bytes = resident_bytes()
-    for first in range(0, round(key_count * kind.share), BATCH_COUNT):
+    count = round(key_count * kind.share)
+    for first in range(0, count, BATCH_COUNT):
         request = kind.batch(first)
         request.decode(*server.apply(request.data))
-    row = {"kind": name, "count": len(server.machine), "counted_bytes": server.machine.size_bytes}
+    row = {"kind": name, "count": count, "counted_bytes": server.machine.size_bytes}
     row["grown_bytes"] = resident_bytes() - before_bytes
+    if not is_timed:
+        return row
     change_log.BYTES_MAX = history_bytes_max
     began_s = time.process_time()
     server.machine.query(REQUESTS.count_keys("key/", "linearizable").data)
@@ -107,10 +119,10 @@ def measure(name: str, key_count: int) -> dict[str, Any]:
     return row | {"entry_s_max": server.entry_s_max}
 
 
-def measure_apart(names: list[str], key_count: int) -> Iterator[dict[str, Any]]:
+def measure_apart(names: list[str], key_count: int, *options: str) -> Iterator[dict[str, Any]]:
     """Yields a row for each kind, with the `factor` by which the counted size exceeds the process's growth."""
     for name in names:
-        command = [sys.executable, "-m", __spec__.name, "--keys", str(key_count), "--here", name]
+        command = [sys.executable, "-m", __spec__.name, "--keys", str(key_count), "--here", name, *options]
         row = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
         yield row | {"factor": row["counted_bytes"] / row["grown_bytes"]}
 
@@ -120,9 +132,10 @@ def main() -> int:
     parser.add_argument("kinds", metavar="KIND", nargs="*", help=f"of {list(KINDS)}; by default all")
     parser.add_argument("--keys", type=int, default=1_000_000, help="how many small keys or items")
     parser.add_argument("--here", choices=KINDS, help="measure this kind in this process, and print JSON")
+    parser.add_argument("--size-only", action="store_true", help="with --here: remove no keys")
     options = parser.parse_args()
     if options.here:
-        print(json.dumps(measure(options.here, options.keys)))
+        print(json.dumps(measure(options.here, options.keys, is_timed=not options.size_only)))
         return 0
     print("kind                 count  counted MiB  grown MiB  factor  count(), ms  longest entry, CPU ms")
     factors = []

@@ -26,6 +26,13 @@ from tests.support.kv.watched import WatchedServers
 
 Call = Callable[[kv.Client], Any]
 
+
+def claimed(store: kv.Client, **settings: Any) -> kv.Claim:
+    job = store.queue("jobs", **settings).claim()
+    assert job is not None
+    return job
+
+
 GROWING: dict[str, Call] = {
     "put": lambda store: store.put("new", 1),
     "a longer value": lambda store: store.put("text", "twelve bytes!"),
@@ -42,6 +49,8 @@ GROWING: dict[str, Call] = {
     "a longer count": lambda store: store.counter("count").add(2**40),
     "configure": lambda store: store.rate_limiter("llm").configure(per_s=5),
     "a queue's put": lambda store: store.queue("jobs").put(3),
+    "a delayed item with a key": lambda store: store.queue("jobs").put(3, delay_s=60, key="three"),
+    "a queue's settings": lambda store: store.queue("jobs").configure(tries=2),
     "aio, a queue's put": lambda store: asyncio.run(store.aio.queue("jobs").put(3)),
     "a batch for a new queue": lambda store: store.queue("new").put_nowait_batch([3, 4]),
 }
@@ -59,6 +68,12 @@ NOT_GROWING: dict[str, Call] = {
     "a barrier": lambda store: store.barrier("start", parties=1).wait(),
     "a limiter": lambda store: store.rate_limiter("llm", per_s=10).take(),
     "a queue's get": lambda store: store.queue("jobs").get(),
+    "a consumer that names settings": lambda store: store.queue("jobs", tries=2).get_nowait_batch(2),
+    "a consumer that waits": lambda store: store.queue("empty").claim(timeout_s=0.01),
+    "a release": lambda store: claimed(store).release(delay_s=60),
+    "a dead letter": lambda store: claimed(store, tries=1).release(error="a long error " * 20),
+    "clear": lambda store: store.queue("jobs").clear(),
+    "deleting a queue": lambda store: store.queue("jobs").delete(),
 }
 
 
@@ -105,6 +120,33 @@ class TestAFullStore:
                 assert job.value == number
         jobs.put_nowait_batch(range(5))
 
+    @pytest.mark.parametrize("is_aio", [False, True], ids=["blocking", "aio"])
+    def test_gives_an_item_back_with_the_pause_and_without_a_try(
+        self, store: kv.Client, clocks: Clocks, is_aio: bool
+    ) -> None:
+        def work() -> None:
+            with claimed(store) as job:
+                store.put("result", job.tries, fence=job)
+
+        async def work_async() -> None:
+            job = await store.aio.queue("jobs").claim()
+            assert job is not None
+            async with job:
+                await store.aio.put("result", job.tries, fence=job)
+
+        jobs = store.queue("jobs", tries=1)
+        jobs.put("item")
+        store.set_quota(1)
+        for _ in range(3):
+            with pytest.raises(kv.StoreFull):
+                asyncio.run(work_async()) if is_aio else work()
+            state = jobs.state()
+            assert (state.waiting, state.delayed, state.dead) == (0, 1, 0)
+            clocks.pass_time(1, awake=False)
+        store.set_quota(10_000)
+        work()
+        assert store.get("result") == 1
+
 
 class TestTheQuotaIsState:
     def test_a_snapshot_above_the_quota_is_restored_and_refuses_growth(self) -> None:
@@ -141,7 +183,9 @@ class TestTheQuotaIsState:
 
 
 def test_the_size_is_within_a_factor_of_the_growth_of_a_process() -> None:
-    factors = {row["kind"]: row["factor"] for row in state_size.measure_apart(list(state_size.KINDS), 50_000)}
+    factors = {
+        row["kind"]: row["factor"] for row in state_size.measure_apart(list(state_size.KINDS), 50_000, "--size-only")
+    }
     assert all(1 / 1.5 <= factor <= 1.5 for factor in factors.values()), factors
 
 
