@@ -57,6 +57,7 @@ nav:
       - guide/locks-and-leases.md
       - guide/queues.md
       - guide/watches.md
+      - guide/rate-limits-and-settings.md
       - guide/asyncio.md
       - guide/state-machine.md
       - guide/fault-injection.md
