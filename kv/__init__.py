@@ -125,7 +125,6 @@ __all__ = [
     "NotHeld",
     "Overloaded",
     "Permit",
-    "PermitsDiffer",
     "Queue",
     "QueueItem",
     "QueueState",

@@ -515,8 +515,8 @@ class Client:
         Args:
             name: Its name in the store, the same in every process.
             ttl_s: Seconds after its last renewal at which the hold of a crashed, frozen or cut-off process ends.
-            timeout_s: Seconds that acquiring waits before it raises `Timeout`; by default the client's. `math.inf`: for
-                ever.
+            timeout_s: Seconds that acquiring waits before it raises `Timeout`; None: as long as it takes, with a
+                warning in the log once a minute.
         """
         return Lock(self, name, ttl_s, timeout_s)
 
@@ -524,8 +524,7 @@ class Client:
         self,
         name: str,
         *,
-        permits: int,
-        resize: bool = False,
+        permits: int | None = None,
         ttl_s: float = LEASE_TTL_S,
         timeout_s: float | None = None,
     ) -> Semaphore:
@@ -533,13 +532,13 @@ class Client:
 
         Args:
             name: Its name in the store, the same in every process.
-            permits: How many may hold it at once. Acquiring raises `PermitsDiffer` if it is in use with another count.
-            resize: Change the count instead of raising `PermitsDiffer`.
+            permits: How many may hold it at once. None: as the store has it, else 1. The first use raises
+                `SettingsDiffer` if the store has another number; `configure` changes it.
             ttl_s: Seconds after its last renewal at which the hold of a crashed, frozen or cut-off process ends.
-            timeout_s: Seconds that acquiring waits before it raises `Timeout`; by default the client's. `math.inf`: for
-                ever.
+            timeout_s: Seconds that acquiring waits before it raises `Timeout`; None: as long as it takes, with a
+                warning in the log once a minute.
         """
-        return Semaphore(self, name, permits, ttl_s, timeout_s, resize)
+        return Semaphore(self, name, ttl_s, timeout_s, permits=permits)
 
     def election(self, name: str, *, ttl_s: float = LEASE_TTL_S) -> Election:
         """`with store.election("scheduler").lead() as term:`: one leader at a time, others take over.
@@ -548,10 +547,10 @@ class Client:
             name: The name of the lock that the leader holds.
             ttl_s: Seconds after its last renewal at which the hold of a crashed, frozen or cut-off process ends.
         """
-        return Election(self.lock(name, ttl_s=ttl_s, timeout_s=math.inf))
+        return Election(self.lock(name, ttl_s=ttl_s))
 
     def barrier(
-        self, name: str, *, parties: int, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
+        self, name: str, *, parties: int | None = None, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
     ) -> Barrier:
         """`store.barrier("trainers", parties=4).wait()`: all callers continue once `parties` of them have arrived.
 
@@ -559,12 +558,13 @@ class Client:
 
         Args:
             name: Its name in the store, the same in every process.
-            parties: How many must arrive. `wait` raises `PermitsDiffer` if others wait for another number.
+            parties: How many must arrive. None: as the store has it. The first `wait` raises `SettingsDiffer` if the
+                store has another number; `configure` changes it.
             ttl_s: Seconds after its last renewal at which a party that has died is removed.
-            timeout_s: Seconds that `wait` waits before it raises `Timeout`; by default the client's. `math.inf`: for
-                ever.
+            timeout_s: Seconds that `wait` waits before it raises `Timeout`; None: as long as it takes, with a
+                warning in the log once a minute.
         """
-        return Barrier(self, name, parties, ttl_s, timeout_s)
+        return Barrier(self, name, ttl_s, timeout_s, parties=parties)
 
     @blocking
     def contenders(
@@ -841,23 +841,22 @@ class AsyncClient:
         self,
         name: str,
         *,
-        permits: int,
-        resize: bool = False,
+        permits: int | None = None,
         ttl_s: float = LEASE_TTL_S,
         timeout_s: float | None = None,
     ) -> AsyncSemaphore:
         """Like `Client.semaphore`."""
-        return AsyncSemaphore(self, name, permits, ttl_s, timeout_s, resize)
+        return AsyncSemaphore(self, name, ttl_s, timeout_s, permits=permits)
 
     def election(self, name: str, *, ttl_s: float = LEASE_TTL_S) -> AsyncElection:
         """Like `Client.election`."""
-        return AsyncElection(self.lock(name, ttl_s=ttl_s, timeout_s=math.inf))
+        return AsyncElection(self.lock(name, ttl_s=ttl_s))
 
     def barrier(
-        self, name: str, *, parties: int, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
+        self, name: str, *, parties: int | None = None, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
     ) -> AsyncBarrier:
         """Like `Client.barrier`."""
-        return AsyncBarrier(self, name, parties, ttl_s, timeout_s)
+        return AsyncBarrier(self, name, ttl_s, timeout_s, parties=parties)
 
     def queue(self, name: str, maxsize: int = 0, *, tries: int = TRIES) -> AsyncQueue:
         """Like `Client.queue`."""

@@ -123,17 +123,6 @@ class NotHeld(StoreRefusal):
     sentence = "the fence is not in force, and nothing was written: take the lock again before you write"
 
 
-class PermitsDiffer(StoreRefusal):
-    """A semaphore is in use with another number of permits, or a barrier with another number of parties."""
-
-    sentence = (
-        "it is in use with {permits} permits or parties, not {given}: use that number, or pass resize=True for a "
-        "semaphore"
-    )
-    permits: int
-    given: int
-
-
 class GrantsPaused(StoreRefusal, Timeout):
     """The store was restored or recovered a moment ago. It grants no permit and no claim until the holders from before
     have had time to notice. A call that may wait long enough waits this out."""

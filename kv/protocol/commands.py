@@ -58,6 +58,7 @@ class Opcode(IntEnum):
     RENEW = 8
     END_LEASE = 9
     ENTER = 10
+    """A command. As a query it returns what the entry would meet."""
     FENCED = 11
     """A command or a query."""
     ADD = 12
@@ -75,6 +76,7 @@ class Opcode(IntEnum):
     QUEUE = 23
     CLAIMED = 24
     UNCLAIM = 25
+    WITHDRAW = 30
     EXPIRING = 60
     """Wraps a put or a put_many, whose keys then expire. Plain puts stay as short as they can be."""
     DELETE_PREFIX = 61

@@ -47,7 +47,8 @@ def version_columns(result: bytes) -> Row:
 
 
 def position_columns(result: bytes) -> Row:
-    return {"version": results.decode_position(result).lease_id}
+    position = results.decode_entered(result)
+    return {} if position is None else {"version": position.lease_id}
 
 
 def removal_columns(result: bytes) -> Row:

@@ -1,6 +1,6 @@
-"""Commands and queries of leases and their lines, and of writes with a fence, as bytes.
+"""Commands and queries of leases and their wait queues, and of writes with a fence, as bytes.
 
-See also: what they do (kv/server/machine.py, kv/server/leases.py), renewing a lease (kv/recipes/renewal.py).
+See also: what they do (kv/server/machine.py, kv/server/wait_queues.py), renewing a lease (kv/recipes/renewal.py).
 
 Encoders refuse early what the store would refuse; decoders trust nothing, as those of commands.py and results.py.
 """
@@ -8,14 +8,14 @@ Encoders refuse early what the store would refuse; decoders trust nothing, as th
 from __future__ import annotations
 
 from collections.abc import Iterable
+from enum import IntEnum
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
 from raft_actors.kv.config import Limits
-from raft_actors.kv.errors import ArgumentInvalid, CommandMalformed
+from raft_actors.kv.errors import CommandMalformed
 from raft_actors.kv.protocol.commands import (
     HOLDER_BYTES_MAX,
-    NAME_BYTES_MAX,
     Opcode,
     encode_name,
     fields_of,
@@ -24,19 +24,48 @@ from raft_actors.kv.protocol.commands import (
     require_count,
 )
 from raft_actors.kv.protocol.encoded import pack_many
+from raft_actors.kv.protocol.names import Declared, NameKind, decode_declared, decode_name, encode_declared
 
 BARRIER: Final = b"\xff"
-"""Prefix of a barrier's line. It is invalid UTF-8, so the name cannot collide with a lock's or a semaphore's."""
-PERMITS_MAX: Final = 1_000_000
+"""Prefix of a barrier's wait queue. It is invalid UTF-8, so the name cannot collide with a lock's or a semaphore's."""
+TURN: Final = b"\xf9"
+"""Prefix of the name under which one waiter is notified that it holds a permit."""
+CONTENDERS_SHOWN: Final = 3
+"""How many contenders a `WaitQueueState` has at most."""
 CONTENDERS_MAX: Final = 1_000
-"""The most places that a caller gets. An answer has one more if there are more."""
+"""The most contenders that a caller gets. An answer has one more if there are more."""
 _GRANT: Final = Struct("<BQ")
 """Op, time to live in ms; then the holder's description."""
 _LEASE: Final = Struct("<BQ")
 """Op, lease; for `FENCED`, the wrapped command follows."""
-_ENTER: Final = Struct("<BQIBI")
-"""Op, time to live in ms, permits, 1 to change their number, length of the line's name; then name and holder."""
+_ENTER: Final = bytes((Opcode.ENTER,))
 _RENEW: Final = bytes((Opcode.RENEW,))
+
+
+class Role(IntEnum):
+    """What a contender wants. The numbers are in the log: never give one another meaning."""
+
+    LOCK = 0
+    """All permits of the semaphore of its name."""
+    PERMIT = 1
+    PARTY = 2
+    """To pass a barrier."""
+
+
+class Entry(NamedTuple):
+    """A request to join a wait queue."""
+
+    role: Role
+    name: bytes
+    declared: Declared
+    ttl_ms: int
+    waits: bool
+    """If False, it joins only if a permit is free and there is no waiter, or as the last party of a barrier."""
+    holder: bytes
+
+
+def turn_name(lease_id: int) -> bytes:
+    return TURN + lease_id.to_bytes(8, "big")
 
 
 def encode_grant(ttl_ms: int, holder: bytes, *, limits: Limits) -> bytes:
@@ -45,23 +74,11 @@ def encode_grant(ttl_ms: int, holder: bytes, *, limits: Limits) -> bytes:
     return _GRANT.pack(Opcode.GRANT, ttl_ms) + holder[:HOLDER_BYTES_MAX]
 
 
-def encode_enter(
-    wait_queue: str,
-    ttl_ms: int,
-    permits: int,
-    holder: bytes,
-    *,
-    resize: bool = False,
-    is_barrier: bool = False,
-    limits: Limits,
-) -> bytes:
-    """Grants a lease that is a place in this line. It holds a permit once fewer than `permits` places are ahead of it,
-    and passes a barrier once `permits` parties are present. Raises `LeaseTtlInvalid`, `ArgumentInvalid`."""
-    limits.check_ttl(ttl_ms)
-    if type(permits) is not int or not 1 <= permits <= PERMITS_MAX:
-        raise ArgumentInvalid(f"{permits!r} permits or parties: it must be a whole number from 1 to {PERMITS_MAX}")
-    name = (BARRIER if is_barrier else b"") + encode_name(wait_queue)
-    return _ENTER.pack(Opcode.ENTER, ttl_ms, permits, bool(resize), len(name)) + name + holder[:HOLDER_BYTES_MAX]
+def encode_enter(entry: Entry, *, limits: Limits) -> bytes:
+    """Grants a lease that is a contender in a wait queue. Raises `LeaseTtlInvalid`."""
+    limits.check_ttl(entry.ttl_ms)
+    role, name, declared, ttl_ms, waits, holder = entry
+    return _ENTER + pack_many((role, name, encode_declared(declared), ttl_ms, waits, holder[:HOLDER_BYTES_MAX]))
 
 
 def encode_fenced(lease_id: int, command: bytes) -> bytes:
@@ -75,7 +92,8 @@ def encode_for_lease(op: Opcode, lease_id: int) -> bytes:
 
 
 def encode_contenders_query(wait_queue: str) -> bytes:
-    """Query for the places in the lines with this name prefix. An empty prefix includes the leases that are in no line.
+    """Query for the contenders of the names with this prefix. An empty prefix includes the leases that are in no wait
+    queue.
     Raises `ArgumentInvalid`."""
     return bytes((Opcode.PLACES,)) + (b"" if wait_queue == "" else encode_name(wait_queue))
 
@@ -91,15 +109,15 @@ def decode_grant(command: bytes) -> tuple[int, bytes]:
     return ttl_ms, command[_GRANT.size : _GRANT.size + HOLDER_BYTES_MAX]
 
 
-def decode_enter(command: bytes) -> tuple[bytes, int, int, bool, bytes]:
-    """Name of the line, time to live in ms, permits, whether to change their number, and the holder's description."""
-    _, ttl_ms, permits, resize, name_bytes = head_of(_ENTER, command)
-    holder_at = _ENTER.size + name_bytes
-    name, holder = command[_ENTER.size : holder_at], command[holder_at : holder_at + HOLDER_BYTES_MAX]
-    is_name = 1 <= len(name) <= NAME_BYTES_MAX + len(BARRIER) and len(name) == name_bytes
-    if not is_name or not 1 <= permits <= PERMITS_MAX or resize > 1:
-        raise CommandMalformed.of()
-    return name, ttl_ms, permits, bool(resize), holder
+def decode_enter(command: bytes) -> Entry:
+    match fields_of(command):
+        case [int(role), name, data, ttl_ms, bool(waits), bytes(holder)] if (
+            is_count(role) and role <= Role.PARTY and is_count(ttl_ms)
+        ):
+            declared = decode_declared(NameKind.BARRIER if role == Role.PARTY else NameKind.SEMAPHORE, data)
+            return Entry(Role(role), decode_name(name), declared, ttl_ms, waits, holder[:HOLDER_BYTES_MAX])
+        case _:
+            raise CommandMalformed.of()
 
 
 def decode_fenced(command: bytes) -> tuple[int, bytes]:

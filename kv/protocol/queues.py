@@ -167,7 +167,7 @@ def decode_queue(result: bytes) -> QueueState:
 def _queue_item(
     number: int, is_dead: bool, tries: int, value: bytes | None, lease_id: int, remaining_ms: int, holder: bytes
 ) -> QueueItem:
-    claim = Contender(b"", 0, 0, lease_id, remaining_ms, holder) if lease_id else None
+    claim = Contender(b"", 0, 0, lease_id, remaining_ms, holder, holds=False) if lease_id else None
     state = "dead" if is_dead else "claimed" if claim else "waiting"
     return QueueItem(number, state, tries, None if value is None else Encoded(value), claim)
 

@@ -37,11 +37,19 @@ from raft_actors.kv.protocol.commands import (
 )
 from raft_actors.kv.protocol.conditions import MISSING, Condition, Missing
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
-from raft_actors.kv.protocol.leases import CONTENDERS_MAX
+from raft_actors.kv.protocol.leases import CONTENDERS_MAX, Entry
 from raft_actors.kv.protocol.names import Declared, Named, NameKind, Settings
 from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Claimed, QueueState
 from raft_actors.kv.protocol.rate_limits import encode_take
-from raft_actors.kv.protocol.results import Committed, Contender, Page, PrefixDeleted, Quota, WaitPosition
+from raft_actors.kv.protocol.results import (
+    Committed,
+    Contender,
+    Page,
+    PrefixDeleted,
+    Quota,
+    WaitPosition,
+    WaitQueueState,
+)
 from raft_actors.kv.protocol.values import decode, encode, plain
 from raft_actors.recording.schema import Row
 
@@ -316,26 +324,26 @@ class Requests:
             raise ArgumentInvalid(f"ttl_s={ttl_s!r} must be seconds, as in store.lease(ttl_s=15)")
         return round(ttl_s * 1000)
 
-    def enter(
-        self,
-        wait_queue: str,
-        ttl_s: float,
-        permits: int,
-        holder: bytes,
-        *,
-        resize: bool = False,
-        is_barrier: bool = False,
-    ) -> StoreRequest[WaitPosition]:
-        how: dict[str, Any] = {"resize": resize, "is_barrier": is_barrier, "limits": self.limits}
-        data = lease_commands.encode_enter(plain(wait_queue), self.ttl_ms(ttl_s), plain(permits), holder, **how)
-        return StoreRequest("enter", data, results.decode_position, is_urgent=True, measure=rows.position_columns)
+    def enter(self, entry: Entry) -> StoreRequest[WaitPosition | None]:
+        """Request to join a wait queue. Its result is None if the entry would have to wait, and may not."""
+        data = lease_commands.encode_enter(entry, limits=self.limits)
+        return StoreRequest("enter", data, results.decode_entered, is_urgent=True, measure=rows.position_columns)
+
+    def withdraw(self, lease_id: int) -> StoreRequest[WaitPosition]:
+        """Request to end a contender's lease, unless its result says that the lease `holds`."""
+        data = lease_commands.encode_for_lease(Opcode.WITHDRAW, lease_id)
+        return StoreRequest("withdraw", data, results.decode_position, is_urgent=True)
+
+    def wait_queue(self, entry: Entry) -> StoreRequest[WaitQueueState]:
+        query = lease_commands.encode_enter(entry, limits=self.limits)
+        return StoreRequest("wait_queue", query, results.decode_wait_queue, "linearizable")
 
     def position(self, lease_id: int) -> StoreRequest[WaitPosition]:
         query = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
         return StoreRequest("standing", query, results.decode_position, "linearizable")
 
     def confirm(self, lease_id: int) -> StoreRequest[WaitPosition]:
-        """Like `position`, but also confirms that the holder of a place at a barrier is present."""
+        """Like `position`, but also confirms that a party at a barrier is present."""
         data = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
         return StoreRequest("confirm", data, results.decode_position, is_urgent=True)
 

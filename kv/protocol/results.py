@@ -35,7 +35,6 @@ REFUSAL_CODES: Final[dict[int, type[StoreRefusal]]] = {
     10: errors.LeaseFull,
     11: errors.TooManyLeases,
     12: errors.NotHeld,
-    13: errors.PermitsDiffer,
     14: errors.ClaimLost,
     15: errors.Full,
     16: errors.RateExceeded,
@@ -57,7 +56,7 @@ _OK: Final = bytes((OK,))
 
 _VERSION: Final = Struct("<BQ")
 """OK and a version: all that most results hold."""
-_POSITION: Final = Struct("<BQQIQ")
+_POSITION: Final = Struct("<BQII??QI")
 """OK, then a `WaitPosition`."""
 _ADDED: Final = Struct("<BQQq")
 """OK, the version, the version before, and the counter."""
@@ -85,13 +84,15 @@ class WaitPosition(NamedTuple):
     lease_id: int
     before_count: int
     permits: int
-    """0: the lease waits at a barrier."""
-    cohort: int
+    """The permits or parties in force."""
+    holds: bool
+    """Whether it holds a permit, or has passed its barrier."""
+    is_complete: bool = False
+    """Whether it waits at a barrier at which all parties have arrived, and which opens once they confirm."""
+    cohort: int = 0
     """A number shared by all leases that passed a barrier together; 0: this lease has passed none."""
-
-    @property
-    def holds(self) -> bool:
-        return self.before_count < self.permits
+    pause_ms: int = 0
+    """What is left of the pause after a restore."""
 
 
 class Contender(NamedTuple):
@@ -106,10 +107,7 @@ class Contender(NamedTuple):
     remaining_ms: int
     """Time until expiry, measured from the last applied entry."""
     holder: bytes
-
-    @property
-    def holds(self) -> bool:
-        return self.before_count < self.permits
+    holds: bool
 
     @property
     def held_by(self) -> Holder:
@@ -117,6 +115,16 @@ class Contender(NamedTuple):
             return Holder._make(unpack(self.holder))
         except (TypeError, ValueError):  # written by another client implementation
             return Holder(None, None, None, None)
+
+
+class WaitQueueState(NamedTuple):
+    """What a new contender would meet."""
+
+    is_free: bool
+    """Whether it would not have to wait."""
+    pause_ms: int
+    contender_count: int
+    first: list[Contender]
 
 
 class Holder(NamedTuple):
@@ -190,9 +198,9 @@ def encode_added(version: int, before: int, value: int) -> bytes:
     return _ADDED.pack(OK, version, before, value)
 
 
-def encode_position(lease_id: int, before_count: int, permits: int, cohort: int) -> bytes:
-    """Result of enter and standing."""
-    return _POSITION.pack(OK, lease_id, before_count, permits, cohort)
+def encode_position(position: WaitPosition | None) -> bytes:
+    """Result of enter, standing and withdraw. None: an entry that may not wait was not granted."""
+    return _OK if position is None else _POSITION.pack(OK, *position)
 
 
 def encode_fields(fields: Iterable[Field]) -> bytes:
@@ -261,7 +269,7 @@ def decode_removed(result: bytes) -> bool:
     return decode_number(result) > 0
 
 
-def _numbers(form: Struct, result: bytes) -> tuple[int, ...]:
+def _numbers(form: Struct, result: bytes) -> tuple[Any, ...]:
     if len(result) != form.size or result[0] != OK:
         raise refusal_in(result)
     return form.unpack(result)[1:]
@@ -291,13 +299,29 @@ def decode_prefix_deleted(result: bytes) -> PrefixDeleted:
             raise malformed()
 
 
+def decode_entered(result: bytes) -> WaitPosition | None:
+    return None if result == _OK else decode_position(result)
+
+
 def decode_contenders(result: bytes) -> list[Contender]:
-    """Places line by line, each line in its order."""
-    fields = fields_of(result)
-    places = [Contender._make(fields[at : at + 6]) for at in range(0, len(fields) - 5, 6)]
-    if len(fields) % 6 or any(tuple(map(type, place)) != (bytes, int, int, int, int, bytes) for place in places):
+    """The contenders name by name, those of each name in order."""
+    return _contenders(fields_of(result))
+
+
+def decode_wait_queue(result: bytes) -> WaitQueueState:
+    match fields_of(result):
+        case [bool(is_free), int(pause_ms), int(contender_count), *fields]:
+            return WaitQueueState(is_free, pause_ms, contender_count, _contenders(fields))
+        case _:
+            raise malformed()
+
+
+def _contenders(fields: list[Any]) -> list[Contender]:
+    types = (bytes, int, int, int, int, bytes, bool)
+    rows = [fields[at : at + len(types)] for at in range(0, len(fields), len(types))]
+    if any(tuple(map(type, row)) != types for row in rows):
         raise malformed()
-    return places
+    return list(map(Contender._make, rows))
 
 
 def decode_ended(result: bytes) -> list[int]:

@@ -1,50 +1,96 @@
 """Barriers: wait queues that let `parties` contenders pass together.
 
-See also: entering a wait queue and waiting in it (lock.py), and when a barrier opens (kv/server/leases.py).
+See also: entering a wait queue and waiting in it (wait_queue.py), and when a barrier opens (kv/server/wait_queues.py).
+
+A permit that comes too late can be given back, but a barrier that has opened stays open. So a party that cannot learn
+whether it was counted says so, and never joins the next round by itself (hazards.md#late-verdict).
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import asyncio
+import time
+from typing import Any, Final, Self
 
-from raft_actors.kv.calls import LoopWaiter, awaited, blocking
-from raft_actors.kv.protocol.leases import BARRIER
+from raft_actors.kv.calls import Asked, LoopWaiter, awaited, blocking
+from raft_actors.kv.errors import KVError, LeaseEnded
+from raft_actors.kv.protocol.commands import encode_name
+from raft_actors.kv.protocol.leases import BARRIER, Role
+from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.requests import StoreRequest
 from raft_actors.kv.protocol.results import WaitPosition
 from raft_actors.kv.recipes.lease import HeldLease
-from raft_actors.kv.recipes.lock import WaitQueue
+from raft_actors.kv.recipes.wait_queue import Attempt, WaitQueue
+
+CONFIRM_S: Final = 2.0
+"""Seconds that the last party gives the others to confirm their presence, however short its own wait is."""
+MAY_HAVE_OPENED: Final = "the barrier may have opened with this party counted, and if so the others have passed"
 
 
-class BarrierResult(NamedTuple):
-    """The result of passing a barrier."""
+class BarrierResult(int):
+    """The result of passing a barrier. It is the party's rank, as with `threading.Barrier`: `barrier.wait() == 0` is
+    true for one party of each round."""
 
-    rank: int
-    """The caller's position among the parties, from 0, in order of arrival."""
     number: int
     """Identifies the round: equal for all its parties, and higher than for any earlier round."""
+
+    def __new__(cls, rank: int, number: int) -> Self:
+        result = super().__new__(cls, rank)
+        result.number = number
+        return result
+
+    @property
+    def rank(self) -> int:
+        """The caller's position among the parties, from 0, in order of arrival."""
+        return int(self)
+
+    def __repr__(self) -> str:
+        return f"BarrierResult(rank={self.rank}, number={self.number})"
+
+    __str__ = int.__repr__
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.rank, self.number)
 
 
 class _Barrier(WaitQueue):
     """Base class of `Barrier` and `AsyncBarrier`."""
 
-    def _seconds(self, timeout_s: float | None) -> float:
-        return self._calls.seconds(self._timeout_s if timeout_s is None else timeout_s)
+    _kind, _role = NameKind.BARRIER, Role.PARTY
 
-    def _enter_request(self) -> StoreRequest[WaitPosition]:
-        return self._requests.enter(self._name, self._ttl_s, self._permits, self._leases.holder(), is_barrier=True)
+    async def _enter(self, attempt: Attempt, *, waits: bool) -> WaitPosition | None:
+        if (position := await super()._enter(attempt, waits=waits)) is not None:
+            self._adopted = {"parties": position.permits}  # the store forgets it between two rounds
+            if position.is_complete:
+                attempt.until_s = max(attempt.until_s, time.monotonic() + CONFIRM_S)
+        return position
+
+    async def _begin_holding(self, attempt: Attempt) -> None:
+        """A party holds nothing: one that learns of the opening late, or was cancelled meanwhile, has still passed."""
+
+    def _start_over(self, attempt: Attempt) -> None:
+        super()._start_over(attempt)
+        if attempt.may_be_granted and not self._leases.is_ending:  # a closing client raises its own error
+            raise LeaseEnded(f"the party was cut off from {self._name!r}: see whether the others have gone on")
+
+    def _describe(self, attempt: Attempt, failure: BaseException) -> None:
+        if not attempt.may_be_granted:
+            super()._describe(attempt, failure)
+        elif isinstance(failure, KVError):
+            failure.outcome = "unknown"
+            failure.add_note(MAY_HAVE_OPENED)
+        elif isinstance(failure, asyncio.CancelledError | KeyboardInterrupt):
+            failure.__notes__ = [MAY_HAVE_OPENED]
 
     def _position_request(self, lease_id: int) -> StoreRequest[WaitPosition]:
         return self._requests.confirm(lease_id)
 
-    def _stored_name(self) -> bytes:
-        return BARRIER + super()._stored_name()
+    def _notified_name(self, lease_id: int) -> bytes:
+        return BARRIER + encode_name(self._name)
 
     def _obstacle(self) -> str:
-        return f"fewer than {self._permits} came to the barrier {self._name!r}"
-
-    async def _begin_holding(self, lease: HeldLease, until_s: float) -> None:
-        """A party holds nothing, so the local clock does not count: one that learns of it late has still passed."""
-        lease.require_alive()
+        parties = {**self._settings, **self._adopted}.get("parties", "all parties")
+        return f"fewer than {parties} came to the barrier {self._name!r}"
 
 
 def _leave(lease: HeldLease, position: WaitPosition) -> BarrierResult:
@@ -59,7 +105,7 @@ class Barrier(_Barrier):
     waiting does not count, and a restarted process counts once. The barrier can be reused at once.
 
     Example:
-        rank, number = store.barrier("trainers", parties=4).wait(timeout_s=600)
+        rank = store.barrier("trainers", parties=4).wait(timeout_s=600)
     """
 
     @blocking
@@ -67,15 +113,51 @@ class Barrier(_Barrier):
         """Waits for the other parties.
 
         Args:
-            timeout_s: Seconds to wait; by default the barrier's.
+            timeout_s: Seconds to wait for them; by default the barrier's. 0: only if all others are there. The last
+                party gives the others 2 s to confirm, and the store has the client's timeout to answer.
 
         Returns:
-            This party's `rank`, from 0 in order of arrival, and the `number` of the round.
+            This party's rank, an int from 0 in order of arrival. Its `number` identifies the round.
 
         Raises:
-            Timeout: The others did not come in time.
+            Timeout: The others did not come in time, and this party was not counted. With the outcome "unknown", the
+                store did not answer.
+            LeaseEnded: The party was cut off just as the barrier may have opened. The outcome is "unknown".
+            SettingsDiffer: The store has another number of parties than this barrier names.
+            SettingMissing: Neither the store nor this barrier has one.
         """
         return await self._acquire(timeout_s, _leave)
+
+    @blocking
+    async def configure(self, *, parties: int, timeout_s: float | None = None) -> None:
+        """Changes the barrier for all its callers, also those that wait, until `delete`.
+
+        Args:
+            parties: How many must arrive from now on.
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        await self._configure(timeout_s, parties=parties)
+
+    @blocking
+    async def settings(self, *, timeout_s: float | None = None) -> dict[str, Any]:
+        """Returns the settings that the store has for this name.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        return await self._stored_settings(timeout_s)
+
+    @blocking
+    def delete(self, *, timeout_s: float | None = None) -> Asked[bool]:
+        """Makes the store forget the number of parties; the next party that names one sets it. Waiting parties stay.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Returns:
+            Whether the store had one.
+        """
+        return self._requests.forget(self._kind, self._name), timeout_s
 
 
 class AsyncBarrier(_Barrier):
@@ -83,3 +165,6 @@ class AsyncBarrier(_Barrier):
 
     _waiter_class = LoopWaiter
     wait = awaited(Barrier.wait)
+    configure = awaited(Barrier.configure)
+    settings = awaited(Barrier.settings)
+    delete = awaited(Barrier.delete)

@@ -5,16 +5,15 @@ See also: the lock (lock.py).
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Generic, TypeVar
 
 from raft_actors.kv.errors import Cancelled
 from raft_actors.kv.protocol.commands import encode_name
 from raft_actors.kv.protocol.results import Holder
-from raft_actors.kv.protocol.values import plain
 from raft_actors.kv.recipes.lock import AsyncLock, AsyncPermit, Lock, Permit
 from raft_actors.kv.recipes.subscription import Notifications
 
@@ -37,6 +36,7 @@ class _Election(Generic[L]):
 
     def __init__(self, lock: L) -> None:
         self._lock: L = lock
+        lock._log_level = logging.INFO  # a candidate that waits is no cause for concern
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._lock,)
@@ -112,17 +112,16 @@ class _Observer(Notifications):
     """Follows the holder of a lock."""
 
     def __init__(self, lock: Lock | AsyncLock) -> None:
-        self._name = encode_name(plain(lock._name))
-        super().__init__(lock._waiter, self._name, math.inf)
-        self._request = partial(lock._requests.contenders, lock._name, 1)
+        super().__init__(lock._waiter, encode_name(lock._name), math.inf)
+        self._request = lock._state_request
         self._reported: Leader | None = None
         self._has_reported = False
 
     async def next_leader(self) -> Leader | None:
         """Returns the current leader: at first at once, later when it has changed."""
         while True:
-            contenders = await self.wait_and_call(self._request)
-            first = next((each for each in contenders if each.name == self._name and each.holds), None)
+            state = await self.wait_and_call(self._request)
+            first = next((each for each in state.first if each.holds), None)
             leader = None if first is None else Leader(first.lease_id, first.held_by)
             if not self._has_reported or leader != self._reported:
                 self._has_reported, self._reported = True, leader

@@ -298,6 +298,12 @@ class HeldLease:
             with contextlib.suppress(TooManyCallbacks):  # the lease then expires
                 self.granting.add_done_callback(self.end_unused)
 
+    def mark_withdrawn(self) -> None:
+        """Records the store's verdict that it has no lease for this request, so that nothing is left to release."""
+        self.granting = None
+        self.withdraw()
+        self.mark_settled()
+
     def end_unused(self, granted: Future[Any]) -> None:
         """Releases the lease that this finished request has granted, if any. Does not wait."""
         if granted.exception() is None and granted.result() is not None:
@@ -540,9 +546,9 @@ def _end(leases: list[HeldLease]) -> None:
     while any(ref(lease) in _unsettled for lease in leases) and time.monotonic() < until_s:
         time.sleep(POLL_S)
         for lease in list(requested):
-            if lease.granting is not None and lease.granting.done():
+            if (granting := lease.granting) is not None and granting.done():
                 requested.remove(lease)
-                lease.end_unused(lease.granting)
+                lease.end_unused(granting)
 
 
 def _end_all() -> None:

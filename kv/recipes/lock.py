@@ -1,14 +1,10 @@
 """Locks and semaphores that expire.
 
-See also: who holds a permit (kv/server/leases.py), the life cycle of a lease (lease.py), notifications
-(subscription.py).
+See also: how a caller waits (wait_queue.py), who holds a permit (kv/server/wait_queues.py), the life cycle of a lease
+(lease.py).
 
-A name has a wait queue in the store. Each contender in it is a lease, and the first `permits` of them hold the permits.
-To acquire is to enter the queue with one command and, unless that already grants a permit, to ask for the position
-again after each notification. To release is to end the lease. `WaitQueue._contend` is the whole algorithm.
+A permit is the lease of a contender that the store has admitted. To release it is to end the lease.
 
-Each acquisition has its own lease, so many threads and tasks may share one object. A contender that gives up is removed
-as soon as the store answers; one whose outcome stays unknown is not renewed, and expires (hazards.md#abandoned-waiter).
 Data under a lock is safe only if writes carry the lock's fence: a stalled holder may keep writing after another process
 has acquired the lock (hazards.md#duplicate-fence).
 """
@@ -17,195 +13,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import threading
-import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 from weakref import ReferenceType, ref
 
-from raft_actors.errors import HeadUnreachable, LogFull, NoQuorum, Overloaded, SessionLost, Timeout
-from raft_actors.kv.calls import Late, LoopWaiter, note_release
-from raft_actors.kv.errors import ArgumentInvalid, Cancelled, LeaseEnded, UseAio
-from raft_actors.kv.protocol.requests import StoreRequest
+from raft_actors.kv.calls import Asked, LoopWaiter, awaited, blocking
+from raft_actors.kv.errors import ArgumentInvalid, UseAio
+from raft_actors.kv.protocol.leases import Role
+from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.results import WaitPosition
-from raft_actors.kv.recipes import renewal
-from raft_actors.kv.recipes.handle import Handle, Store
+from raft_actors.kv.recipes.handle import Store
 from raft_actors.kv.recipes.lease import AsyncLease, BaseLease, HeldLease, Lease
-from raft_actors.kv.recipes.subscription import Notifications
+from raft_actors.kv.recipes.wait_queue import WaitQueue
 
-T = TypeVar("T")
 P = TypeVar("P", bound=BaseLease)
-
-OUTAGES: Final = (HeadUnreachable, LogFull, NoQuorum, Overloaded, SessionLost, Timeout)
-"""Errors after which a caller without a timeout retries."""
-PAUSE_S: Final = 1.0
-"""Seconds to wait before a retry after such an error."""
-
-
-# -- acquiring --------------------------------------------------------------------------------------------------------
-
-
-@dataclass(slots=True, eq=False)
-class _Attempt:
-    """One call that acquires."""
-
-    seconds: float
-    """How long it may wait for its turn; infinite: until it is cancelled; 0: not at all."""
-    lease: HeldLease
-    """Its contender. A new one replaces one that is lost."""
-
-
-class WaitQueue(Handle):
-    """Base class of locks, semaphores and barriers."""
-
-    def __init__(
-        self, store: Store, name: str, permits: int, ttl_s: float, timeout_s: float | None, resize: bool = False
-    ) -> None:
-        super().__init__(store)
-        self._name = name
-        self._permits = permits
-        self._ttl_s = ttl_s
-        self._timeout_s = timeout_s
-        self._resize = resize
-        self._attempts: set[_Attempt] = set()
-        """The attempts in progress. Removing an attempt cancels it."""
-
-    async def _acquire(self, timeout_s: float | None, hand_over: Callable[[HeldLease, WaitPosition], T]) -> T:
-        """Acquires a permit, and returns what `hand_over` makes of it. Any exception, Ctrl-C and a cancellation too,
-        leaves nothing in the wait queue."""
-        attempt = _Attempt(self._seconds(timeout_s), self._new_contender())
-        try:
-            self._attempts.add(attempt)
-            position = await self._contend(attempt)
-            return hand_over(attempt.lease, position)
-        except BaseException as failure:
-            attempt.lease.withdraw()  # first: Ctrl-C may come again
-            self._attempts.discard(attempt)
-            note_release(failure)
-            raise
-
-    async def _contend(self, attempt: _Attempt) -> WaitPosition:
-        """Returns once the attempt's lease holds a permit."""
-        until_s = time.monotonic() + attempt.seconds
-        answer_by_s = until_s if attempt.seconds else time.monotonic() + self._calls.timeout_s
-        while True:
-            try:
-                position = await self._enter(attempt, answer_by_s)
-                if not position.holds:
-                    position = await self._wait_for_turn(attempt.lease, until_s)
-                await self._begin_holding(attempt.lease, until_s)
-                self._finish(attempt)
-                return position
-            except LeaseEnded:  # the contender has expired or was revoked, or the attempt was cancelled
-                self._start_over(attempt)
-            except (Late, *OUTAGES) as failure:
-                if attempt.seconds != math.inf:
-                    self._give_up(attempt, failure)
-                self._start_over(attempt)
-                await self._waiter.sleep(PAUSE_S)
-
-    async def _enter(self, attempt: _Attempt, until_s: float) -> WaitPosition:
-        """Joins the end of the wait queue. From then on the contender is renewed."""
-        entering = attempt.lease.request(self._enter_request(), until_s)
-        position = await self._waiter.result(entering, until_s, partial(self._require_not_cancelled, attempt))
-        attempt.lease.mark_granted(position.lease_id)
-        self._require_not_cancelled(attempt)  # `cancel` may have come before this contender existed
-        return position
-
-    async def _wait_for_turn(self, lease: HeldLease, until_s: float) -> WaitPosition:
-        """Asks for the contender's position after each notification, until it holds a permit."""
-        with Notifications(self._waiter, self._stored_name(), until_s, lease) as notifications:
-            while True:
-                position = await notifications.wait_and_call(partial(self._position_request, lease.id))
-                if position.holds:
-                    return position
-
-    async def _begin_holding(self, lease: HeldLease, until_s: float) -> None:
-        """Puts the lease under the local clock, because a holder must know of its expiry before the store acts on it.
-
-        If an outage has outlasted the TTL, waits for the renewal in flight: the store has kept the contender's turn.
-        """
-        until_s = min(until_s, time.monotonic() + lease.ttl_s)
-        while lease.is_overdue() and time.monotonic() < until_s:
-            await self._waiter.sleep(renewal.POLL_S)
-        lease.expires_locally = True
-        lease.require_alive()
-
-    def _finish(self, attempt: _Attempt) -> None:
-        """Takes the attempt out of the reach of `cancel`. Whichever of the two removes it has won."""
-        try:
-            self._attempts.remove(attempt)
-        except KeyError:
-            raise LeaseEnded.of() from None
-
-    # -- not acquiring ------------------------------------------------------------------------------------------------
-
-    def _start_over(self, attempt: _Attempt) -> None:
-        """Withdraws the contender and prepares a new one. Raises `Cancelled`."""
-        attempt.lease.withdraw()
-        attempt.lease = self._new_contender()
-        if attempt not in self._attempts:
-            raise Cancelled(f"the attempt to get into {self._name!r} was cancelled, and nothing is held") from None
-
-    def _give_up(self, attempt: _Attempt, failure: Exception) -> NoReturn:
-        """Raises the error of an attempt that has a deadline. Only here does a deadline become an outcome."""
-        if not isinstance(failure, Late | Timeout):
-            raise failure
-        entering = attempt.lease.granting
-        if entering is not None and not entering.done():
-            late = Timeout(
-                f"the store has not answered within {attempt.seconds or self._calls.timeout_s:g} s, and a place in the "
-                f"wait queue of {self._name!r} is given back as soon as it does: see `raft-kv status`",
-                outcome="unknown",
-            )
-        else:
-            late = Timeout(
-                f"{self._obstacle()} within {attempt.seconds:g} s: `raft-kv locks` says who is there",
-                outcome="not_done",
-            )
-        raise self._calls.shared.explained(late) from None
-
-    def cancel(self) -> None:
-        """Makes every call that waits on this object, in any thread or task, raise `Cancelled`. Holders keep their
-        permits, and later attempts are not affected."""
-        with contextlib.suppress(KeyError):  # the set is empty
-            while True:
-                self._attempts.pop().lease.mark_ended()
-
-    def _require_not_cancelled(self, attempt: _Attempt) -> None:
-        if attempt not in self._attempts:
-            raise LeaseEnded.of()
-
-    def _new_contender(self) -> HeldLease:
-        """A contender excludes no other holder yet, so a local expiry would only cost it its turn."""
-        return HeldLease(self._leases, self._ttl_s, expires_locally=False)
-
-    # -- what a barrier does differently ------------------------------------------------------------------------------
-
-    def _seconds(self, timeout_s: float | None) -> float:
-        given = self._timeout_s if timeout_s is None else timeout_s
-        return 0.0 if given == 0 else self._calls.seconds(given)
-
-    def _enter_request(self) -> StoreRequest[WaitPosition]:
-        return self._requests.enter(self._name, self._ttl_s, self._permits, self._leases.holder(), resize=self._resize)
-
-    def _position_request(self, lease_id: int) -> StoreRequest[WaitPosition]:
-        return self._requests.position(lease_id)
-
-    def _stored_name(self) -> bytes:
-        return str(self._name).encode()
-
-    def _obstacle(self) -> str:
-        return f"no permit of {self._name!r} was free"
-
-    def __repr__(self) -> str:
-        return f"<kv.{type(self).__name__} {self._name!r} of group {self._leases.group!r}, permits={self._permits}>"
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._store, self._name, self._permits, self._ttl_s, self._timeout_s, self._resize)
 
 
 # -- what a user holds ------------------------------------------------------------------------------------------------
@@ -234,21 +57,21 @@ class AsyncPermit(AsyncLease):
         await self.end()
 
 
-class _Semaphore(WaitQueue):
-    """Base class of `Semaphore` and `AsyncSemaphore`: remembers which thread or task has which permit."""
+class _Permits(WaitQueue):
+    """Base class of all locks and semaphores: remembers which thread or task has which permit."""
 
-    def __init__(
-        self, store: Store, name: str, permits: int, ttl_s: float, timeout_s: float | None, resize: bool = False
-    ) -> None:
-        super().__init__(store, name, permits, ttl_s, timeout_s, resize)
+    _kind = NameKind.SEMAPHORE
+
+    def __init__(self, store: Store, name: str, ttl_s: float, timeout_s: float | None, **settings: Any) -> None:
+        super().__init__(store, name, ttl_s, timeout_s, **settings)
         self._entered = _PermitsByOwner()
         """The permits of `with` blocks."""
         self._acquired = _PermitsByOwner()
         """The permits that `acquire` has returned."""
 
-    def _remember(self, owner: object, permit: P) -> P:
-        self._acquired.prune(owner, self._permits)
-        return self._acquired.add(owner, permit)
+    def _remember(self, owner: object, kind: Callable[[HeldLease], P], lease: HeldLease, position: WaitPosition) -> P:
+        self._acquired.prune(owner, position.permits)
+        return self._acquired.add(owner, kind(lease))
 
     def _take_back(self, owner: object) -> Any:
         try:
@@ -260,39 +83,44 @@ class _Semaphore(WaitQueue):
             ) from None
 
 
-class _Lock(_Semaphore):
-    """A lock is a semaphore of one permit."""
-
-    def __init__(self, store: Store, name: str, ttl_s: float, timeout_s: float | None) -> None:
-        super().__init__(store, name, 1, ttl_s, timeout_s)
-
-    def __repr__(self) -> str:
-        return f"<kv.{type(self).__name__} {self._name!r} of group {self._leases.group!r}>"
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._store, self._name, self._ttl_s, self._timeout_s)
-
-
-class Semaphore(_Semaphore):
-    """At most `permits` holders at a time, served in order. Any number of threads may share one object.
-
-    Example:
-        with store.semaphore("gpu", permits=4):
-            train()
-    """
+class _BlockingPermits(_Permits):
+    """Base class of `Lock` and `Semaphore`."""
 
     def acquire(self, *, timeout_s: float | None = None) -> Permit:
         """Waits for a permit. A caller whose lease is lost while it waits rejoins at the end of the wait queue.
 
         Args:
-            timeout_s: Seconds to wait; by default this object's. 0: only if a permit is free. `math.inf`: for ever.
+            timeout_s: Seconds to wait for a permit; by default this object's. 0: only if one is free. The store has
+                the client's timeout beyond that to answer.
 
         Raises:
-            Timeout: No permit was free in time.
+            Timeout: No permit was free in time; or, with the outcome "unknown", the store did not answer.
+            GrantsPaused: The time ended in the 15 s after a restore. It is a `Timeout`.
+            SettingsDiffer: The store has another number of permits than this semaphore names.
             Cancelled: `cancel` was called.
         """
-        thread = threading.current_thread()
-        return self._calls.run(self._acquire(timeout_s, lambda lease, _: self._remember(thread, Permit(lease))))
+        return self._calls.run(self._acquire(timeout_s, partial(self._remember, threading.current_thread(), Permit)))
+
+    def try_acquire(self) -> Permit | None:
+        """Takes a permit if one is free and no caller waits for it. Otherwise it changes nothing.
+
+        Returns:
+            The permit, or None.
+
+        Raises:
+            Timeout: The store did not answer within the client's timeout.
+            GrantsPaused: The store was restored less than 15 s ago. It is a `Timeout`.
+        """
+        return self._calls.run(self._attempt(0, partial(self._remember, threading.current_thread(), Permit)))
+
+    @blocking
+    async def locked(self, *, timeout_s: float | None = None) -> bool:
+        """Whether `acquire` would have to wait now.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        return not (await self._waiter.call(self._state_request(), timeout_s)).is_free
 
     def release(self) -> None:
         """Releases the permit that `acquire` last returned in this thread. Raises `ArgumentInvalid` without one."""
@@ -314,26 +142,76 @@ class Semaphore(_Semaphore):
         """Never called."""
 
 
-class Lock(_Lock, Semaphore):
+class Lock(_BlockingPermits):
     """One holder at a time, served in order. Not reentrant: a holder that acquires it again waits for itself.
+
+    Any number of threads may share one object. A lock takes all permits of a semaphore of the same name.
 
     Example:
         with store.lock("weights") as held:
             store.put("weights/latest", path, fence=held)
     """
 
+    _role = Role.LOCK
 
-class AsyncSemaphore(_Semaphore):
-    """`async with store.aio.semaphore("gpu", permits=4):`, as `Semaphore`. If the permit is lost, the body is
-    cancelled, and the block raises `LeaseEnded`. That includes an outage of the store that outlasts `ttl_s` from the
-    last renewal: the holder cannot tell it from being cut off while another process takes the permit."""
+
+class Semaphore(_BlockingPermits):
+    """At most `permits` holders at a time, served in order. Any number of threads may share one object.
+
+    Example:
+        with store.semaphore("gpu", permits=4):
+            train()
+    """
+
+    _role = Role.PERMIT
+
+    @blocking
+    async def configure(self, *, permits: int, timeout_s: float | None = None) -> None:
+        """Changes the semaphore for all its callers, until `delete`. Holders keep their permits.
+
+        Args:
+            permits: How many may hold it at once from now on.
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        await self._configure(timeout_s, permits=permits)
+
+    @blocking
+    async def settings(self, *, timeout_s: float | None = None) -> dict[str, Any]:
+        """Returns the settings that the store has for this name; defaults are not among them.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        return await self._stored_settings(timeout_s)
+
+    @blocking
+    def delete(self, *, timeout_s: float | None = None) -> Asked[bool]:
+        """Makes the store forget the number of permits; the next caller that names one sets it. Holders and waiters
+        stay.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Returns:
+            Whether the store had one.
+        """
+        return self._requests.forget(self._kind, self._name), timeout_s
+
+
+class _AsyncPermits(_Permits):
+    """Base class of `AsyncLock` and `AsyncSemaphore`."""
 
     _waiter_class = LoopWaiter
 
     async def acquire(self, *, timeout_s: float | None = None) -> AsyncPermit:
         """Like `Semaphore.acquire`. A cancellation leaves nothing in the wait queue."""
-        task = asyncio.current_task()
-        return await self._acquire(timeout_s, lambda lease, _: self._remember(task, AsyncPermit(lease)))
+        return await self._acquire(timeout_s, partial(self._remember, asyncio.current_task(), AsyncPermit))
+
+    async def try_acquire(self) -> AsyncPermit | None:
+        """Like `Semaphore.try_acquire`."""
+        return await self._attempt(0, partial(self._remember, asyncio.current_task(), AsyncPermit))
+
+    locked = awaited(_BlockingPermits.locked)
 
     async def release(self) -> None:
         """Like `Semaphore.release`, for what this task acquired."""
@@ -348,9 +226,22 @@ class AsyncSemaphore(_Semaphore):
         await permit.__aexit__(kind, failure, traceback)
 
 
-class AsyncLock(_Lock, AsyncSemaphore):
+class AsyncLock(_AsyncPermits):
     """`async with store.aio.lock("weights") as held:`, as `Lock`. If the lock is lost, the body is cancelled, and the
     block raises `LeaseEnded`."""
+
+    _role = Role.LOCK
+
+
+class AsyncSemaphore(_AsyncPermits):
+    """`async with store.aio.semaphore("gpu", permits=4):`, as `Semaphore`. If the permit is lost, the body is
+    cancelled, and the block raises `LeaseEnded`. That includes an outage of the store that outlasts `ttl_s` from the
+    last renewal: the holder cannot tell it from being cut off while another process takes the permit."""
+
+    _role = Role.PERMIT
+    configure = awaited(Semaphore.configure)
+    settings = awaited(Semaphore.settings)
+    delete = awaited(Semaphore.delete)
 
 
 # -- which permit a release means -------------------------------------------------------------------------------------
@@ -374,8 +265,8 @@ class _PermitsByOwner:
         with self._lock:
             owners = [entered() for entered, _ in self._permits]
             own = [at for at, each in enumerate(owners) if each is owner]
-            left = [at for at, each in enumerate(owners) if _is_over(each)]
-            return self._permits.pop((own or left or [-1])[-1])[1]
+            chosen = own or [at for at, each in enumerate(owners) if _is_over(each)] or [-1]
+            return self._permits.pop(chosen[-1])[1]
 
     def prune(self, owner: object, count: int) -> None:
         """Drops permits that were released directly or lost by a vanished owner; `owner` keeps `count` lost ones.

@@ -162,11 +162,18 @@ class Notifications(Subscription):
     """The store's notifications that a wait queue, a barrier or a queue has changed. They say only that it is worth
     asking again."""
 
-    def __init__(self, waiter: Waiter, name: bytes, until_s: float, lease: HeldLease | None = None) -> None:
-        """`name`: the name under which the store announces the changes. `lease`: the contender that waits. Only changes
-        that may concern it count, and its loss ends the wait with `LeaseEnded`."""
+    def __init__(
+        self,
+        waiter: Waiter,
+        name: bytes,
+        until_s: float,
+        lease: HeldLease | None = None,
+        check: Callable[[], object] | None = None,
+    ) -> None:
+        """`name`: the name under which the store announces the changes. `lease`: the contender that waits, whose loss
+        ends the wait with `LeaseEnded`. `check` is called about every `POLL_S`; an exception from it ends the wait."""
         super().__init__(waiter, WAIT_QUEUE + name, until_s)
-        self.inbox.lease_id = 0 if lease is None else lease.id
+        self._check = check
         self._lease = lease
         self._needs_refresh = True
 
@@ -192,6 +199,8 @@ class Notifications(Subscription):
         super()._require_open()
         if self._lease is not None:
             self._lease.require_alive()
+        if self._check is not None:
+            self._check()
 
     def _change_hub(self, end: ClientClosed) -> None:
         """Raises `end`: what this reader waited for is lost with its client."""

@@ -1,8 +1,8 @@
 """Leases in the state machine: keys that disappear with their owner (hazards.md#idle-log-time,
 hazards.md#abandoned-waiter, hazards.md#starved-renewal, hazards.md#stalled-group, hazards.md#old-lease).
 
-Never:  the keys themselves and the numbers of writes (machine.py), clocks: time is the stamp of the entry that is
-        applied (raft_actors/core/log_time.py).
+See also: the wait queues that leases are in (wait_queues.py), their keys and the numbers of writes (machine.py). Time
+is the stamp of the entry that is applied (raft_actors/core/log_time.py).
 
 A holder must know that its lease has expired before another process may act on that. It counts `ttl_ms` from before it
 sent the request that granted or renewed the lease; the store counts 3 % more, from the entry that carries the request.
@@ -10,24 +10,17 @@ So the store never expires a lease first if the clocks of holder and leader drif
 
 A restore or a recovery makes all leases void at once, and pauses grants (hazards.md#holder-of-another-life). The keys
 of void leases go in bounded steps, like those of expired ones.
-
-The first `permits` places of a line hold its permits. A barrier is a line that releases that many places at once, which
-then leave it. Only places confirmed since the newest arrival count: otherwise a process that crashed and restarted
-would count twice until its old place expired.
 """
 
 from __future__ import annotations
 
 import heapq
-from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raft_actors.kv.errors import GrantsPaused, LeaseEnded, LeaseFull, PermitsDiffer, TooManyLeases
+from raft_actors.kv.errors import GrantsPaused, LeaseEnded, LeaseFull, TooManyLeases
 from raft_actors.kv.protocol.encoded import ITEM
-from raft_actors.kv.protocol.leases import BARRIER
-from raft_actors.kv.protocol.results import Contender
 
 GRACE_PERCENT: Final = 3
 LEASES_MAX: Final = 100_000
@@ -44,23 +37,14 @@ class LeaseRow(NamedTuple):
     deadline_ms: int
     """Log time."""
     holder: bytes
-    wait_queue: bytes
-    permits: int
-    """Permits of the line, or of the barrier that it has passed; 0: neither."""
-    rank: int
-    cohort: int
-    """See `Passed`. 0: the lease has passed no barrier, and `rank` is 1 if it has confirmed its presence at one."""
-
-
-class Passed(NamedTuple):
-    """A lease has passed a barrier, together with others."""
-
-    rank: int
-    """The lease's position in its cohort, from 0, in order of arrival."""
-    parties: int
-    """The size of the cohort."""
-    cohort: int
-    """The id of the cohort's newest lease, which identifies this meeting uniquely."""
+    wait_queue: bytes = b""
+    """The wait queue that it is in; empty: none. This field and the following belong to wait_queues.py."""
+    permits: int = 0
+    """The stored permits or parties of that wait queue, or the parties of the barrier that it has passed."""
+    rank: int = 0
+    """Its rank behind a barrier; in a wait queue, its flags."""
+    cohort: int = 0
+    """Identifies the round in which it has passed a barrier; 0: it has passed none."""
 
 
 @dataclass(slots=True)
@@ -68,27 +52,13 @@ class _Lease:
     ttl_ms: int
     deadline_ms: int
     holder: bytes
-    wait_queue: bytes = b""
-    """The name of the lease's line; empty: none."""
-    passed: Passed | None = None
     keys: set[bytes] = field(default_factory=set)
-
-
-@dataclass(slots=True)
-class _WaitQueue:
-    """The holders and waiters of a lock, a semaphore or a barrier."""
-
-    permits: int
-    contenders: list[int] = field(default_factory=list)
-    """Lease ids, ascending, which is the order of arrival."""
-    confirmed: set[int] = field(default_factory=set)
-    """Leases at a barrier whose holders have confirmed their presence."""
 
 
 class EndedLease(NamedTuple):
     """What a lease leaves behind."""
 
-    wait_queue: bytes
+    lease_id: int
     keys: list[bytes]
     """Ascending."""
     is_void: bool = False
@@ -96,26 +66,17 @@ class EndedLease(NamedTuple):
 
 
 class LeaseTable:
-    """All leases and lines of a store. Used by one thread at a time."""
+    """All leases of a store. Used by one thread at a time."""
 
     def __init__(self, rows: Iterable[LeaseRow] = (), paused_until_ms: int = 0) -> None:
         self.paused_until_ms = paused_until_ms
         """Log time until which no permit and no claim is granted; 0: there is no pause."""
         self._void: dict[int, _Lease] = {}
         """Leases of an earlier life of the store whose keys are still there, ascending."""
-        self._wait_queues: dict[bytes, _WaitQueue] = {}
         self._leases: dict[int, _Lease] = {}
         for row in rows:
-            if not row.ttl_ms:
-                self._void[row.lease_id] = _Lease(0, 0, row.holder)
-                continue
-            passed = Passed(row.rank, row.permits, row.cohort) if row.cohort else None
-            self._leases[row.lease_id] = _Lease(row.ttl_ms, row.deadline_ms, row.holder, row.wait_queue, passed)
-            if row.wait_queue:
-                wait_queue = self._wait_queues.setdefault(row.wait_queue, _WaitQueue(row.permits))
-                wait_queue.contenders.append(row.lease_id)
-                wait_queue.confirmed.update([row.lease_id] * row.rank)
-        self._barriers = {name for name in self._wait_queues if name.startswith(BARRIER)}
+            leases = self._leases if row.ttl_ms else self._void
+            leases[row.lease_id] = _Lease(row.ttl_ms, row.deadline_ms, row.holder)
         self._deadlines = [(lease.deadline_ms, lease_id) for lease_id, lease in self._leases.items()]
         """A heap. Renewals leave stale deadlines in it, but the top entry is always current."""
         heapq.heapify(self._deadlines)
@@ -123,25 +84,13 @@ class LeaseTable:
     def __len__(self) -> int:
         return len(self._leases)
 
-    @property
-    def lock_count(self) -> int:
-        """Number of locks, semaphores and elections that have a holder or a waiter."""
-        return len(self._wait_queues) - len(self._barriers)
+    def __iter__(self) -> Iterator[int]:
+        """Yields the ids of the leases that have not ended, ascending."""
+        return iter(self._leases)
 
     def rows(self) -> list[LeaseRow]:
-        rows = [LeaseRow(lease_id, 0, 0, lease.holder, b"", 0, 0, 0) for lease_id, lease in self._void.items()]
-        for lease_id, lease in sorted(self._leases.items()):
-            rank, parties, cohort = lease.passed or (0, 0, 0)
-            permits = parties
-            if lease.wait_queue:
-                wait_queue = self._wait_queues[lease.wait_queue]
-                rank, permits = int(lease_id in wait_queue.confirmed), wait_queue.permits
-            rows.append(
-                LeaseRow(
-                    lease_id, lease.ttl_ms, lease.deadline_ms, lease.holder, lease.wait_queue, permits, rank, cohort
-                )
-            )
-        return rows
+        rows = [LeaseRow(lease_id, 0, 0, lease.holder) for lease_id, lease in self._void.items()]
+        return rows + [LeaseRow(id_, each.ttl_ms, each.deadline_ms, each.holder) for id_, each in self._leases.items()]
 
     @property
     def next_due_ms(self) -> int | None:
@@ -178,16 +127,7 @@ class LeaseTable:
         """Forget the lease; None: it has ended already."""
         lease = self._leases.pop(lease_id, None)
         self._drop_stale_deadlines()
-        if lease is None:
-            return None
-        if lease.wait_queue:
-            wait_queue = self._wait_queues[lease.wait_queue]
-            del wait_queue.contenders[bisect_left(wait_queue.contenders, lease_id)]
-            wait_queue.confirmed.discard(lease_id)
-            if not wait_queue.contenders:
-                del self._wait_queues[lease.wait_queue]
-                self._barriers.discard(lease.wait_queue)
-        return EndedLease(lease.wait_queue, sorted(lease.keys))
+        return None if lease is None else EndedLease(lease_id, sorted(lease.keys))
 
     def end_due(self, now_ms: int) -> Iterator[EndedLease]:
         """Yields the void leases, then ends the expired ones, the longest overdue first.
@@ -201,7 +141,7 @@ class LeaseTable:
             if room < 0:
                 self._void[lease_id] = lease
                 break
-            yield EndedLease(b"", sorted(lease.keys), is_void=True)
+            yield EndedLease(lease_id, sorted(lease.keys), is_void=True)
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             lease_id = self._deadlines[0][1]
             room -= 1 + len(self._leases[lease_id].keys)
@@ -227,115 +167,27 @@ class LeaseTable:
     def end_all(self, now_ms: int, pause_ms: int) -> None:
         """Makes all leases void, and begins the pause. `end_due` yields what they leave behind."""
         self._void.update(self._leases)
-        self._leases, self._deadlines, self._wait_queues, self._barriers = {}, [], {}, set()
+        self._leases, self._deadlines = {}, []
         self.paused_until_ms = now_ms + pause_ms if pause_ms else 0
 
     @property
     def is_paused(self) -> bool:
         return self.paused_until_ms > 0
 
+    def pause_ms(self, now_ms: int) -> int:
+        """Returns what is left of the pause; 0: there is none."""
+        return max(0, self.paused_until_ms - now_ms)
+
     def require_no_pause(self, now_ms: int) -> None:
         """Raises `GrantsPaused`."""
         if self.is_paused:
-            raise GrantsPaused.of(wait_ms=self.paused_until_ms - now_ms)
+            raise GrantsPaused.of(wait_ms=self.pause_ms(now_ms))
 
     def end_pause(self, now_ms: int) -> bool:
         """Ends the pause if it is due. Returns whether it did."""
         if is_due := 0 < self.paused_until_ms <= now_ms:
             self.paused_until_ms = 0
         return is_due
-
-    # -- lines --------------------------------------------------------------------------------------------------------
-
-    def check_permits(self, name: bytes, permits: int) -> None:
-        """Raises `PermitsDiffer` if the line exists with another number of permits."""
-        wait_queue = self._wait_queues.get(name)
-        if wait_queue is not None and wait_queue.permits != permits:
-            raise PermitsDiffer.of(permits=wait_queue.permits, given=permits)
-
-    def stand(self, lease_id: int, name: bytes, permits: int) -> int:
-        """Appends the newest lease to the line, and sets the line's permits. Returns the last lease to notify, or 0:
-        the last holder if a permit may have been granted; at a barrier, the last lease that passed or must confirm.
-        """
-        wait_queue = self._wait_queues.setdefault(name, _WaitQueue(permits))
-        has_more = permits > wait_queue.permits
-        wait_queue.permits = permits
-        wait_queue.contenders.append(lease_id)
-        self._leases[lease_id].wait_queue = name
-        if not name.startswith(BARRIER):
-            return self.last_in(name) if has_more or len(wait_queue.contenders) <= permits else 0
-        self._barriers.add(name)
-        wait_queue.confirmed = {lease_id}
-        return self.confirm(lease_id) or (lease_id if len(wait_queue.contenders) >= permits else 0)
-
-    def confirm(self, lease_id: int) -> int:
-        """Marks this place at a barrier as present. Returns the newest lease that passes as a result; 0: none."""
-        lease = self._leases.get(lease_id)
-        if lease is None or not lease.wait_queue.startswith(BARRIER):
-            return 0
-        name, wait_queue = lease.wait_queue, self._wait_queues[lease.wait_queue]
-        wait_queue.confirmed.add(lease_id)
-        if len(wait_queue.confirmed) < wait_queue.permits:
-            return 0
-        together, wait_queue.confirmed = sorted(wait_queue.confirmed), set()
-        for rank, each in enumerate(together):
-            self._leases[each].wait_queue, self._leases[each].passed = (
-                b"",
-                Passed(rank, wait_queue.permits, together[-1]),
-            )
-        wait_queue.contenders = [each for each in wait_queue.contenders if self._leases[each].wait_queue]
-        if not wait_queue.contenders:
-            del self._wait_queues[name]
-            self._barriers.discard(name)
-        return together[-1]
-
-    def position(self, lease_id: int) -> tuple[int, int, int]:
-        """Returns the number of places ahead, the line's permits (0 at a barrier), and 0; or `Passed` once the lease
-        has passed a barrier. Raises `LeaseEnded`, also for a lease that is in no line."""
-        lease = self._leases.get(lease_id)
-        if lease is not None and lease.passed is not None:
-            return lease.passed
-        if lease is None or not lease.wait_queue:
-            raise LeaseEnded.of()
-        wait_queue = self._wait_queues[lease.wait_queue]
-        return (
-            bisect_left(wait_queue.contenders, lease_id),
-            0 if lease.wait_queue.startswith(BARRIER) else wait_queue.permits,
-            0,
-        )
-
-    def wait_queue(self, lease_id: int) -> bytes:
-        """Returns the name of the lease's line; empty: none."""
-        lease = self._leases.get(lease_id)
-        return b"" if lease is None else lease.wait_queue
-
-    def last_in(self, name: bytes) -> int:
-        """The newest lease that has a permit of this line; 0: none has one."""
-        wait_queue = self._wait_queues.get(name)
-        if wait_queue is None or name.startswith(BARRIER):
-            return 0
-        return wait_queue.contenders[min(wait_queue.permits, len(wait_queue.contenders)) - 1]
-
-    def holds(self, lease_id: int) -> bool:
-        """Whether the lease holds a permit, has passed a barrier, or claims a queue item."""
-        lease = self._leases.get(lease_id)
-        if lease is None or not (lease.wait_queue or lease.passed):
-            return self.item(lease_id) is not None
-        before_count, permits, _ = self.position(lease_id)
-        return before_count < permits
-
-    def contenders(self, prefix: bytes, now_ms: int, count_max: int) -> list[Contender]:
-        """Lists the places in the lines with this prefix, in order. An empty prefix adds leases in no line, last."""
-        found = [
-            (lease.wait_queue, lease_id)
-            for lease_id, lease in self._leases.items()
-            if lease.wait_queue.startswith(prefix)
-        ]
-        contenders = []
-        for name, lease_id in heapq.nsmallest(count_max, found, key=lambda each: (not each[0], *each)):
-            before_count, permits, _ = self.position(lease_id) if name else (0, 0, 0)
-            contenders.append(Contender(name, permits, before_count, lease_id, *self.holder(lease_id, now_ms)))
-        return contenders
 
     # -- keys ---------------------------------------------------------------------------------------------------------
 

@@ -46,18 +46,19 @@ from raft_actors.kv.protocol.encoded import (
     int_in,
     int_value,
 )
-from raft_actors.kv.protocol.leases import CONTENDERS_MAX
+from raft_actors.kv.protocol.leases import CONTENDERS_MAX, CONTENDERS_SHOWN, Role
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.queues import CLAIM_VALUE_BYTES_MAX, DROP_DEAD, RETRY_DEAD, TIDIED_MAX
 from raft_actors.kv.protocol.rate_limits import decode_take
 from raft_actors.kv.protocol.watch import Kind
 from raft_actors.kv.server.change_log import Watched
 from raft_actors.kv.server.keyspace import Keyspace, counted_bytes
-from raft_actors.kv.server.leases import LEASE_KEYS_MAX, EndedLease, LeaseTable
+from raft_actors.kv.server.leases import LEASE_KEYS_MAX, EndedLease, LeaseRow, LeaseTable
 from raft_actors.kv.server.names import NamedTable, NameTable
 from raft_actors.kv.server.queues import QueueTable, is_dead, keys_of
 from raft_actors.kv.server.rate_limits import Bucket, RateTable
 from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, bucket_fields, read_snapshot
+from raft_actors.kv.server.wait_queues import WaitQueues
 from raft_actors.protocol.codec import Malformed, pack_fields
 
 ITEM_OVERHEAD_BYTES: Final = 32
@@ -81,12 +82,13 @@ class KVMachine:
         """The stamp of the entry that is applied."""
         self._room = DUE_WORK_MAX
         """What is left of that entry's budget."""
-        self._hold(limits, LeaseTable(), [], 0, {})
+        self._hold(limits, LeaseTable(), [], [], 0, {})
 
     def _hold(
         self,
         limits: Limits,
         leases: LeaseTable,
+        lease_rows: list[LeaseRow],
         buckets: list[tuple[bytes, Bucket]],
         write_count: int,
         values: dict[bytes, Rope],
@@ -99,6 +101,11 @@ class KVMachine:
         self._named: dict[NameKind, NamedTable] = {
             NameKind.RATE_LIMITER: self._rates,
         }
+        self._hold_wait_queues(lease_rows)
+
+    def _hold_wait_queues(self, rows: list[LeaseRow]) -> None:
+        self._waits = WaitQueues(self._keys, self._leases, rows)
+        self._named |= {NameKind.SEMAPHORE: self._waits.semaphores, NameKind.BARRIER: self._waits.barriers}
 
     @classmethod
     def from_settings(cls, settings: bytes) -> KVMachine:
@@ -127,7 +134,12 @@ class KVMachine:
     @property
     def next_due_ms(self) -> int | None:
         """Log time of the next thing that is due, which needs a log entry (raft_actors/application/machine.py)."""
-        times = (self._leases.next_due_ms, self._rates.next_due_ms, self._keys.next_due_ms)
+        times = (
+            self._leases.next_due_ms,
+            self._waits.semaphores.next_due_ms,
+            self._rates.next_due_ms,
+            self._keys.next_due_ms,
+        )
         return min((due_ms for due_ms in times if due_ms is not None), default=None)
 
     def __len__(self) -> int:
@@ -140,7 +152,7 @@ class KVMachine:
         return {
             "keys": len(self._keys.values),
             "leases": len(self._leases),
-            "locks": self._leases.lock_count,
+            "locks": len(self._waits.semaphores),
             "queued": waiting,
             "claimed": claimed,
             "dead_letters": dead,
@@ -160,6 +172,7 @@ class KVMachine:
         self._expire()
         if self._leases.end_pause(stamp_ms):
             self._resume()
+        self._waits.semaphores.admit_backlog()
         self._rates.forget_full(stamp_ms)
         self._keys.expire(stamp_ms, self._room)
 
@@ -324,6 +337,7 @@ class KVMachine:
         number = self._keys.skip(beyond, leap)
         if leap:
             self._leases.end_all(self.now_ms, pause_ms)
+            self._hold_wait_queues([])
             self._expire()
         return results.encode_number(number)
 
@@ -413,15 +427,15 @@ class KVMachine:
 
     def _resume(self) -> None:
         """Serves those who have waited through the pause after a restore."""
-        self._keys.next_number()
+        self._waits.semaphores.resume()
 
     def _clear(self, ended: EndedLease, kind: Kind, *, is_done: bool = False) -> int:
-        """Cleans up after an ended lease: notifies its line and removes its keys. Returns the write number of its end.
+        """Cleans up after an ended lease: takes it out of its wait queue, and removes its keys. Returns the write
+        number of its end.
 
         A claimed item returns to its queue, unless `is_done`."""
         number = self._keys.next_number()
-        if ended.wait_queue:
-            self._keys.notify(ended.wait_queue, self._leases.last_in(ended.wait_queue))
+        self._waits.leave(ended.lease_id)
         for key in ended.keys:
             if not key.startswith(ITEM):
                 self._keys.remove(key, kind)
@@ -436,33 +450,48 @@ class KVMachine:
     # -- locks, semaphores and barriers -------------------------------------------------------------------------------
 
     def _enter(self, command: bytes) -> bytes:
-        wait_queue, ttl_ms, permits, resize, holder = lease_commands.decode_enter(command)
-        self._limits.check_ttl(ttl_ms)
-        if not resize:
-            self._leases.check_permits(wait_queue, permits)
+        """Grants a contender's lease. An entry that would have to wait, and may not, changes nothing."""
+        entry = lease_commands.decode_enter(command)
+        self._limits.check_ttl(entry.ttl_ms)
+        table = self._waits.for_entry(entry)
+        if not table.is_free(entry) and not entry.waits:
+            if entry.role is not Role.PARTY:
+                self._leases.require_no_pause(self.now_ms)
+            return results.encode_position(None)
         lease_id = self._keys.write_count + 1
-        self._leases.grant(lease_id, ttl_ms, holder, self.now_ms)
-        last_in = self._leases.stand(lease_id, wait_queue, permits)
+        self._leases.grant(lease_id, entry.ttl_ms, entry.holder, self.now_ms)
         self._keys.next_number()
-        if last_in:
-            self._keys.notify(wait_queue, last_in)
-        return results.encode_position(lease_id, *self._leases.position(lease_id))
+        table.enter(lease_id, entry)
+        return results.encode_position(table.position(lease_id, self.now_ms))
 
     def _confirm(self, command: bytes) -> bytes:
         """Like `_position`, but at a barrier also marks the caller as present."""
+        self._waits.barriers.confirm(lease_commands.decode_for_lease(command))
+        return self._position(command)
+
+    def _withdraw(self, command: bytes) -> bytes:
+        """Like `_confirm`, and ends the lease unless it is granted: the result is the verdict on its caller's wait."""
         lease_id = lease_commands.decode_for_lease(command)
-        wait_queue = self._leases.wait_queue(lease_id)
-        if last_in := self._leases.confirm(lease_id):
-            self._keys.next_number()
-            self._keys.notify(wait_queue, last_in)
-        return results.encode_position(lease_id, *self._leases.position(lease_id))
+        self._waits.barriers.confirm(lease_id)
+        position = self._waits.position(lease_id, self.now_ms)
+        if not position.holds and (ended := self._leases.end(lease_id)) is not None:
+            self._clear(ended, Kind.DELETED)
+            position = position._replace(is_complete=False)
+        return results.encode_position(position)
 
     def _position(self, query: bytes) -> bytes:
-        lease_id = lease_commands.decode_for_lease(query)
-        return results.encode_position(lease_id, *self._leases.position(lease_id))
+        return results.encode_position(self._waits.position(lease_commands.decode_for_lease(query), self.now_ms))
+
+    def _wait_queue(self, query: bytes) -> bytes:
+        """Returns what an entry would meet: the fields of a `WaitQueueState`."""
+        entry = lease_commands.decode_enter(query)
+        table = self._waits.for_entry(entry)
+        pause_ms = 0 if entry.role is Role.PARTY else self._leases.pause_ms(self.now_ms)
+        first = islice(table.contenders(entry.name, self.now_ms), CONTENDERS_SHOWN)
+        return results.encode_fields(chain((table.is_free(entry), pause_ms, table.contender_count(entry.name)), *first))
 
     def _contenders(self, query: bytes) -> bytes:
-        contenders = self._leases.contenders(query[1:], self.now_ms, CONTENDERS_MAX + 1)
+        contenders = self._waits.contenders(query[1:], self.now_ms, CONTENDERS_MAX + 1)
         return results.encode_fields(chain.from_iterable(contenders))
 
     # -- fences -------------------------------------------------------------------------------------------------------
@@ -475,7 +504,7 @@ class KVMachine:
 
     def _within_fence(self, command: bytes) -> bytes:
         lease_id, fenced = lease_commands.decode_fenced(command)
-        if not self._leases.holds(lease_id):
+        if not self._waits.semaphores.holds(lease_id) and self._leases.item(lease_id) is None:
             raise NotHeld.of()
         return fenced
 
@@ -580,7 +609,7 @@ class KVMachine:
         Nothing is copied here, so it takes no longer with more keys; commands may be applied between two pieces.
         """
         frozen = self._keys.freeze()
-        leases, rates = self._leases.rows(), self._rates.rows()
+        leases, rates = self._waits.rows(), self._rates.rows()
         counts = self._leases.paused_until_ms, len(leases), len(rates), len(self._keys.values)
         header: list[Any] = [SNAPSHOT_FORMAT, encode_settings(self._limits), self._keys.write_count, *counts]
         keys = (
@@ -603,7 +632,7 @@ class KVMachine:
             ) from broken
         # Snapshots in progress keep reading the old keyspace, which no longer changes.
         leases = LeaseTable(state.leases, state.paused_until_ms)
-        self._hold(state.limits, leases, state.rates, state.write_count, values)
+        self._hold(state.limits, leases, state.leases, state.rates, state.write_count, values)
 
 
 def _refuse(machine: KVMachine, request: bytes) -> bytes:
@@ -639,7 +668,8 @@ _DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
     Opcode.GRANT: (KVMachine._grant, _refuse),
     Opcode.RENEW: (KVMachine._renew, _refuse),
     Opcode.END_LEASE: (KVMachine._end_lease, _refuse),
-    Opcode.ENTER: (KVMachine._enter, _refuse),
+    Opcode.ENTER: (KVMachine._enter, KVMachine._wait_queue),
+    Opcode.WITHDRAW: (KVMachine._withdraw, _refuse),
     Opcode.STANDING: (KVMachine._confirm, KVMachine._position),
     Opcode.PLACES: (_refuse, KVMachine._contenders),
     Opcode.FENCED: (KVMachine._fenced, KVMachine._fenced_query),

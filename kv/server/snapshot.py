@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final
 
 from raft_actors.errors import ConfigError, VersionDiffers
@@ -15,7 +16,6 @@ from raft_actors.kv.config import Limits, decode_settings
 from raft_actors.kv.protocol import names
 from raft_actors.kv.protocol.commands import is_count
 from raft_actors.kv.protocol.encoded import INT64_MAX, INTERNAL, ITEM, SETTINGS, Rope, is_encoded, pack, unpack
-from raft_actors.kv.protocol.leases import PERMITS_MAX
 from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
 from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queues import is_item
@@ -58,6 +58,8 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
     lease_count, rate_count = reader.read_count(LEASES_MAX), reader.read_count(LIMITERS_MAX)
     key_count = reader.read_count(write_count)  # every key took at least one write
     leases = [_read_lease(reader, write_count) for _ in range(lease_count)]
+    if any(before.lease_id >= after.lease_id for before, after in pairwise(leases)):
+        raise Malformed("the leases are not in order")
     return SnapshotContent(
         limits=limits,
         write_count=write_count,
@@ -72,11 +74,12 @@ def _read_lease(reader: FieldReader, write_count: int) -> LeaseRow:
     lease = LeaseRow(
         reader.read_count(write_count),
         *(reader.read(int), reader.read(int), reader.read(bytes)),
-        *(reader.read(bytes), reader.read_count(PERMITS_MAX)),
-        *(reader.read_count(PERMITS_MAX), reader.read_count(write_count)),
+        *(reader.read(bytes), reader.read_count(names.COUNT_MAX)),
+        *(reader.read_count(names.COUNT_MAX), reader.read_count(write_count)),
     )
-    has_permits = bool(lease.wait_queue) != bool(lease.cohort)
-    if not lease.lease_id or lease.ttl_ms < 0 or lease.deadline_ms < 0 or has_permits != bool(lease.permits):
+    is_consistent = bool(lease.wait_queue) != bool(lease.cohort) or not any(lease[4:])
+    is_void_contender = not lease.ttl_ms and any(lease[4:])
+    if not lease.lease_id or lease.ttl_ms < 0 or lease.deadline_ms < 0 or not is_consistent or is_void_contender:
         raise Malformed("a lease is invalid")
     return lease
 

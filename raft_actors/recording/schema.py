@@ -35,7 +35,7 @@ WRITE_OPS: Final = frozenset(
         *("put", "append", "delete", "put_many", "commit", "add", "take", "submit"),
         *("delete_prefix", "set_quota"),
         *("configure", "forget"),
-        *("grant_lease", "end_lease", "enter", "confirm"),
+        *("grant_lease", "end_lease", "enter", "confirm", "withdraw"),
         *("enqueue", "claim", "ack", "tidy_queue"),
     }
 )

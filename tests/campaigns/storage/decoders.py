@@ -57,6 +57,7 @@ from tests.campaigns.storage.decoders_of_messages import APPLICATION
 from tests.campaigns.storage.on_disk import ON_DISK
 from tests.campaigns.storage.target import Decoder
 from tests.support.core.builders import without_heads
+from tests.support.kv import waiters
 from tests.support.storage.logs import CONFIGURATION, GENESIS, command, entry, meta
 
 _AT: Final = EntryId(Term(4), LogIndex(9))
@@ -259,7 +260,7 @@ def _known_kind(data: bytes) -> bytes:
 
 
 _GRANT: Final = lease_commands.encode_grant(15_000, b"me", limits=_LIMITS)
-_ENTER: Final = lease_commands.encode_enter("line", 15_000, 2, b"me", resize=True, limits=_LIMITS)
+_ENTER: Final = lease_commands.encode_enter(waiters.entry("line", 15_000, b"me", permits=2), limits=_LIMITS)
 _ADD: Final = commands.encode_add("n", -3, limits=_LIMITS)
 _TAKE: Final = rate_limits.encode_take("limiter", 2, Declared({"per_s": 2.5, "burst": 5}, is_first_use=True))
 _CONFIGURE: Final = names.encode_configure(NameKind.RATE_LIMITER, "limiter", {"per_s": 7})
@@ -268,8 +269,9 @@ _NAMES: Final = names.encode_names_query(NameKind.RATE_LIMITER, "l", "la", 10)
 _ENQUEUE: Final = queue_commands.encode_enqueue("queue", _ENCODED[:3], 9, limits=_LIMITS)
 _CLAIM: Final = queue_commands.encode_claim("queue", 15_000, 5, 0, b"me", limits=_LIMITS)
 _PURGE: Final = queue_commands.encode_purge("queue", queue_commands.DROP_ALL)
-_MEET: Final = lease_commands.encode_enter("line", 15_000, 1, b"me", is_barrier=True, limits=_LIMITS)
-_COORDINATING: Final = (_GRANT, _ENTER, _MEET, _ADD, _TAKE, _ENQUEUE, _CLAIM, _PURGE)
+_MEET: Final = lease_commands.encode_enter(waiters.entry("line", 15_000, b"me", waits=False, parties=1), limits=_LIMITS)
+_WITHDRAW: Final = lease_commands.encode_for_lease(commands.Opcode.WITHDRAW, 7)
+_COORDINATING: Final = (_GRANT, _ENTER, _MEET, _WITHDRAW, _ADD, _TAKE, _ENQUEUE, _CLAIM, _PURGE)
 _CHANGED: Final = change_log.Changed(8, b"k", 7, watch_messages.Kind.PUT, Rope.of(b"\x01x", 8), 3)
 
 _REFUSED: Final = (StoreRefusal, AnswerMalformed)
@@ -277,11 +279,13 @@ _RESULTS: Final = (
     results.encode_number(7),
     results.encode_committed(None, 9, [1]),
     results.encode_committed(2, 9, []),
-    results.encode_position(7, 1, 2, 0),
+    results.encode_position(results.WaitPosition(7, 1, 2, holds=True)),
+    results.encode_position(None),
+    results.encode_fields((False, 0, 1, b"line", 1, 0, 7, 900, b"me", True)),
     results.encode_added(8, 7, -3),
     queue_commands.encode_claimed(7, queue_commands.Item(5, 1, b"\x01x")),
     results.encode_fields([1, 1, 0, 5, False, 1, b"\x01x", 7, 900, b"me"]),
-    results.encode_fields(results.Contender(b"line", 1, 0, 7, 900, b"me")),
+    results.encode_fields(results.Contender(b"line", 1, 0, 7, 900, b"me", holds=True)),
     results.encode_fields([7, 8]),
     results.encode_fields([7, 8, b"k"]),
     *(
@@ -358,9 +362,7 @@ _STORE: Final = (
     _request_decoder(
         "enter",
         lease_commands.decode_enter,
-        lambda line, ttl_ms, permits, resize, holder: lease_commands.encode_enter(
-            line.decode(), ttl_ms, permits, holder, resize=resize, limits=_LIMITS
-        ),
+        lambda *fields: lease_commands.encode_enter(lease_commands.Entry(*fields), limits=_LIMITS),
         _ENTER,
     ),
     _request_decoder(
@@ -502,6 +504,8 @@ _STORE: Final = (
     _result_decoder("found_many", lambda data: results.decode_found_many(data, ["k", "l", "key 3"])),
     _result_decoder("page", results.decode_page),
     _result_decoder("standing", results.decode_position),
+    _result_decoder("enter", results.decode_entered),
+    _result_decoder("wait queue", results.decode_wait_queue),
     _result_decoder("added", results.decode_added),
     _result_decoder("claimed", queue_commands.decode_claimed),
     _result_decoder("queue", queue_commands.decode_queue),

@@ -19,6 +19,7 @@ from raft_actors.kv.protocol.leases import encode_enter, encode_fenced, encode_f
 from raft_actors.kv.protocol.requests import RENEWED_PER_TTL
 from raft_actors.kv.protocol.results import decode_ended, decode_position, decode_version
 from tests.simulation.sim.checks import Violation
+from tests.support.kv.waiters import entry
 
 if TYPE_CHECKING:
     from tests.simulation.sim.client import ClientProcess
@@ -63,7 +64,7 @@ class LeaseHolder:
         if not self._lease_id:
             if self._world.rng.random() < STANDS:
                 permits = self._world.options.leased
-                enter = encode_enter("line", TTL_MS, permits, b"", resize=False, limits=LIMITS)
+                enter = encode_enter(entry("line", TTL_MS, permits=permits), limits=LIMITS)
                 self._ask(OperationKind.URGENT, enter, partial(self._granted, sent_ms, True))
             else:
                 grant = encode_grant(TTL_MS, b"", limits=LIMITS)

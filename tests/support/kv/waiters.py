@@ -6,6 +6,11 @@ import time
 from collections.abc import Callable
 
 from raft_actors import kv
+from raft_actors.kv.protocol.commands import PAUSE_MS, encode_skip
+from raft_actors.kv.protocol.leases import Entry, Role
+from raft_actors.kv.protocol.names import Declared
+from raft_actors.kv.protocol.results import WaitPosition
+from tests.support.kv.watched import WatchedServers
 
 LONG_S = 10.0
 
@@ -13,6 +18,28 @@ LONG_S = 10.0
 def standing(store: kv.Client) -> int:
     """How many stand in any line."""
     return len(store._calls.wait(store._requests.contenders("", None), None))
+
+
+def entry(name: str, ttl_ms: int = 15_000, holder: bytes = b"", *, waits: bool = True, **settings: int) -> Entry:
+    """An entry for a lock; with `permits` for a semaphore, with `parties` for a barrier."""
+    role = Role.PARTY if "parties" in settings else Role.PERMIT if settings else Role.LOCK
+    return Entry(role, name.encode(), Declared(settings, is_first_use=bool(settings)), ttl_ms, waits, holder)
+
+
+def enter(store: kv.Client, name: str, ttl_ms: int = 15_000, **settings: int) -> WaitPosition:
+    """Adds a contender that no thread waits for or renews, like that of a process that has died."""
+    position = store._calls.wait(store._requests.enter(entry(name, ttl_ms, b"", waits=True, **settings)), None)
+    assert position is not None
+    return position
+
+
+def restore(servers: WatchedServers, saved: bytes, pause_ms: int = PAUSE_MS) -> None:
+    """The store goes on from this state, as after a restore of a backup."""
+    with servers._turn:
+        servers.group.go_back_to(saved)
+        for machine in servers.group.machines:
+            machine.begin_entry(servers.group.index, servers.group.stamp_ms)
+            machine.apply(servers.group.index, encode_skip(10**15, from_a_state=True, pause_ms=pause_ms))
 
 
 def until(holds: Callable[[], bool]) -> None:

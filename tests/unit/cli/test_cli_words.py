@@ -20,6 +20,7 @@ from raft_actors.kv.protocol.requests import Requests
 from raft_actors.kv.protocol.results import Contender
 from raft_actors.kv.protocol.values import decode
 from tests.support.kv.store import Store, to_encoded
+from tests.support.kv.waiters import entry
 
 
 class Client(Store):
@@ -49,7 +50,7 @@ class Client(Store):
         return self.end(lease_id)
 
     def enter(self, line: str, holder: bytes) -> None:
-        self.apply(encode_enter(line, 10_000, 1, holder, resize=False, limits=self.machine.limits))
+        self.apply(encode_enter(entry(line, 10_000, holder), limits=self.machine.limits))
 
     def submit_put_many(
         self, values: Mapping[str, object], *, timeout_s: float | None = None

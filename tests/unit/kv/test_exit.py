@@ -53,13 +53,13 @@ def main(end: str) -> None:
     from raft_actors import kv
     from raft_actors.client.sender import GroupClient
     from raft_actors.kv.recipes.watch_hub import hub_of
-    from tests.support.kv.waiters import LONG_S, until
+    from tests.support.kv.waiters import LONG_S, enter, until
     from tests.support.kv.watched import WatchedServers
 
     servers = WatchedServers()
     store = kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers))
     holder = kv.Client("holder", make_client=lambda: GroupClient("holder", servers))
-    holder._calls.wait(holder._requests.enter("held", 600, 1, b""), None)  # no exit hook releases this one
+    enter(holder, "held", 600_000)  # no exit hook releases this one
     store.queue("full", 1).put(1)
 
     async def awaited(wait: str) -> None:

@@ -110,15 +110,15 @@ def test_a_barrier_ranks_by_arrival(store: kv.Client) -> None:
         assert [*(each.result(LONG_S).rank for each in waiting), last.rank] == [0, 1, 2]
 
 
-def test_fewer_permits_revoke_none_and_fence_the_later_holders(store: kv.Client) -> None:
+def test_fewer_permits_revoke_none(store: kv.Client) -> None:
     held = [store.semaphore("x", permits=3).acquire() for _ in range(3)]
+    store.semaphore("x").configure(permits=2)
     with ThreadPoolExecutor(1) as threads:
-        waiting = threads.submit(store.semaphore("x", permits=2, resize=True).acquire)
+        waiting = threads.submit(store.semaphore("x", permits=2).acquire)
         until(lambda: standing(store) == 4)
         assert all(each.alive for each in held)
         store.put("a", 1, fence=held[1])
-        with pytest.raises(kv.NotHeld):
-            store.put("a", 2, fence=held[2])
+        store.put("a", 2, fence=held[2])
         held[0].release()
         assert [place.holds for place in store.contenders("x")] == [True, True, False]
         held[1].release()

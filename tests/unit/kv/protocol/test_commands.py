@@ -79,6 +79,7 @@ from raft_actors.kv.protocol.results import (
     encode_page,
     encode_refusal,
 )
+from tests.support.kv.waiters import entry
 
 LIMITS = Limits(key_bytes_max=4, value_bytes_max=4, batch_bytes_max=100)
 X = Encoded(b"\x01x")
@@ -158,10 +159,10 @@ class TestCommandsKeepTheirBytes:
             ),
             (encode_renew([7, 300]), b"\x08\x07\xcd\x01\x2c", decode_renew, [7, 300]),
             (
-                encode_enter("é", 15_000, 2, b"me", resize=True, limits=LIMITS),
-                b"\x0a" + b"\x98\x3a\0\0\0\0\0\0" + b"\x02\0\0\0" + b"\x01" + b"\x02\0\0\0" + b"\xc3\xa9me",
+                encode_enter(entry("é", 15_000, b"me", permits=2), limits=LIMITS),
+                b"\x0a\x01\xc4\x02\xc3\xa9" + b"\xc4\x0b\x01\x81\xa7permits\x02" + b"\xcd\x3a\x98\xc3\xc4\x02me",
                 decode_enter,
-                ("é".encode(), 15_000, 2, True, b"me"),
+                (1, "é".encode(), ({"permits": 2}, True), 15_000, True, b"me"),
             ),
             (
                 encode_fenced(7, encode_for_lease(Opcode.END_LEASE, 8)),

@@ -14,7 +14,7 @@ from raft_actors import kv
 from raft_actors.kv.recipes.lease import HeldLease
 from raft_actors.protocol.application_messages import LogFull
 from tests.support.kv.clocks import Clocks
-from tests.support.kv.waiters import LONG_S, standing, until
+from tests.support.kv.waiters import LONG_S, enter, standing, until
 from tests.support.kv.watched import WatchedServers
 
 
@@ -80,11 +80,11 @@ class TestAnElection:
     def test_a_standby_outlives_a_store_that_is_out_of_order(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("raft_actors.kv.recipes.lock.PAUSE_S", 0.01)
+        monkeypatch.setattr("raft_actors.kv.recipes.wait_queue.PAUSE_S", 0.01)
         store.put("a", 1)
         servers.group.refusal = LogFull()
         with pytest.raises(kv.LogFull):  # who has a time hears why
-            store.lock("x").acquire()
+            store.lock("x").acquire(timeout_s=0.05)
         with ThreadPoolExecutor(2) as threads:
             running = threads.submit(store.election("x").run, lambda _: "led")
             cancelled = store.election("x")
@@ -141,7 +141,7 @@ class TestABarrier:
         groups = {meeting.number for meeting in meetings}
         assert len(groups) == 2
         for group in groups:
-            assert sorted(rank for rank, number in meetings if number == group) == [0, 1, 2]
+            assert sorted(meeting for meeting in meetings if meeting.number == group) == [0, 1, 2]
         until(lambda: standing(store) == 0)
 
     def test_who_gives_up_does_not_count(self, store: kv.Client) -> None:
@@ -152,18 +152,22 @@ class TestABarrier:
             waiting = threads.submit(store.barrier("x", parties=2).wait)
             until(lambda: standing(store) == 1)
             assert store.contenders()[0].permits == 0
-            with pytest.raises(kv.PermitsDiffer):
+            with pytest.raises(kv.SettingsDiffer):
                 store.barrier("x", parties=3).wait()
             with store.lock("x"):  # another thing with the same name
                 pass
             assert not waiting.done()
             assert asyncio.run(store.aio.barrier("x", parties=2).wait()).number == waiting.result(LONG_S).number
 
-    def test_who_gives_up_and_tries_again_counts_once(self, store: kv.Client, servers: WatchedServers) -> None:
+    def test_who_gives_up_and_tries_again_counts_once(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         store.put("a", 1)
-        servers.holding = True
+        monkeypatch.setattr("raft_actors.kv.recipes.barrier.CONFIRM_S", 0.1)
+        servers.holding, store._calls.timeout_s = True, 0.05
         with pytest.raises(kv.Timeout, match="has not answered"):
-            store.barrier("x", parties=2).wait(timeout_s=0.01)
+            store.barrier("x", parties=2).wait(timeout_s=0.05)
+        store._calls.timeout_s = LONG_S
         with ThreadPoolExecutor(1) as threads:
             again = threads.submit(store.barrier("x", parties=2).wait, timeout_s=0.3)
             time.sleep(0.05)
@@ -178,7 +182,7 @@ class TestABarrier:
 
     def test_a_party_that_died_and_came_back_counts_once(self, store: kv.Client) -> None:
         """Its old place stays until its time is over; the others must neither go with that nor wait for it."""
-        store._calls.wait(store._requests.enter("x", 15, 3, b"", is_barrier=True), None)
+        enter(store, "x", parties=3)
         with ThreadPoolExecutor(3) as threads:
             waiting = [threads.submit(store.barrier("x", parties=3).wait) for _ in range(2)]
             until(lambda: standing(store) == 3)
@@ -195,12 +199,12 @@ class TestABarrier:
         monkeypatch.setattr("raft_actors.kv.recipes.watch_hub.HOLD_MS", 0)
         monkeypatch.setattr("raft_actors.kv.recipes.watch_hub.LATE_S", 0.1)  # it soon asks again
         machine: Any = servers.group.machines[0]
-        other = store._calls.wait(store._requests.enter("x", 15, 3, b"", is_barrier=True), None)
+        other = enter(store, "x", parties=3)
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(store.barrier("x", parties=3).wait)
             until(lambda: standing(store) == 2)
-            store._calls.wait(store._requests.enter("x", 15, 3, b"", is_barrier=True), None)
-            until(lambda: len(machine._leases._wait_queues[b"\xffx"].confirmed) == 2)
+            enter(store, "x", parties=3)
+            until(lambda: len(machine._waits.barriers._queues[b"x"].confirmed) == 2)
             servers.silence(*servers.group.members)
             passed = store._calls.wait(store._requests.confirm(other.lease_id), None)
             assert passed.holds

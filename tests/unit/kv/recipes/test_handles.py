@@ -14,7 +14,7 @@ from raft_actors import kv
 
 MADE: dict[str, Callable[[Any], Any]] = {
     "lock": lambda store: store.lock("x", ttl_s=20, timeout_s=3),
-    "semaphore": lambda store: store.semaphore("x", permits=2, resize=True),
+    "semaphore": lambda store: store.semaphore("x", permits=2),
     "election": lambda store: store.election("x", ttl_s=20),
     "term": lambda store: store.election("x").lead(),
     "barrier": lambda store: store.barrier("x", parties=3),

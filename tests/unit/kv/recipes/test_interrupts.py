@@ -15,14 +15,14 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv import calls
-from raft_actors.kv.recipes import lease, queue, renewal
+from raft_actors.kv.recipes import lease, queue, renewal, wait_queue
 from raft_actors.kv.recipes import lock as locks
 from raft_actors.kv.recipes import subscription as subscriptions
 from raft_actors.kv.recipes.watch_hub import hub_of
 from tests.support.kv.clocks import Clocks
-from tests.support.kv.waiters import standing, until
+from tests.support.kv.waiters import enter, standing, until
 
-FILES = {module.__file__ for module in (lease, locks, queue, renewal, subscriptions, calls)}
+FILES = {module.__file__ for module in (lease, locks, queue, renewal, subscriptions, calls, wait_queue)}
 
 
 def interrupt(call: Callable[[], Any], logic: str, line_number: int) -> tuple[Any, bool]:
@@ -64,17 +64,17 @@ def nothing_is_left(store: kv.Client, clocks: Clocks) -> None:
 
 @pytest.mark.parametrize("is_contended", [False, True], ids=["free", "contended"])
 def test_a_lock(store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch, is_contended: bool) -> None:
-    lock, wait_for_turn = store.lock("x"), locks.WaitQueue._wait_for_turn
+    lock, wait_for_turn = store.lock("x"), wait_queue.WaitQueue._wait_for_turn
     hub, holders = hub_of(store._calls.shared.get()), list[int]()
 
     def release_and_wait(*arguments: Any) -> Any:
         store._calls.submit(store._requests.end_lease(holders[-1]), None).result()
         return wait_for_turn(*arguments)
 
-    monkeypatch.setattr(locks.WaitQueue, "_wait_for_turn", release_and_wait)
+    monkeypatch.setattr(wait_queue.WaitQueue, "_wait_for_turn", release_and_wait)
     for line_number in itertools.count(1):
         if is_contended:
-            holders.append(store._calls.wait(store._requests.enter("x", 15, 1, b""), None).lease_id)
+            holders.append(enter(store, "x").lease_id)
         outcome, was_interrupted = interrupt(lock.acquire, "_acquire", line_number)
         if not was_interrupted:
             break

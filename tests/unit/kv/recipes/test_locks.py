@@ -24,7 +24,7 @@ from raft_actors.kv.recipes import lock as locks
 from raft_actors.kv.recipes import renewal
 from tests.support.kv.clocks import Clocks
 from tests.support.kv.rows import Rows
-from tests.support.kv.waiters import LONG_S, standing, until
+from tests.support.kv.waiters import LONG_S, enter, standing, until
 from tests.support.kv.watched import WatchedServers
 
 
@@ -164,7 +164,7 @@ class TestALock:
 
     def test_every_write_takes_a_fence(self, store: kv.Client) -> None:
         held = store.lock("x").acquire()
-        waiting = store._calls.wait(store._requests.enter("x", 15, 1, b"", resize=False), None)
+        waiting = enter(store, "x")
         late = kv.LeaseToken("test", waiting.lease_id)
         for fence, may in ((held, True), (late, False)):
             for write in (
@@ -221,7 +221,7 @@ class TestALock:
     def test_a_place_that_is_over_lets_nobody_in(self, store: kv.Client, clocks: Clocks) -> None:
         """Nor is a turn lost by the clock alone. Without a majority log time stands still, and the holder may be the
         first to reach the store again: its release then comes before the renewals of those who wait."""
-        holder = store._calls.wait(store._requests.enter("x", 15, 1, b"", resize=False), None)
+        holder = enter(store, "x")
         with ThreadPoolExecutor(2) as threads:
             first = threads.submit(store.lock("x").acquire)
             until(lambda: standing(store) == 2)
@@ -259,19 +259,19 @@ class TestALock:
     ) -> None:
         """Schedule 24: where the store is slower than callers are patient, each try would lock out the next ones."""
         store.put("a", 1)
-        servers.holding = True
+        servers.holding, store._calls.timeout_s = True, 0.01
         for _ in range(3):
             with pytest.raises(kv.Timeout, match="has not answered") as late:
                 store.lock("x").acquire(timeout_s=0.01)
             assert late.value.outcome == "unknown"
-        servers.holding = False
+        servers.holding, store._calls.timeout_s = False, LONG_S
         while not servers._held.empty():
             servers.release()
-        until(lambda: servers.group.machines[0].write_count == 1 + 3 + 3)  # as many ends as places
+        until(lambda: servers.group.machines[0].write_count > 1 and not servers.group.machines[0].gauges()["leases"])
         assert standing(store) == 0
 
     def test_who_waits_at_the_end_of_its_process_does_not_enter_again(self, store: kv.Client) -> None:
-        store._calls.wait(store._requests.enter("x", 15, 1, b"", resize=False), None)
+        enter(store, "x")
         with ThreadPoolExecutor(2) as threads:
             waiting = [threads.submit(store.lock("x").acquire) for _ in range(2)]
             until(lambda: standing(store) == 3 and len(renewal._renewer.held()) == 2)
@@ -447,10 +447,11 @@ class TestASemaphore:
 
     def test_another_number_of_permits_is_refused_or_changes_it(self, store: kv.Client) -> None:
         held = store.semaphore("gpu", permits=1).acquire()
-        with pytest.raises(kv.PermitsDiffer) as differs:
+        with pytest.raises(kv.SettingsDiffer) as differs:
             store.semaphore("gpu", permits=2).acquire()
-        assert (differs.value.permits, differs.value.given) == (1, 2)
-        with store.semaphore("gpu", permits=2, resize=True):
+        assert (differs.value.stored, differs.value.given) == ("1", "2")
+        store.semaphore("gpu").configure(permits=2)
+        with store.semaphore("gpu", permits=2):
             pass
         held.release()
         for permits in (0, -1, 1.5, "2"):

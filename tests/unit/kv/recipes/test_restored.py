@@ -13,7 +13,7 @@ from raft_actors.kv.protocol.commands import PAUSE_MS, encode_skip
 from raft_actors.kv.server.leases import LEASE_KEYS_MAX
 from tests.support.kv.clocks import Clocks
 from tests.support.kv.store import Store
-from tests.support.kv.waiters import standing, until
+from tests.support.kv.waiters import restore, standing, until
 from tests.support.kv.watched import WatchedServers
 
 SKIP = encode_skip(10**15, from_a_state=True)
@@ -23,14 +23,6 @@ ACQUIRE: dict[str, Callable[[Any], Any]] = {
     "lease": lambda store: store.lease(ttl_s=300),
     "claim": lambda store: store.queue("jobs").claim(ttl_s=300),
 }
-
-
-def restore(servers: WatchedServers, saved: bytes, skip: bytes = SKIP) -> None:
-    with servers._turn:
-        servers.group.go_back_to(saved)
-        for machine in servers.group.machines:
-            machine.begin_entry(servers.group.index, servers.group.stamp_ms)
-            machine.apply(servers.group.index, skip)
 
 
 def hold(store: kv.Client, kind: str, api: str) -> Any:
@@ -75,7 +67,7 @@ def test_what_was_held_at_the_backup_does_not_come_back(store: kv.Client, server
     with store.lock("x", ttl_s=3600), store.lease(ttl_s=3600) as lease, jobs.claim(ttl_s=3600):
         store.put("worker", 1, lease=lease)
         saved = servers.group.save()
-    restore(servers, saved, encode_skip(10**15, from_a_state=True, pause_ms=0))
+    restore(servers, saved, pause_ms=0)
     assert (standing(store), store.get("worker")) == (0, None)
     with store.lock("x", timeout_s=0), jobs.claim(timeout_s=0) as job:
         assert (job.value, job.tries) == ("job", 1)

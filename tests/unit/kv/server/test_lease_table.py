@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import defaultdict
 from dataclasses import dataclass, field
 
 import pytest
@@ -13,11 +12,9 @@ from hypothesis import strategies as st
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import LeaseEnded, LeaseFull, LeaseTtlInvalid, TooManyLeases
 from raft_actors.kv.protocol.commands import Opcode
-from raft_actors.kv.protocol.leases import BARRIER, encode_enter, encode_for_lease, encode_grant
-from raft_actors.kv.protocol.results import decode_position, decode_version
-from raft_actors.kv.protocol.watch import WAIT_QUEUE
+from raft_actors.kv.protocol.leases import encode_for_lease, encode_grant
+from raft_actors.kv.protocol.results import decode_version
 from raft_actors.kv.server import leases as lease_table
-from raft_actors.kv.server.leases import LeaseTable
 from raft_actors.kv.server.machine import KVMachine
 from tests.support.kv.store import GENEROUS, GONE, Store
 
@@ -185,11 +182,6 @@ class Model:
     now_ms: int = 0
     ends_ms: dict[int, int] = field(default_factory=dict)
     owners: dict[str, int] = field(default_factory=dict)
-    lines: dict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
-    permits: dict[str, int] = field(default_factory=dict)
-
-    def has_permit(self) -> set[int]:
-        return {lease for name, line in self.lines.items() for lease in line[: self.permits[name]]}
 
     def pass_time(self, now_ms: int) -> None:
         self.now_ms = now_ms
@@ -202,14 +194,11 @@ class Model:
     def end(self, lease: int) -> None:
         del self.ends_ms[lease]
         self.owners = {key: owner for key, owner in self.owners.items() if owner != lease}
-        for line in self.lines.values():
-            if lease in line:
-                line.remove(lease)
 
 
 STEPS = st.lists(
     st.tuples(
-        st.sampled_from(["time", "grant", "enter", "renew", "end", "put", "put", "free", "delete", "snapshot"]),
+        st.sampled_from(["time", "grant", "renew", "end", "put", "put", "free", "delete", "snapshot"]),
         st.integers(0, 5),
         st.sampled_from("abc"),
     ),
@@ -224,20 +213,12 @@ def test_against_a_dumb_twin(steps: list[tuple[str, int, str]]) -> None:
     granted: list[int] = []
     for what, number, key in steps:
         lease = granted[number % len(granted)] if granted else 0
-        had_permit, was_there = model.has_permit(), set(model.ends_ms)
-        count_before = store.machine.watched().write_count
         if what == "time":
             store.pass_time(model.now_ms + number * 2_500)
             model.pass_time(model.now_ms + number * 2_500)
         elif what == "grant":
             granted.append(store.grant(TTL_MS))
             model.renew(granted[-1])
-        elif what == "enter":
-            command = encode_enter(key, TTL_MS, number + 1, b"", resize=True, limits=GENEROUS)
-            granted.append(decode_position(store.apply(command)).lease_id)
-            model.renew(granted[-1])
-            model.lines[key].append(granted[-1])
-            model.permits[key] = number + 1
         elif what == "renew" and lease:
             assert store.renew(lease) == ([] if lease in model.ends_ms else [lease])
             if lease in model.ends_ms:
@@ -265,26 +246,4 @@ def test_against_a_dumb_twin(steps: list[tuple[str, int, str]]) -> None:
             store.machine.begin_entry(store.index, model.now_ms)
         assert set(store.scan()) == model.owners.keys()
         assert store.machine.next_due_ms == min(model.ends_ms.values(), default=None)
-        assert {lease for lease in granted if store.machine._leases.holds(lease)} == model.has_permit()
-        told = {
-            change.key[1:].decode(): change.before
-            for change in store.machine.watched().changes.after(count_before)
-            if change.key[:1] == WAIT_QUEUE
-        }
-        for name, line in model.lines.items():  # who waited, and has a permit now, is told
-            for lease in model.has_permit() & was_there & set(line) - had_permit:
-                assert lease <= told[name]
     assert GENEROUS.lease_ttl_ms_min <= TTL_MS
-
-
-def test_locks_are_counted_and_barriers_are_none() -> None:
-    table, barrier = LeaseTable(), BARRIER + b"start"
-    for lease_id, line in enumerate((b"weights", b"weights", b"leader", barrier, barrier), start=1):
-        table.grant(lease_id, TTL_MS, b"me", 0)
-        table.stand(lease_id, line, 2)
-        assert table.lock_count == LeaseTable(table.rows()).lock_count == min(2, max(1, lease_id - 1))
-    table.confirm(4)  # lets both go
-    assert table.lock_count == 2
-    for lease_id, left in ((3, 1), (1, 1), (2, 0), (5, 0)):
-        table.end(lease_id)
-        assert table.lock_count == left

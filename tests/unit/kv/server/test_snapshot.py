@@ -22,6 +22,7 @@ from raft_actors.kv.protocol.results import WaitPosition, decode_position
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT
 from tests.support.kv.store import Store
+from tests.support.kv.waiters import entry
 
 ROOT = Path(__file__).resolve().parents[4]
 
@@ -54,7 +55,7 @@ class TestRoundTrip:
 
     def test_a_barrier_goes_on_before_and_after_it_opens(self) -> None:
         def enter() -> WaitPosition:
-            command = encode_enter("x", 10_000, 2, b"me", is_barrier=True, limits=Limits())
+            command = encode_enter(entry("x", 10_000, b"me", parties=2), limits=Limits())
             return decode_position(store.apply(command))
 
         store = Store()
@@ -137,7 +138,7 @@ class TestDamageChangesNothing:
             with_field(9, -1),
             with_field(10, "me"),
             with_field(11, b""),
-            with_field(12, 0),
+            with_field(12, -1),
             with_field(13, -1),
             with_field(14, 4),
             with_field(14, 2),

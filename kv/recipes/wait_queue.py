@@ -1,0 +1,333 @@
+"""How a caller waits for a lock, a semaphore or a barrier (docs/internals/adr/0026).
+
+See also: what users hold (lock.py, barrier.py), who is admitted (kv/server/wait_queues.py), the life cycle of a lease
+(lease.py), notifications (subscription.py).
+
+A name has a wait queue in the store, and each contender in it is a lease. `WaitQueue._contend` is the whole algorithm:
+enter with one command; unless that grants it, ask for the position after each notification; at the deadline, withdraw
+with one command. Only the store's answers decide (hazards.md#late-verdict). A caller that may not wait enters only if
+it is granted at once, and otherwise leaves no trace (hazards.md#try-that-holds).
+
+Each acquisition has its own lease, so many threads and tasks may share one object. The lease of a caller that is
+interrupted, or gets no answer, is no longer renewed, and is ended as soon as possible (hazards.md#abandoned-waiter).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, ClassVar, Final, TypeVar
+
+from raft_actors.errors import HeadUnreachable, LogFull, NoQuorum, Overloaded, RaftActorsError, SessionLost, Timeout
+from raft_actors.kv.calls import Late, left_s, note_release
+from raft_actors.kv.errors import Cancelled, GrantsPaused, KVError, LeaseEnded
+from raft_actors.kv.protocol.commands import encode_name
+from raft_actors.kv.protocol.leases import Entry, Role, turn_name
+from raft_actors.kv.protocol.requests import StoreRequest
+from raft_actors.kv.protocol.results import WaitPosition, WaitQueueState
+from raft_actors.kv.recipes import renewal
+from raft_actors.kv.recipes.handle import NamedHandle, Store
+from raft_actors.kv.recipes.lease import HeldLease
+from raft_actors.kv.recipes.subscription import Notifications
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+OUTAGES: Final = (HeadUnreachable, LogFull, NoQuorum, Overloaded, SessionLost, Timeout)
+"""Errors after which a caller retries until its deadline."""
+PAUSE_S: Final = 1.0
+"""Seconds to wait before such a retry."""
+REPORT_S: Final = 60.0
+"""Seconds between two log messages that say whom a caller waits for."""
+
+
+@dataclass(slots=True, eq=False)
+class Attempt:
+    """One call that acquires."""
+
+    seconds: float
+    """How long it may wait for its turn; infinite: until it is cancelled; 0: not at all."""
+    lease: HeldLease
+    """Its contender. A new one replaces one that is lost."""
+    began_s: float = field(default_factory=time.monotonic)
+    until_s: float = field(init=False)
+    reported_s: float = field(init=False)
+    _newest: Future[Any] | None = None
+    _was_possible: bool = False
+
+    def __post_init__(self) -> None:
+        self.until_s, self.reported_s = self.began_s + self.seconds, self.began_s
+
+    @property
+    def may_wait(self) -> bool:
+        return time.monotonic() < self.until_s
+
+    def track(self, request: Future[T]) -> Future[T]:
+        """Records a request whose answer is the contender's position."""
+        self._was_possible, self._newest = self.may_be_granted, request
+        return request
+
+    @property
+    def may_be_granted(self) -> bool:
+        """At a barrier: whether the answers so far leave it possible that the party passes, or has passed."""
+        if self._newest is None or not self._newest.done():
+            return self._newest is not None
+        if (failure := self._newest.exception()) is not None:
+            return self._was_possible or not isinstance(failure, KVError) or failure.outcome == "unknown"
+        position: WaitPosition | None = self._newest.result()
+        return position is not None and (position.holds or position.is_complete)
+
+
+class WaitQueue(NamedHandle):
+    """Base class of locks, semaphores and barriers."""
+
+    _role: ClassVar[Role]
+
+    def __init__(self, store: Store, name: str, ttl_s: float, timeout_s: float | None, **settings: Any) -> None:
+        super().__init__(store, name, **settings)
+        self._ttl_s = ttl_s
+        self._timeout_s = timeout_s
+        self._attempts: set[Attempt] = set()
+        """The attempts in progress. Removing an attempt cancels it."""
+        self._log_level = logging.WARNING
+
+    # -- acquiring ----------------------------------------------------------------------------------------------------
+
+    async def _acquire(self, timeout_s: float | None, hand_over: Callable[[HeldLease, WaitPosition], T]) -> T:
+        """Like `_attempt`, but raises `Timeout` if nothing was granted."""
+        given = self._timeout_s if timeout_s is None else timeout_s
+        seconds = math.inf if given is None else 0.0 if given == 0 else self._calls.seconds(given)
+        if (granted := await self._attempt(seconds, hand_over)) is None:
+            raise Timeout(
+                f"{self._obstacle()} within {seconds:g} s: `raft-kv locks` says who is there", outcome="not_done"
+            )
+        return granted
+
+    async def _attempt(self, seconds: float, hand_over: Callable[[HeldLease, WaitPosition], T]) -> T | None:
+        """Returns what `hand_over` makes of the grant; None: the store has refused or withdrawn the contender. Any
+        exception, Ctrl-C and a cancellation too, leaves nothing in the wait queue."""
+        attempt = Attempt(seconds, self._new_contender())
+        try:
+            self._attempts.add(attempt)
+            position = await self._contend(attempt)
+            self._attempts.discard(attempt)
+            return None if position is None else hand_over(attempt.lease, position)
+        except BaseException as failure:
+            attempt.lease.withdraw()  # first: Ctrl-C may come again
+            self._attempts.discard(attempt)
+            self._describe(attempt, failure)
+            raise
+
+    async def _contend(self, attempt: Attempt) -> WaitPosition | None:
+        """Returns once the attempt's lease is granted what it asked for; None: the store has decided against it."""
+        while True:
+            waits = attempt.may_wait
+            try:
+                position = await self._enter(attempt, waits=waits)
+                if position is not None and not position.holds:
+                    position = await self._wait_for_turn(attempt) or await self._give_up(attempt)
+                if position is not None:
+                    await self._begin_holding(attempt)
+                return position
+            except LeaseEnded:  # the contender has expired or was revoked, or the attempt was cancelled
+                self._start_over(attempt)
+                if not waits:
+                    raise
+            except Late:
+                raise self._unanswered() from None
+            except OUTAGES as outage:
+                if not attempt.may_wait:
+                    raise
+                self._start_over(attempt)
+                await self._pause(attempt, outage)
+
+    async def _enter(self, attempt: Attempt, *, waits: bool) -> WaitPosition | None:
+        """Joins the end of the wait queue; from then on the contender is renewed. None: it would have to wait, and may
+        not. The store has at least the client's timeout to answer, however short the caller's wait is."""
+        answer_by_s = self._answer_by_s(attempt)
+        request = self._requests.enter(self._entry(waits=waits))
+        entering = attempt.track(attempt.lease.request(request, answer_by_s))
+        try:
+            position = await self._waiter.result(entering, answer_by_s, partial(self._check, attempt))
+        except GrantsPaused:
+            renewal.hasten()
+            raise
+        self._mark_compared()
+        if position is None:
+            attempt.lease.mark_withdrawn()
+            return None
+        if position.pause_ms:
+            renewal.hasten()  # the store was restored, so what this process holds has ended
+        attempt.lease.mark_granted(position.lease_id)
+        self._check(attempt)  # `cancel` may have come before this contender existed
+        return position
+
+    async def _wait_for_turn(self, attempt: Attempt) -> WaitPosition | None:
+        """Asks for the contender's position after each notification, until it is granted; None: the deadline came."""
+        name, check = self._notified_name(attempt.lease.id), partial(self._check, attempt)
+        with (
+            Notifications(self._waiter, name, attempt.until_s, attempt.lease, check) as notifications,
+            contextlib.suppress(Late, Timeout),
+        ):
+            while True:
+                await notifications.wait()
+                if (position := await self._ask_position(attempt)).holds:
+                    return position
+        return None
+
+    async def _ask_position(self, attempt: Attempt) -> WaitPosition:
+        """Asks until the store answers. Raises `Late` at the deadline."""
+        while attempt.may_wait:
+            try:
+                asking = attempt.track(self._calls.submit(self._position_request(attempt.lease.id), None))
+                return await self._waiter.result(asking, attempt.until_s, partial(self._check, attempt))
+            except OUTAGES as outage:
+                await self._pause(attempt, outage)
+        raise Late
+
+    async def _give_up(self, attempt: Attempt) -> WaitPosition | None:
+        """Withdraws the contender, unless it was granted meanwhile. Raises `Late` if the store cannot be asked."""
+        try:
+            withdrawing = attempt.track(self._calls.submit(self._requests.withdraw(attempt.lease.id), None))
+            position = await self._waiter.result(withdrawing, check=partial(self._check, attempt))
+        except OUTAGES:
+            raise Late from None
+        if position.holds:
+            return position
+        attempt.lease.mark_withdrawn()
+        if position.pause_ms:
+            raise GrantsPaused.of(wait_ms=position.pause_ms)
+        return None
+
+    async def _begin_holding(self, attempt: Attempt) -> None:
+        """Puts the lease under the local clock, because a holder must know of its expiry before the store acts on it.
+
+        If an outage has outlasted the TTL, waits for the renewal in flight: the store has kept the contender's turn.
+        """
+        lease = attempt.lease
+        until_s = min(self._answer_by_s(attempt), time.monotonic() + lease.ttl_s)
+        while lease.is_overdue() and time.monotonic() < until_s:
+            await self._waiter.sleep(renewal.POLL_S)
+        lease.expires_locally = True
+        lease.require_alive()
+        try:
+            self._attempts.remove(attempt)  # whichever of this and `cancel` removes it has won
+        except KeyError:
+            raise LeaseEnded.of() from None
+
+    # -- not acquiring ------------------------------------------------------------------------------------------------
+
+    def cancel(self) -> None:
+        """Makes every call that waits on this object, in any thread or task, raise `Cancelled`. Holders keep their
+        permits, and later attempts are not affected."""
+        with contextlib.suppress(KeyError):  # the set is empty
+            while True:
+                self._attempts.pop().lease.mark_ended()
+
+    def _start_over(self, attempt: Attempt) -> None:
+        """Withdraws the contender and prepares a new one. Raises `Cancelled`."""
+        attempt.lease.withdraw()
+        attempt.lease = self._new_contender()
+        if attempt not in self._attempts:
+            raise Cancelled(f"the attempt to get into {self._name!r} was cancelled, and nothing is held") from None
+
+    async def _pause(self, attempt: Attempt, outage: Exception) -> None:
+        await self._waiter.sleep(min(PAUSE_S, left_s(attempt.until_s)))
+        self._report(attempt, outage)
+
+    def _unanswered(self) -> KVError:
+        late = Timeout(
+            f"the store has not answered within {self._calls.timeout_s:g} s, and the caller leaves the wait queue of "
+            f"{self._name!r} as soon as it does: see `raft-kv status`",
+            outcome="unknown",
+        )
+        return self._calls.shared.explained(late)
+
+    # -- while waiting ------------------------------------------------------------------------------------------------
+
+    def _check(self, attempt: Attempt) -> None:
+        """Runs about once a second during every wait. Raises `LeaseEnded` if the attempt was cancelled."""
+        if attempt not in self._attempts:
+            raise LeaseEnded.of()
+        self._report(attempt)
+
+    def _report(self, attempt: Attempt, outage: Exception | None = None) -> None:
+        """Logs what the caller waits for, once a minute for each name in a process. Does not wait."""
+        now_s = time.monotonic()
+        if now_s < attempt.reported_s + REPORT_S:
+            return
+        attempt.reported_s = now_s
+        newest = _newest_report(self._leases.group, self._role, self._name)
+        if now_s < newest[0] + REPORT_S:
+            return
+        newest[0] = now_s
+        message = "%r has kept a caller waiting for %.0f s: %s"
+        write = partial(log.log, self._log_level, message, self, now_s - attempt.began_s)
+        if outage is not None:
+            write(outage)
+            return
+        with contextlib.suppress(RaftActorsError):  # the wait itself raises what matters
+            asking = self._calls.submit(self._state_request(), None)
+            asking.add_done_callback(lambda state: write(state.exception() or _described(state.result())))
+
+    # -- parts --------------------------------------------------------------------------------------------------------
+
+    def _new_contender(self) -> HeldLease:
+        """A contender excludes no other holder yet, so a local expiry would only cost it its turn."""
+        return HeldLease(self._leases, self._ttl_s, expires_locally=False)
+
+    def _answer_by_s(self, attempt: Attempt) -> float:
+        return max(attempt.until_s, time.monotonic() + self._calls.timeout_s)
+
+    def _entry(self, *, waits: bool) -> Entry:
+        name, ttl_ms = encode_name(self._name), self._requests.ttl_ms(self._ttl_s)
+        return Entry(self._role, name, self._declared(), ttl_ms, waits, self._leases.holder())
+
+    def _state_request(self) -> StoreRequest[WaitQueueState]:
+        return self._requests.wait_queue(self._entry(waits=False))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        state = self._pickled_state() | {"_log_level": self._log_level}
+        return type(self), (self._store, self._name, self._ttl_s, self._timeout_s), state
+
+    # -- what a barrier does differently ------------------------------------------------------------------------------
+
+    def _position_request(self, lease_id: int) -> StoreRequest[WaitPosition]:
+        return self._requests.position(lease_id)
+
+    def _notified_name(self, lease_id: int) -> bytes:
+        return turn_name(lease_id)
+
+    def _obstacle(self) -> str:
+        return f"no permit of {self._name!r} was free"
+
+    def _describe(self, attempt: Attempt, failure: BaseException) -> None:
+        """Adds to the exception that ends an attempt what has become of the attempt."""
+        note_release(failure)
+
+
+def _described(state: WaitQueueState) -> str:
+    if state.pause_ms:
+        return str(GrantsPaused.of(wait_ms=state.pause_ms))
+    if not state.first:
+        return "the store has not answered its entry; see `raft-kv status`"
+    first = []
+    for each in state.first:
+        host, process, label, _ = each.held_by
+        verb = "holds" if each.holds else "waits"
+        first.append(f"{label} (process {process} on {host}), which {verb} with lease {each.lease_id}")
+    return f"its wait queue has {state.contender_count}, beginning with {'; '.join(first)}"
+
+
+@functools.lru_cache(maxsize=1024)
+def _newest_report(group: str, role: Role, name: str) -> list[float]:
+    """Returns a cell with the time at which this process last logged about the name."""
+    return [-math.inf]
