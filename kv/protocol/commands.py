@@ -77,6 +77,8 @@ class Opcode(IntEnum):
     CLAIMED = 24
     UNCLAIM = 25
     WITHDRAW = 30
+    READ_AT = 55
+    TRANSACT = 56
     EXPIRING = 60
     """Wraps a put or a put_many, whose keys then expire. Plain puts stay as short as they can be."""
     DELETE_PREFIX = 61

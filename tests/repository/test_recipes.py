@@ -26,6 +26,7 @@ from raft_actors.kv.recipes import (
     rate_limiter,
     renewal,
     subscription,
+    transact,
     transaction,
     watch,
     watch_hub,
@@ -47,6 +48,7 @@ MODULES = (
     rate_limiter,
     renewal,
     subscription,
+    transact,
     transaction,
     calls,
     watch,
@@ -98,7 +100,7 @@ def test_what_a_user_holds_has_only_what_a_user_may_do(store: kv.Client) -> None
         assert public(lease) == LEASE
         assert public(permit) == LEASE | {"release"}
         assert public(claim) == LEASE | {"release", "ack", "value", "tries"}
-    assert public(store.lock("x")) == {"acquire", "release", "cancel"}
+    assert public(store.lock("x")) == {"acquire", "try_acquire", "locked", "release", "cancel"}
     assert public(kv.Watch) == {"close", "synced"}
 
 

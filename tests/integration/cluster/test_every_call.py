@@ -100,6 +100,7 @@ async def transactions(store: Noted) -> None:
         assert (await t.get("k/b"), await t.get_many(["k/d"]), await t.scan("k/d")) == (1, {"k/d": 3}, {"k/d": 3})
         await t.put("k/e", 4)
         await t.delete("k/d")
+        await t.add(store.real.counter("k/n"), 2)
 
     t = await store.transaction()
     if hasattr(t.real, "__aenter__"):
@@ -108,7 +109,7 @@ async def transactions(store: Noted) -> None:
     else:
         with t.real:
             await body(t)
-    assert await store.transact(lambda t: t.get_many(["k/d", "k/e"])) == {"k/e": 4}
+    assert await store.transact(lambda t: t.get_many(["k/d", "k/e", "k/n"])) == {"k/e": 4, "k/n": 2}
 
 
 async def leases(store: Noted) -> None:
@@ -123,10 +124,17 @@ async def leases(store: Noted) -> None:
             assert len(await store.contenders()) == 1
             await (getattr(permit, end)() if end else lock.release())
             assert await store.contenders() == []
+        permit = await lock.try_acquire()
+        assert await lock.locked()
+        await permit.release()
         await lock.cancel()
     barrier = await store.barrier("barrier", parties=1)
     assert (await barrier.wait()).rank == 0
     await barrier.cancel()
+    for named, settings in ((lock, {"permits": 3}), (barrier, {"parties": 3})):
+        await named.configure(**settings)
+        assert await named.settings() == settings
+        assert await named.delete()
     election = await store.election("election")
     assert await first(await election.observe()) is None
     assert await election.run(lambda term: store.real.put("led", 1, fence=term)) > 0

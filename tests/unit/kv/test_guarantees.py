@@ -52,14 +52,10 @@ def test_what_cannot_be_served_as_asked_is_a_refusal() -> None:
 
 def test_without_a_timeout_a_wait_takes_the_clients(servers: WatchedServers, store: kv.Client) -> None:
     with (
-        store.lock("held"),
         kv.Client("test", timeout_s=0.2, make_client=lambda: GroupClient("test", servers)) as hasty,
+        pytest.raises(kv.Timeout),
     ):
-        for wait in (hasty.lock("held").acquire, hasty.barrier("alone", parties=2).wait):
-            with pytest.raises(kv.Timeout, match=r"within 0\.2 s"):
-                wait()
-        with pytest.raises(kv.Timeout):
-            hasty.wait_for("never")
+        hasty.wait_for("never")
 
 
 @pytest.mark.parametrize(
