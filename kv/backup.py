@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from raft_actors.application import settings as application_settings
 from raft_actors.application.host import STATE_FORMAT, ApplicationHost
@@ -27,9 +27,13 @@ from raft_actors.errors import BackupForeign, BackupNewer, CannotRecover, Config
 from raft_actors.kv.admin import A_STORE, connect, store_options, warn_of_other_quota
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, Limits, decode_settings, without_quota
-from raft_actors.kv.protocol.encoded import INTERNAL, ITEM, Encoded, Versioned
+from raft_actors.kv.protocol.encoded import INTERNAL, ITEM, SETTINGS, Encoded, Versioned
+from raft_actors.kv.protocol.names import NameKind
+from raft_actors.kv.protocol.queues import ItemDetails, text_of
+from raft_actors.kv.protocol.values import encode
 from raft_actors.kv.server.machine import KVMachine
-from raft_actors.kv.server.queues import parsed
+from raft_actors.kv.server.names import parse_settings
+from raft_actors.kv.server.queue_entries import ITEM_STATES, EntryState, QueueEntry, is_index, parse_entry
 from raft_actors.kv.server.snapshot import read_snapshot
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.head import note_change
@@ -326,6 +330,24 @@ class _Unread(KVMachine):
 class QueueName(str):
     """The name of a queue. `SavedStore.items` yields it in place of a key for each item of that queue."""
 
+    details: ItemDetails
+
+    def __new__(cls, name: str, details: ItemDetails = ItemDetails()) -> Self:  # noqa: B008 - it is immutable
+        self = super().__new__(cls, name)
+        self.details = details
+        return self
+
+
+class SettingsName(str):
+    """The name of a queue, semaphore, barrier or rate limiter, in place of a key whose value is a dict of settings."""
+
+    kind: NameKind
+
+    def __new__(cls, name: str, kind: NameKind) -> Self:
+        self = super().__new__(cls, name)
+        self.kind = kind
+        return self
+
 
 class SavedStore:
     """The content of a backup: a store at one point of its history."""
@@ -346,18 +368,32 @@ class SavedStore:
         self._items = content.items
 
     def items(self) -> Iterator[tuple[str, Versioned[Encoded]]]:
-        """Yields keys and values in UTF-8 order, then the items of each queue. Works only once. May raise
-        `BackupRefused` even at the end, which invalidates everything yielded.
+        """Yields keys and values in UTF-8 order, then the items of each queue, then lasting settings: a `maxsize` must
+        not hold up a load. Works only once. May raise `BackupRefused` even at the end, which voids all it yielded.
 
         Skips leased keys: in another store, nothing would remove them when their process ends.
         """
+        settings = []
         with self._whole():
             for key, stored in self._items:
                 value = stored.parts[0]
                 if key.startswith(ITEM):
-                    yield QueueName(parsed(key)[0].decode("utf-8")), Versioned(Encoded(value[:-2]), stored.version)
+                    if not is_index(key) and (entry := parse_entry(key)).state in ITEM_STATES:
+                        yield self._queue_name(entry), Versioned(Encoded(value), stored.version)
+                elif key.startswith(SETTINGS):
+                    kind, name, values = parse_settings(key, value)
+                    encoded = encode(dict(values), allow_pickle=False, value_bytes_max=len(value) + 1024)
+                    settings.append((SettingsName(name.decode(), kind), Versioned(encoded, stored.version)))
                 elif key < INTERNAL and not stored.lease_id:
                     yield key.decode("utf-8"), Versioned(Encoded(value), stored.version)
+        yield from settings
+
+    def _queue_name(self, item: QueueEntry) -> QueueName:
+        """A claimed item returns without its try, as after a restore."""
+        delay_s = max(0, item.due_ms - self._reader.snapshot_header.meta.stamp_ms) / 1000
+        tries = max(0, item.tries - (item.state == EntryState.CLAIMED))
+        error = text_of(item.error) if item.state == EntryState.DEAD else None
+        return QueueName(item.name.decode(), ItemDetails(text_of(item.tag) or None, delay_s, tries, error))
 
     @contextmanager
     def _whole(self) -> Iterator[None]:

@@ -75,8 +75,13 @@ class Opcode(IntEnum):
     PURGE = 22
     QUEUE = 23
     CLAIMED = 24
-    UNCLAIM = 25
+    RELEASE = 25
+
     WITHDRAW = 30
+
+    AWAIT_ROOM = 40
+    DEAD_LETTERS = 41
+
     READ_AT = 55
     TRANSACT = 56
     EXPIRING = 60

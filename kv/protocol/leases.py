@@ -42,7 +42,7 @@ _ENTER: Final = bytes((Opcode.ENTER,))
 _RENEW: Final = bytes((Opcode.RENEW,))
 
 
-class Role(IntEnum):
+class ContenderRole(IntEnum):
     """What a contender wants. The numbers are in the log: never give one another meaning."""
 
     LOCK = 0
@@ -52,10 +52,10 @@ class Role(IntEnum):
     """To pass a barrier."""
 
 
-class Entry(NamedTuple):
+class Enter(NamedTuple):
     """A request to join a wait queue."""
 
-    role: Role
+    role: ContenderRole
     name: bytes
     declared: Declared
     ttl_ms: int
@@ -74,7 +74,7 @@ def encode_grant(ttl_ms: int, holder: bytes, *, limits: Limits) -> bytes:
     return _GRANT.pack(Opcode.GRANT, ttl_ms) + holder[:HOLDER_BYTES_MAX]
 
 
-def encode_enter(entry: Entry, *, limits: Limits) -> bytes:
+def encode_enter(entry: Enter, *, limits: Limits) -> bytes:
     """Grants a lease that is a contender in a wait queue. Raises `LeaseTtlInvalid`."""
     limits.check_ttl(entry.ttl_ms)
     role, name, declared, ttl_ms, waits, holder = entry
@@ -109,13 +109,13 @@ def decode_grant(command: bytes) -> tuple[int, bytes]:
     return ttl_ms, command[_GRANT.size : _GRANT.size + HOLDER_BYTES_MAX]
 
 
-def decode_enter(command: bytes) -> Entry:
+def decode_enter(command: bytes) -> Enter:
     match fields_of(command):
         case [int(role), name, data, ttl_ms, bool(waits), bytes(holder)] if (
-            is_count(role) and role <= Role.PARTY and is_count(ttl_ms)
+            is_count(role) and role <= ContenderRole.PARTY and is_count(ttl_ms)
         ):
-            declared = decode_declared(NameKind.BARRIER if role == Role.PARTY else NameKind.SEMAPHORE, data)
-            return Entry(Role(role), decode_name(name), declared, ttl_ms, waits, holder[:HOLDER_BYTES_MAX])
+            declared = decode_declared(NameKind.BARRIER if role == ContenderRole.PARTY else NameKind.SEMAPHORE, data)
+            return Enter(ContenderRole(role), decode_name(name), declared, ttl_ms, waits, holder[:HOLDER_BYTES_MAX])
         case _:
             raise CommandMalformed.of()
 

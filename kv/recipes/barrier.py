@@ -15,12 +15,12 @@ from typing import Any, Final, Self
 from raft_actors.kv.calls import Asked, LoopWaiter, awaited, blocking
 from raft_actors.kv.errors import KVError, LeaseEnded
 from raft_actors.kv.protocol.commands import encode_name
-from raft_actors.kv.protocol.leases import BARRIER, Role
+from raft_actors.kv.protocol.leases import BARRIER, ContenderRole
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.requests import StoreRequest
 from raft_actors.kv.protocol.results import WaitPosition
 from raft_actors.kv.recipes.lease import HeldLease
-from raft_actors.kv.recipes.wait_queue import Attempt, WaitQueue
+from raft_actors.kv.recipes.wait_queue import Acquisition, WaitQueue
 
 CONFIRM_S: Final = 2.0
 """Seconds that the last party gives the others to confirm their presence, however short its own wait is."""
@@ -56,24 +56,24 @@ class BarrierResult(int):
 class _Barrier(WaitQueue):
     """Base class of `Barrier` and `AsyncBarrier`."""
 
-    _kind, _role = NameKind.BARRIER, Role.PARTY
+    _kind, _role = NameKind.BARRIER, ContenderRole.PARTY
 
-    async def _enter(self, attempt: Attempt, *, waits: bool) -> WaitPosition | None:
+    async def _enter(self, attempt: Acquisition, *, waits: bool) -> WaitPosition | None:
         if (position := await super()._enter(attempt, waits=waits)) is not None:
             self._adopted = {"parties": position.permits}  # the store forgets it between two rounds
             if position.is_complete:
                 attempt.until_s = max(attempt.until_s, time.monotonic() + CONFIRM_S)
         return position
 
-    async def _begin_holding(self, attempt: Attempt) -> None:
+    async def _begin_holding(self, attempt: Acquisition) -> None:
         """A party holds nothing: one that learns of the opening late, or was cancelled meanwhile, has still passed."""
 
-    def _start_over(self, attempt: Attempt) -> None:
+    def _start_over(self, attempt: Acquisition) -> None:
         super()._start_over(attempt)
         if attempt.may_be_granted and not self._leases.is_ending:  # a closing client raises its own error
             raise LeaseEnded(f"the party was cut off from {self._name!r}: see whether the others have gone on")
 
-    def _describe(self, attempt: Attempt, failure: BaseException) -> None:
+    def _describe(self, attempt: Acquisition, failure: BaseException) -> None:
         if not attempt.may_be_granted:
             super()._describe(attempt, failure)
         elif isinstance(failure, KVError):

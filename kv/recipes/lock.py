@@ -21,7 +21,7 @@ from weakref import ReferenceType, ref
 
 from raft_actors.kv.calls import Asked, LoopWaiter, awaited, blocking
 from raft_actors.kv.errors import ArgumentInvalid, UseAio
-from raft_actors.kv.protocol.leases import Role
+from raft_actors.kv.protocol.leases import ContenderRole
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.results import WaitPosition
 from raft_actors.kv.recipes.handle import Store
@@ -152,7 +152,7 @@ class Lock(_BlockingPermits):
             store.put("weights/latest", path, fence=held)
     """
 
-    _role = Role.LOCK
+    _role = ContenderRole.LOCK
 
 
 class Semaphore(_BlockingPermits):
@@ -163,7 +163,7 @@ class Semaphore(_BlockingPermits):
             train()
     """
 
-    _role = Role.PERMIT
+    _role = ContenderRole.PERMIT
 
     @blocking
     async def configure(self, *, permits: int, timeout_s: float | None = None) -> None:
@@ -204,7 +204,11 @@ class _AsyncPermits(_Permits):
     _waiter_class = LoopWaiter
 
     async def acquire(self, *, timeout_s: float | None = None) -> AsyncPermit:
-        """Like `Semaphore.acquire`. A cancellation leaves nothing in the wait queue."""
+        """Like `Semaphore.acquire`. A cancellation leaves nothing in the wait queue.
+
+        Args:
+            timeout_s: Seconds to wait for a permit; by default this object's.
+        """
         return await self._acquire(timeout_s, partial(self._remember, asyncio.current_task(), AsyncPermit))
 
     async def try_acquire(self) -> AsyncPermit | None:
@@ -230,7 +234,7 @@ class AsyncLock(_AsyncPermits):
     """`async with store.aio.lock("weights") as held:`, as `Lock`. If the lock is lost, the body is cancelled, and the
     block raises `LeaseEnded`."""
 
-    _role = Role.LOCK
+    _role = ContenderRole.LOCK
 
 
 class AsyncSemaphore(_AsyncPermits):
@@ -238,7 +242,7 @@ class AsyncSemaphore(_AsyncPermits):
     cancelled, and the block raises `LeaseEnded`. That includes an outage of the store that outlasts `ttl_s` from the
     last renewal: the holder cannot tell it from being cut off while another process takes the permit."""
 
-    _role = Role.PERMIT
+    _role = ContenderRole.PERMIT
     configure = awaited(Semaphore.configure)
     settings = awaited(Semaphore.settings)
     delete = awaited(Semaphore.delete)

@@ -85,9 +85,9 @@ def stop(lease: Renewable) -> None:
     _renewer.drop(lease)
 
 
-def hasten() -> None:
+def renew_soon() -> None:
     """Renews all leases at the next check, because the store may have ended them."""
-    _renewer.is_hastened = True
+    _renewer.is_due = True
 
 
 def interval_s(ttl_s: float) -> float:
@@ -109,7 +109,7 @@ class _Renewer:
         self._held: dict[ReferenceType[Renewable], Renewable | None] = {}
         """The leases to renew. The value is a strong reference if the lease `is_kept`."""
         self._thread: threading.Thread | None = None
-        self.is_hastened = False
+        self.is_due = False
         self._polled_s = 0.0
         self._stall_s, self._stalled_until_s = 0.0, 0.0
         """Duration and end time of this process's latest stall."""
@@ -159,9 +159,9 @@ class _Renewer:
         if now_s - self._polled_s > POLL_S + STALL_S:
             self._stall_s, self._stalled_until_s = now_s - self._polled_s - POLL_S, now_s
         self._polled_s = now_s
-        is_hastened, self.is_hastened = self.is_hastened, False
+        is_due, self.is_due = self.is_due, False
         for client, leases in _by_client(self.held()).items():
-            if is_hastened or any(lease.renew_at_s <= now_s for lease in leases):
+            if is_due or any(lease.renew_at_s <= now_s for lease in leases):
                 for first in range(0, len(leases), CALL_KEYS_MAX):
                     self._renew(client, leases[first : first + CALL_KEYS_MAX])
 

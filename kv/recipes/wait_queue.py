@@ -29,7 +29,7 @@ from raft_actors.errors import HeadUnreachable, LogFull, NoQuorum, Overloaded, R
 from raft_actors.kv.calls import Late, left_s, note_release
 from raft_actors.kv.errors import Cancelled, GrantsPaused, KVError, LeaseEnded
 from raft_actors.kv.protocol.commands import encode_name
-from raft_actors.kv.protocol.leases import Entry, Role, turn_name
+from raft_actors.kv.protocol.leases import ContenderRole, Enter, turn_name
 from raft_actors.kv.protocol.requests import StoreRequest
 from raft_actors.kv.protocol.results import WaitPosition, WaitQueueState
 from raft_actors.kv.recipes import renewal
@@ -50,7 +50,7 @@ REPORT_S: Final = 60.0
 
 
 @dataclass(slots=True, eq=False)
-class Attempt:
+class Acquisition:
     """One call that acquires."""
 
     seconds: float
@@ -89,13 +89,13 @@ class Attempt:
 class WaitQueue(NamedHandle):
     """Base class of locks, semaphores and barriers."""
 
-    _role: ClassVar[Role]
+    _role: ClassVar[ContenderRole]
 
     def __init__(self, store: Store, name: str, ttl_s: float, timeout_s: float | None, **settings: Any) -> None:
         super().__init__(store, name, **settings)
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
-        self._attempts: set[Attempt] = set()
+        self._attempts: set[Acquisition] = set()
         """The attempts in progress. Removing an attempt cancels it."""
         self._log_level = logging.WARNING
 
@@ -114,7 +114,7 @@ class WaitQueue(NamedHandle):
     async def _attempt(self, seconds: float, hand_over: Callable[[HeldLease, WaitPosition], T]) -> T | None:
         """Returns what `hand_over` makes of the grant; None: the store has refused or withdrawn the contender. Any
         exception, Ctrl-C and a cancellation too, leaves nothing in the wait queue."""
-        attempt = Attempt(seconds, self._new_contender())
+        attempt = Acquisition(seconds, self._new_contender())
         try:
             self._attempts.add(attempt)
             position = await self._contend(attempt)
@@ -126,7 +126,7 @@ class WaitQueue(NamedHandle):
             self._describe(attempt, failure)
             raise
 
-    async def _contend(self, attempt: Attempt) -> WaitPosition | None:
+    async def _contend(self, attempt: Acquisition) -> WaitPosition | None:
         """Returns once the attempt's lease is granted what it asked for; None: the store has decided against it."""
         while True:
             waits = attempt.may_wait
@@ -149,7 +149,7 @@ class WaitQueue(NamedHandle):
                 self._start_over(attempt)
                 await self._pause(attempt, outage)
 
-    async def _enter(self, attempt: Attempt, *, waits: bool) -> WaitPosition | None:
+    async def _enter(self, attempt: Acquisition, *, waits: bool) -> WaitPosition | None:
         """Joins the end of the wait queue; from then on the contender is renewed. None: it would have to wait, and may
         not. The store has at least the client's timeout to answer, however short the caller's wait is."""
         answer_by_s = self._answer_by_s(attempt)
@@ -158,23 +158,23 @@ class WaitQueue(NamedHandle):
         try:
             position = await self._waiter.result(entering, answer_by_s, partial(self._check, attempt))
         except GrantsPaused:
-            renewal.hasten()
+            renewal.renew_soon()
             raise
         self._mark_compared()
         if position is None:
             attempt.lease.mark_withdrawn()
             return None
         if position.pause_ms:
-            renewal.hasten()  # the store was restored, so what this process holds has ended
+            renewal.renew_soon()  # the store was restored, so what this process holds has ended
         attempt.lease.mark_granted(position.lease_id)
         self._check(attempt)  # `cancel` may have come before this contender existed
         return position
 
-    async def _wait_for_turn(self, attempt: Attempt) -> WaitPosition | None:
+    async def _wait_for_turn(self, attempt: Acquisition) -> WaitPosition | None:
         """Asks for the contender's position after each notification, until it is granted; None: the deadline came."""
         name, check = self._notified_name(attempt.lease.id), partial(self._check, attempt)
         with (
-            Notifications(self._waiter, name, attempt.until_s, attempt.lease, check) as notifications,
+            Notifications(self._waiter, name, attempt.until_s, attempt.lease, check=check) as notifications,
             contextlib.suppress(Late, Timeout),
         ):
             while True:
@@ -183,7 +183,7 @@ class WaitQueue(NamedHandle):
                     return position
         return None
 
-    async def _ask_position(self, attempt: Attempt) -> WaitPosition:
+    async def _ask_position(self, attempt: Acquisition) -> WaitPosition:
         """Asks until the store answers. Raises `Late` at the deadline."""
         while attempt.may_wait:
             try:
@@ -193,7 +193,7 @@ class WaitQueue(NamedHandle):
                 await self._pause(attempt, outage)
         raise Late
 
-    async def _give_up(self, attempt: Attempt) -> WaitPosition | None:
+    async def _give_up(self, attempt: Acquisition) -> WaitPosition | None:
         """Withdraws the contender, unless it was granted meanwhile. Raises `Late` if the store cannot be asked."""
         try:
             withdrawing = attempt.track(self._calls.submit(self._requests.withdraw(attempt.lease.id), None))
@@ -207,7 +207,7 @@ class WaitQueue(NamedHandle):
             raise GrantsPaused.of(wait_ms=position.pause_ms)
         return None
 
-    async def _begin_holding(self, attempt: Attempt) -> None:
+    async def _begin_holding(self, attempt: Acquisition) -> None:
         """Puts the lease under the local clock, because a holder must know of its expiry before the store acts on it.
 
         If an outage has outlasted the TTL, waits for the renewal in flight: the store has kept the contender's turn.
@@ -232,14 +232,14 @@ class WaitQueue(NamedHandle):
             while True:
                 self._attempts.pop().lease.mark_ended()
 
-    def _start_over(self, attempt: Attempt) -> None:
+    def _start_over(self, attempt: Acquisition) -> None:
         """Withdraws the contender and prepares a new one. Raises `Cancelled`."""
         attempt.lease.withdraw()
         attempt.lease = self._new_contender()
         if attempt not in self._attempts:
             raise Cancelled(f"the attempt to get into {self._name!r} was cancelled, and nothing is held") from None
 
-    async def _pause(self, attempt: Attempt, outage: Exception) -> None:
+    async def _pause(self, attempt: Acquisition, outage: Exception) -> None:
         await self._waiter.sleep(min(PAUSE_S, left_s(attempt.until_s)))
         self._report(attempt, outage)
 
@@ -253,13 +253,13 @@ class WaitQueue(NamedHandle):
 
     # -- while waiting ------------------------------------------------------------------------------------------------
 
-    def _check(self, attempt: Attempt) -> None:
+    def _check(self, attempt: Acquisition) -> None:
         """Runs about once a second during every wait. Raises `LeaseEnded` if the attempt was cancelled."""
         if attempt not in self._attempts:
             raise LeaseEnded.of()
         self._report(attempt)
 
-    def _report(self, attempt: Attempt, outage: Exception | None = None) -> None:
+    def _report(self, attempt: Acquisition, outage: Exception | None = None) -> None:
         """Logs what the caller waits for, once a minute for each name in a process. Does not wait."""
         now_s = time.monotonic()
         if now_s < attempt.reported_s + REPORT_S:
@@ -284,12 +284,12 @@ class WaitQueue(NamedHandle):
         """A contender excludes no other holder yet, so a local expiry would only cost it its turn."""
         return HeldLease(self._leases, self._ttl_s, expires_locally=False)
 
-    def _answer_by_s(self, attempt: Attempt) -> float:
+    def _answer_by_s(self, attempt: Acquisition) -> float:
         return max(attempt.until_s, time.monotonic() + self._calls.timeout_s)
 
-    def _entry(self, *, waits: bool) -> Entry:
+    def _entry(self, *, waits: bool) -> Enter:
         name, ttl_ms = encode_name(self._name), self._requests.ttl_ms(self._ttl_s)
-        return Entry(self._role, name, self._declared(), ttl_ms, waits, self._leases.holder())
+        return Enter(self._role, name, self._declared(), ttl_ms, waits, self._leases.holder())
 
     def _state_request(self) -> StoreRequest[WaitQueueState]:
         return self._requests.wait_queue(self._entry(waits=False))
@@ -309,7 +309,7 @@ class WaitQueue(NamedHandle):
     def _obstacle(self) -> str:
         return f"no permit of {self._name!r} was free"
 
-    def _describe(self, attempt: Attempt, failure: BaseException) -> None:
+    def _describe(self, attempt: Acquisition, failure: BaseException) -> None:
         """Adds to the exception that ends an attempt what has become of the attempt."""
         note_release(failure)
 
@@ -328,6 +328,6 @@ def _described(state: WaitQueueState) -> str:
 
 
 @functools.lru_cache(maxsize=1024)
-def _newest_report(group: str, role: Role, name: str) -> list[float]:
+def _newest_report(group: str, role: ContenderRole, name: str) -> list[float]:
     """Returns a cell with the time at which this process last logged about the name."""
     return [-math.inf]

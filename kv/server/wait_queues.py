@@ -16,7 +16,7 @@ from itertools import islice
 from typing import ClassVar, Final, NamedTuple
 
 from raft_actors.kv.errors import LeaseEnded
-from raft_actors.kv.protocol.leases import BARRIER, Entry, Role, turn_name
+from raft_actors.kv.protocol.leases import BARRIER, ContenderRole, Enter, turn_name
 from raft_actors.kv.protocol.names import NameKind, Settings
 from raft_actors.kv.protocol.results import Contender, WaitPosition
 from raft_actors.kv.server.keyspace import Keyspace
@@ -67,11 +67,11 @@ class WaitQueueTable(ABC):
         return lease_id in self._names
 
     @abstractmethod
-    def is_free(self, entry: Entry) -> bool:
+    def is_free(self, entry: Enter) -> bool:
         """Whether this entry would not have to wait. Raises the errors of `merged`."""
 
     @abstractmethod
-    def enter(self, lease_id: int, entry: Entry) -> None:
+    def enter(self, lease_id: int, entry: Enter) -> None:
         """Appends the newest lease to its wait queue."""
 
     @abstractmethod
@@ -173,15 +173,15 @@ class SemaphoreTable(WaitQueueTable):
         flags = IS_IN * (before_count < queue.holder_count) + IS_LOCK * (row.lease_id in self._locks)
         return LeaseRow(*row[:4], name, queue.count, flags)
 
-    def is_free(self, entry: Entry) -> bool:
+    def is_free(self, entry: Enter) -> bool:
         permits = self._permits(entry)
         if (queue := self._queues.get(entry.name)) is None:
             return not self._leases.is_paused
         has_waiters = queue.holder_count < len(queue.contenders)
-        return not has_waiters and self._has_room(queue, permits, is_lock=entry.role is Role.LOCK)
+        return not has_waiters and self._has_room(queue, permits, is_lock=entry.role is ContenderRole.LOCK)
 
-    def enter(self, lease_id: int, entry: Entry) -> None:
-        if entry.role is Role.LOCK:
+    def enter(self, lease_id: int, entry: Enter) -> None:
+        if entry.role is ContenderRole.LOCK:
             self._locks.add(lease_id)
         self._admit(entry.name, self._append(lease_id, entry.name, self._permits(entry)), newest=lease_id)
 
@@ -204,7 +204,7 @@ class SemaphoreTable(WaitQueueTable):
         holds = before_count < queue.holder_count
         return WaitPosition(lease_id, before_count, permits, holds, pause_ms=self._leases.pause_ms(now_ms))
 
-    def _permits(self, entry: Entry) -> int:
+    def _permits(self, entry: Enter) -> int:
         permits: int = merged(self.settings(entry.name), entry.declared).get("permits", 0)
         return permits
 
@@ -299,10 +299,10 @@ class BarrierTable(WaitQueueTable):
         name, queue, _ = self._find(row.lease_id)
         return LeaseRow(*row[:4], BARRIER + name, queue.count, IS_IN * (row.lease_id in queue.confirmed))
 
-    def is_free(self, entry: Entry) -> bool:
+    def is_free(self, entry: Enter) -> bool:
         return self.contender_count(entry.name) + 1 >= self._parties(entry)
 
-    def enter(self, lease_id: int, entry: Entry) -> None:
+    def enter(self, lease_id: int, entry: Enter) -> None:
         self._count_changed(entry.name, self._append(lease_id, entry.name, self._parties(entry)))
         self.confirm(lease_id)
 
@@ -332,7 +332,7 @@ class BarrierTable(WaitQueueTable):
         _, queue, before_count = self._find(lease_id)
         return WaitPosition(lease_id, before_count, queue.count, holds=False, is_complete=_is_complete(queue))
 
-    def _parties(self, entry: Entry) -> int:
+    def _parties(self, entry: Enter) -> int:
         parties: int = merged(self.settings(entry.name), entry.declared, required="parties")["parties"]
         return parties
 
@@ -355,8 +355,8 @@ class WaitQueues:
         self.semaphores: Final = SemaphoreTable(keys, leases, rows)
         self.barriers: Final = BarrierTable(keys, leases, rows)
 
-    def for_entry(self, entry: Entry) -> WaitQueueTable:
-        return self.barriers if entry.role is Role.PARTY else self.semaphores
+    def for_entry(self, entry: Enter) -> WaitQueueTable:
+        return self.barriers if entry.role is ContenderRole.PARTY else self.semaphores
 
     def position(self, lease_id: int, now_ms: int) -> WaitPosition:
         """Raises `LeaseEnded`, also for a lease that is in no wait queue."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from raft_actors import kv
 from raft_actors.kv.protocol.commands import PAUSE_MS, encode_skip
-from raft_actors.kv.protocol.leases import Entry, Role
+from raft_actors.kv.protocol.leases import ContenderRole, Enter
 from raft_actors.kv.protocol.names import Declared
 from raft_actors.kv.protocol.results import WaitPosition
 from tests.support.kv.watched import WatchedServers
@@ -20,10 +20,10 @@ def standing(store: kv.Client) -> int:
     return len(store._calls.wait(store._requests.contenders("", None), None))
 
 
-def entry(name: str, ttl_ms: int = 15_000, holder: bytes = b"", *, waits: bool = True, **settings: int) -> Entry:
+def entry(name: str, ttl_ms: int = 15_000, holder: bytes = b"", *, waits: bool = True, **settings: int) -> Enter:
     """An entry for a lock; with `permits` for a semaphore, with `parties` for a barrier."""
-    role = Role.PARTY if "parties" in settings else Role.PERMIT if settings else Role.LOCK
-    return Entry(role, name.encode(), Declared(settings, is_first_use=bool(settings)), ttl_ms, waits, holder)
+    role = ContenderRole.PARTY if "parties" in settings else ContenderRole.PERMIT if settings else ContenderRole.LOCK
+    return Enter(role, name.encode(), Declared(settings, is_first_use=bool(settings)), ttl_ms, waits, holder)
 
 
 def enter(store: kv.Client, name: str, ttl_ms: int = 15_000, **settings: int) -> WaitPosition:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raft_actors.kv.errors import GrantsPaused, LeaseEnded
 from raft_actors.kv.protocol.commands import PAUSE_MS, Opcode, encode_skip
-from raft_actors.kv.protocol.leases import Entry, Role, encode_enter, encode_for_lease, turn_name
+from raft_actors.kv.protocol.leases import ContenderRole, Enter, encode_enter, encode_for_lease, turn_name
 from raft_actors.kv.protocol.names import NameKind, encode_configure, encode_forget
 from raft_actors.kv.protocol.results import decode_contenders, decode_entered, decode_position
 from raft_actors.kv.protocol.watch import WAIT_QUEUE
@@ -23,7 +23,7 @@ from tests.support.kv.waiters import entry
 DAY_MS = 86_400_000
 
 
-def enter(store: Store, wanted: Entry) -> Any:
+def enter(store: Store, wanted: Enter) -> Any:
     return decode_entered(store.apply(encode_enter(wanted, limits=GENEROUS)))
 
 
@@ -85,7 +85,9 @@ def test_a_semaphore_against_a_plain_model(steps: list[tuple[str, int]]) -> None
         lease = present[number % len(present)] if present else 0
         if step in ("lock", "permit"):
             is_lock, waits = step == "lock", number > 1
-            wanted = entry("x", DAY_MS, waits=waits)._replace(role=Role.LOCK if is_lock else Role.PERMIT)
+            wanted = entry("x", DAY_MS, waits=waits)._replace(
+                role=ContenderRole.LOCK if is_lock else ContenderRole.PERMIT
+            )
             if waits or (model.has_room(is_lock) and not model.waiting):
                 model.waiting[enter(store, wanted).lease_id] = is_lock
             else:
