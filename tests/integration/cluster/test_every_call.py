@@ -124,10 +124,17 @@ async def leases(store: Noted) -> None:
             assert len(await store.contenders()) == 1
             await (getattr(permit, end)() if end else lock.release())
             assert await store.contenders() == []
+        permit = await lock.try_acquire()
+        assert await lock.locked()
+        await permit.release()
         await lock.cancel()
     barrier = await store.barrier("barrier", parties=1)
     assert (await barrier.wait()).rank == 0
     await barrier.cancel()
+    for named, settings in ((lock, {"permits": 3}), (barrier, {"parties": 3})):
+        await named.configure(**settings)
+        assert await named.settings() == settings
+        assert await named.delete()
     election = await store.election("election")
     assert await first(await election.observe()) is None
     assert await election.run(lambda term: store.real.put("led", 1, fence=term)) > 0
