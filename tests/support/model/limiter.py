@@ -1,0 +1,57 @@
+"""The model of a rate limiter (docs/internals/adr/0031)."""
+
+from __future__ import annotations
+
+import math
+from fractions import Fraction
+from typing import Any
+
+from raft_actors.kv.errors import BurstExceeded, RateExceeded, SettingMissing, SettingsDiffer
+from raft_actors.kv.protocol.names import Declared, Settings
+from tests.support.model.base import Shared, differs, merged, refuse_if
+
+
+def _burst(settings: Settings) -> int:
+    return int(settings.get("burst", math.ceil(settings["per_s"])))
+
+
+class Limiter:
+    """A bucket of tokens. A full one is forgotten, except for what was configured."""
+
+    def __init__(self, shared: Shared) -> None:
+        self.shared = shared
+        self.configured: dict[str, Any] = {}
+        self.settings: dict[str, Any] = {}
+        self.tokens: Fraction | None = None
+        """None: the bucket is full."""
+        self.filled_ms = 0
+
+    def take(self, count: int, declared: Declared) -> int:
+        """Returns the tokens that are left."""
+        settings = merged(self.settings, declared)
+        refuse_if({SettingsDiffer: differs(self.settings, declared), SettingMissing: "per_s" not in settings})
+        burst = Fraction(_burst(settings))
+        tokens = burst if self.tokens is None else min(self.tokens, burst)
+        refuse_if({BurstExceeded: count > burst})
+        refuse_if({RateExceeded: count > tokens})
+        self.settings, self.tokens = settings, tokens - count
+        self.shared.record("tokens taken", detail=count)
+        return math.floor(self.tokens)
+
+    def configure(self, changes: Settings) -> None:
+        if self.tokens is not None:
+            self.shared.record("rate changed while refilling")
+        elif "per_s" in self.settings:
+            self.tokens = Fraction(_burst(self.settings))  # a higher burst gives nothing extra
+        self.configured |= changes
+        self.settings |= changes
+
+    def forget(self) -> None:
+        self.configured, self.settings, self.tokens = {}, {}, None
+
+    def settle(self) -> None:
+        elapsed_ms, self.filled_ms = self.shared.now_ms - self.filled_ms, self.shared.now_ms
+        if self.tokens is not None:
+            self.tokens += Fraction(self.settings["per_s"]) * elapsed_ms / 1000
+            if self.tokens >= _burst(self.settings):
+                self.tokens, self.settings = None, dict(self.configured)

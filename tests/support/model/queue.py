@@ -1,0 +1,240 @@
+"""The model of a queue (docs/internals/adr/0027)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from raft_actors.kv.errors import Full, GrantsPaused, SettingsDiffer
+from raft_actors.kv.protocol.names import Settings
+from raft_actors.kv.protocol.queues import (
+    BACKOFF_S,
+    TRIES,
+    WAITER_TTL_MS,
+    AwaitRoom,
+    ClaimItems,
+    Enqueue,
+    Purge,
+    PurgeMode,
+    Release,
+    Wait,
+)
+from tests.support.model.base import Lease, Shared, differs, merged, refuse_if
+
+TURN_MS: Final = 1_000
+PURGED: Final = {
+    PurgeMode.RETRY_DEAD: ("dead",),
+    PurgeMode.DROP_DEAD: ("dead",),
+    PurgeMode.DROP_UNCLAIMED: ("dead", "waiting", "delayed"),
+    PurgeMode.DROP_ALL: ("dead", "waiting", "delayed", "claimed"),
+}
+
+
+class Grant(NamedTuple):
+    """A new lease: a claim, with the value and the tries of each item; or a waiter."""
+
+    items: list[tuple[bytes, int]]
+    has_turn: bool = False
+
+
+@dataclass(eq=False)
+class Item:
+    value: bytes
+    key: bytes
+    tries: int
+    state: str = "waiting"
+    due_ms: int = 0
+    claim: int = 0
+    number: int | None = None
+    """The store chooses it."""
+
+
+@dataclass(eq=False)
+class Waiter:
+    lease: Lease
+    process: bytes
+    turn_until_ms: int | None = None
+    is_late: bool = False
+
+
+class WaitQueue:
+    """The consumers or the producers of a queue, in order of arrival. `supply` counts items or room."""
+
+    def __init__(self, shared: Shared) -> None:
+        self.shared = shared
+        self.waiters: list[Waiter] = []
+
+    def __len__(self) -> int:
+        return sum(not each.is_late for each in self.waiters)
+
+    def find(self, lease_id: int) -> Waiter | None:
+        return next((each for each in self.waiters if each.lease.id == lease_id), None)
+
+    @property
+    def turns(self) -> list[Waiter]:
+        return [each for each in self.waiters if each.turn_until_ms is not None]
+
+    def available(self, supply: float, lease_id: int) -> float:
+        """What this caller may take: all that is not reserved for others, and one for its turn, even a late one."""
+        waiter, free = self.find(lease_id), max(0, supply - len(self.turns))
+        if waiter is not None and (waiter.is_late or waiter.turn_until_ms is not None):
+            return min(supply, max(1, free) if waiter.is_late else free + 1)
+        return free
+
+    def join(self, wait: Wait, holder: bytes) -> Waiter:
+        """The new waiter has the position of the one that it replaces, unless that was late."""
+        waiter, before = Waiter(self.shared.grant(WAITER_TTL_MS, holder), wait.process), self.find(wait.waiter)
+        self.waiters.insert(len(self.waiters) if before is None or before.is_late else self.waiters.index(before), waiter)
+        return waiter
+
+    def give_turn(self, waiter: Waiter) -> None:
+        waiter.turn_until_ms = self.shared.now_ms + TURN_MS
+        self.shared.record("turn given", waiter.lease.holder)
+
+    def settle(self, supply: float) -> None:
+        self.waiters = [each for each in self.waiters if each.lease.id in self.shared.leases]
+        for waiter in self.waiters:
+            if waiter.turn_until_ms is not None and waiter.turn_until_ms <= self.shared.now_ms:
+                self.shared.record("turn was late", waiter.lease.holder)
+                waiter.turn_until_ms, waiter.is_late = None, True
+                for other in self.waiters:
+                    other.is_late |= other.process == waiter.process and other.turn_until_ms is None
+        for waiter in self.waiters:
+            if not waiter.is_late and waiter.turn_until_ms is None and len(self.turns) < supply:
+                self.give_turn(waiter)
+
+
+class Queue:
+    """Items in the order in which they were put."""
+
+    def __init__(self, shared: Shared) -> None:
+        self.shared = shared
+        self.settings: dict[str, Any] = {}
+        self.items: list[Item] = []
+        self.consumers, self.producers = WaitQueue(shared), WaitQueue(shared)
+
+    def having(self, *states: str) -> list[Item]:
+        return [item for item in self.items if item.state in states]
+
+    def claimed_by(self, lease_id: int) -> list[Item]:
+        return [item for item in self.having("claimed") if item.claim == lease_id]
+
+    @property
+    def _unfinished(self) -> list[Item]:
+        return self.having("waiting", "delayed", "claimed")
+
+    def _room(self, settings: Settings) -> float:
+        return float(settings.get("maxsize") or "inf") - len(self._unfinished)
+
+    def settle(self) -> None:
+        for item in self.having("delayed"):
+            if item.due_ms <= self.shared.now_ms:
+                item.state = "waiting"
+        self.consumers.settle(len(self.having("waiting")))
+        self.producers.settle(self._room(self.settings))
+
+    def configure(self, changes: Settings) -> None:
+        self.settings |= changes
+
+    def forget(self) -> None:
+        self.settings = {}
+
+    def _delay(self, item: Item, delay_ms: int) -> None:
+        item.state, item.due_ms = "delayed" if delay_ms else "waiting", self.shared.now_ms + delay_ms
+
+    # -- producers ----------------------------------------------------------------------------------------------------
+
+    def enqueue(self, command: Enqueue) -> int:
+        """Returns how many items were added."""
+        settings, keys, added = merged(self.settings, command.declared), [each.key for each in self._unfinished], []
+        for new in command.items:
+            if not new.key or new.key not in keys:
+                keys.append(new.key)
+                added.append(new)
+        is_full = len(added) > self.producers.available(self._room(settings), command.waiter) and not command.is_forced
+        refuse_if({SettingsDiffer: differs(self.settings, command.declared), Full: is_full})
+        self.settings = settings
+        if self.producers.find(command.waiter):
+            self.shared.end(command.waiter)
+        for new in added:
+            self.items.append(item := Item(new.value, new.key, new.tries))
+            self._delay(item, new.delay_ms)
+            self.shared.record("item put back" if command.is_forced else "item added", new.value)
+        if len(added) < len(command.items):
+            self.shared.record("duplicate key skipped")
+        return len(added)
+
+    def await_room(self, command: AwaitRoom) -> Grant | None:
+        refuse_if({SettingsDiffer: differs(self.settings, command.declared)})
+        self.settings, wait = merged(self.settings, command.declared), command.wait
+        has_turn = self.producers.available(self._room(self.settings), wait.waiter) > 0
+        if has_turn or wait.goes_on:
+            waiter = self.producers.join(wait, b"")
+            if has_turn:
+                self.producers.give_turn(waiter)
+        if self.producers.find(wait.waiter):
+            self.shared.end(wait.waiter)
+        return Grant([], has_turn) if has_turn or wait.goes_on else None
+
+    # -- consumers ----------------------------------------------------------------------------------------------------
+
+    def refusals_of(self, command: ClaimItems) -> dict[Any, bool]:
+        return {SettingsDiffer: differs(self.settings, command.declared), GrantsPaused: self.shared.is_paused}
+
+    def claim(self, command: ClaimItems) -> Grant | None:
+        self.settings, wait = merged(self.settings, command.declared), command.wait
+        waiting, grant = self.having("waiting"), None
+        count = int(min(command.most, self.consumers.available(len(waiting), wait.waiter)))
+        if count >= command.least:
+            lease = self.shared.grant(command.ttl_ms, command.holder)
+            for item in waiting[:count]:
+                item.state, item.claim, item.tries = "claimed", lease.id, item.tries + 1
+            self.shared.record("batch claimed" if count > 1 else "item claimed", command.holder)
+            grant = Grant([(item.value, item.tries) for item in waiting[:count]])
+        elif wait.goes_on:
+            self.consumers.join(wait, command.holder)
+            grant = Grant([])
+        else:
+            self.shared.record("items were reserved" if len(waiting) >= command.least else "no item", command.holder)
+        if self.consumers.find(wait.waiter):
+            self.shared.end(wait.waiter)
+        return grant
+
+    def acknowledge(self, lease_id: int) -> None:
+        for item in self.claimed_by(lease_id):
+            self.items.remove(item)
+            self.shared.record("item acknowledged", item.value, lease_id)
+
+    def release(self, lease_id: int, how: Release) -> None:
+        first_s, longest_s = self.settings.get("backoff_s", BACKOFF_S)
+        for item in self.claimed_by(lease_id):
+            is_meant = how.only in (0, item.number)
+            backoff_ms = round(1000 * min(longest_s, first_s * 2 ** (item.tries - 1)))
+            self._delay(item, 0 if not is_meant else backoff_ms if how.delay_ms is None else how.delay_ms)
+            if not (is_meant and how.is_try):
+                item.tries -= 1
+                self.shared.record("item returned untried", item.value)
+            elif item.tries >= self.settings.get("tries", TRIES):
+                item.state = "dead"
+                self.shared.record("dead letter", item.value, lease_id)
+            else:
+                self.shared.record("try failed", item.value, lease_id)
+
+    def purge(self, command: Purge) -> int:
+        """Returns how many items were handled. A purge is of all items, or of one."""
+        handled = 0
+        for item in self.having(*PURGED[command.mode]):
+            if command.first not in (0, item.number):
+                continue
+            if command.mode is not PurgeMode.RETRY_DEAD:
+                self.items.remove(item)
+                self.shared.record("item purged", item.value)
+                if item.state == "claimed" and not self.claimed_by(item.claim):
+                    self.shared.end(item.claim)
+            elif item.key and any(other.key == item.key for other in self._unfinished):
+                continue
+            else:
+                item.state, item.tries = "waiting", 0
+                self.shared.record("dead letter retried", item.value)
+            handled += 1
+        return handled
