@@ -28,7 +28,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries verify fix bench bench-full quick-bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts clean
+.PHONY: help bench-coordination demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries verify fix bench bench-full quick-bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
 
 help: ## say what there is
 	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
@@ -175,6 +175,9 @@ storage-campaign: $(STAMP) ## CRASHES=100 DAMAGE=211 IO_ERRORS=40 FUZZ=500: cras
 
 power-cuts: $(STAMP) ## CUTS=2000: real power cuts of ext4 on a loop device, as root; says why where it cannot
 	$(BIN)/python -m tests.campaigns.power_cuts --cuts $(CUTS) --workers $(WORKERS)
+
+full-disks: $(STAMP) ## three members on small loop-mounted disks that fill up, as root; says why where it cannot
+	$(BIN)/python -m tests.campaigns.full_disks
 
 replace: $(STAMP) ## a member killed with its disk removed, on three nodes, replaced unasked under load
 	$(BIN)/python -m tests.benchmarks replace

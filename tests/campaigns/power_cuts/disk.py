@@ -66,6 +66,7 @@ class Make:
 
     block_bytes: int
     options: str
+    size_bytes: int = _SIZE_BYTES
 
     @classmethod
     def drawn(cls, rng: random.Random) -> Make:
@@ -134,11 +135,11 @@ class CutDisk:
             _own_namespace()
             place = tempfile.mkdtemp(prefix="power-cuts-")
             undo.callback(os.rmdir, place)
-            _mount("tmpfs", place, "tmpfs", f"size={2 * _SIZE_BYTES},mode=755")
+            _mount("tmpfs", place, "tmpfs", f"size={2 * self.make.size_bytes},mode=755")
             undo.callback(_unmount, place)
             image = f"{place}/image"
             with open(image, "wb") as file:
-                file.truncate(_SIZE_BYTES)
+                file.truncate(self.make.size_bytes)
             lazy = "lazy_itable_init=1,lazy_journal_init=1,nodiscard"
             _tool(["mkfs.ext4", "-q", "-F", "-m", "0", "-b", str(self.make.block_bytes), "-E", lazy, image])
             self._device, self._device_path = _loop_device(image)
