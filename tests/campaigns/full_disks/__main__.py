@@ -1,4 +1,4 @@
-"""`python -m tests.campaigns.full_disks`: three members on loop-mounted ext4 disks of 108 MB, with default settings.
+"""`python -m tests.campaigns.full_disks`: three members on loop-mounted ext4 disks of 108 MiB, with default settings.
 
 Needs root and loop devices; without them it says what is missing and does nothing. The mounts belong to this process
 and its children, and go with them.
@@ -20,7 +20,7 @@ from tests.campaigns.power_cuts.disk import CutDisk, Make, obstacle
 from tests.support.cluster.three_nodes import RACKS, Nodes
 
 DISK: Final = Make(block_bytes=4096, options="data=ordered", size_bytes=120 << 20)
-"""The file system's own records leave 108 MB of it."""
+"""The file system's own records leave 108 MiB of it."""
 
 
 def main() -> int:
@@ -29,7 +29,7 @@ def main() -> int:
     parser.add_argument("--case", action="append", choices=CASES, help="only this one; may be repeated")
     names = parser.parse_args().case or CASES
     if (reason := obstacle()) is not None:
-        print(f"full-disks: skipped: {reason}")
+        print(f"full-disks: skipped: {reason.replace('real power cuts', 'small disks')}")
         return 0
     with ExitStack() as stack:
         disks = [Path(stack.enter_context(CutDisk(DISK)).path) for _ in RACKS]

@@ -59,7 +59,7 @@ class Site:
                 assert failure.outcome == "not_done", repr(failure)
                 raise failure
 
-    def require_refusal(self) -> None:
+    def require_refusal(self) -> str:
         """Puts until a refusal, which must name a majority of the members with their nodes and disks."""
         try:
             self.put(2_000)
@@ -71,7 +71,7 @@ class Site:
             each for each in self.members if f"member {each.id} on node {each.node} ({self.disks[each.id]}" in text
         ]
         assert len(named) >= 2, text
-        print(f"  refused at {len(self.keys) * len(VALUE) / 1e6:.0f} MB of values: {text}")
+        return f"  refused at {len(self.keys) * len(VALUE) / 1e6:.0f} MB of values: {text}"
 
     def require_way_out(self, jobs: kv.Queue) -> None:
         """Everything but growth goes on. `jobs` holds three items."""
@@ -82,8 +82,8 @@ class Site:
         with jobs.claim(timeout_s=TIMEOUT_S) as job:
             assert job.value == 1
         jobs.clear()
-        with store.lock("lock", ttl_s=3, timeout_s=TIMEOUT_S) as held:
-            time.sleep(4)  # longer than its TTL
+        with store.lock("lock", ttl_s=5, timeout_s=TIMEOUT_S) as held:
+            time.sleep(6)  # longer than its TTL
             assert store.delete(self.keys.pop(), fence=held)
         assert ray.get(_delete_as_new_client.remote(self.keys.pop()))
         kv.start(NAME).close()
@@ -153,8 +153,9 @@ def own_data(site: Site) -> None:
     print(f"  warned at {len(site.keys) * len(VALUE) / 1e6:.0f} MB of values: {low[0].warning}")
     assert sum(f"({disk}/" in risk for disk in site.disks for risk in examine(NAME).risks) == 3
     for _ in range(3):  # a snapshot may make room for a little more
-        site.require_refusal()
+        refusal = site.require_refusal()
         time.sleep(1)
+    print(refusal)
     eventually(lambda: site.having("short", range(3)), TIMEOUT_S)
     assert sum(f"({disk}/" in trouble for disk in site.disks for trouble in examine(NAME).troubles) == 3
     assert [value for name, _, value in samples(member_rows(NAME)) if name == "raft_pressure"] == [2, 2, 2]
@@ -164,7 +165,7 @@ def own_data(site: Site) -> None:
     site.require_way_out(jobs)
     missing = dict.fromkeys((f"{number:01000}" for number in range(500)), kv.MISSING)
     for _ in range(250):
-        site.store.commit([], then=missing, timeout_s=TIMEOUT_S)
+        site.store.commit(compare=[], then=missing, timeout_s=TIMEOUT_S)
     print("  deletes that take 125 MB of log go on")
     site.heal()
 
@@ -197,7 +198,7 @@ def all_disks(site: Site) -> None:
     jobs = site.jobs()
     site.put(150)
     with site.filled(range(3), is_greedy=True):
-        site.require_refusal()
+        print(site.require_refusal())
         site.require_way_out(jobs)
         site.store.delete_prefix("big/", timeout_s=TIMEOUT_S)
         eventually(lambda: all(member.snapshot_index == member.commit_index for member in site.members), TIMEOUT_S)
