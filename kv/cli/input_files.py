@@ -25,10 +25,12 @@ from pathlib import PurePath
 from typing import BinaryIO, Final, NamedTuple, TypeAlias
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.backup import QueueName, SavedStore
+from raft_actors.kv.backup import QueueName, SavedStore, SettingsName
 from raft_actors.kv.cli.render import json_text, noted, read_json
 from raft_actors.kv.config import BATCH_BYTES_LARGEST
 from raft_actors.kv.errors import ValueUnreadable
+from raft_actors.kv.protocol.names import NameKind, check_settings
+from raft_actors.kv.protocol.queues import TRIES_MAX, ItemDetails
 from raft_actors.kv.protocol.values import opened
 
 INPUT_FORMATS: Final = ("csv", "jsonl", "text")
@@ -67,7 +69,7 @@ class InputItem:
     place: str
     """File and line."""
     key: str
-    """The key, or a `QueueName` for a queue item."""
+    """The key, a `QueueName` for a queue item, or a `SettingsName`."""
     value: object
     size_bytes: int
     """Bytes of the file that were read for this item."""
@@ -143,7 +145,7 @@ class InputFile:
                     value = read_json(str(value))
             if isinstance(key, QueueName):
                 self.queued_count += 1
-            else:
+            elif not isinstance(key, SettingsName):
                 self.count += 1
                 self.keys.add(key)
             size_bytes, before_bytes = lines.read_bytes - before_bytes, lines.read_bytes
@@ -361,18 +363,41 @@ def _read_jsonl(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
 
 
 def _json_pair(found: object, lines: _Lines) -> tuple[str, object]:
-    if type(found) is dict:
-        for what, kind in (("key", str), ("queue", QueueName)):
-            if {what, "value"} <= found.keys() <= {what, "version", "value"} and type(found[what]) is str:
-                if "version" in found:
-                    lines.warn("the version is not loaded: the store assigns a new one")
-                return kind(found[what]), found["value"]
+    if type(found) is dict and "value" in found:
+        if "version" in found:
+            lines.warn("the version is not loaded: the store assigns a new one")
+        fields = {name: field for name, field in found.items() if name not in ("version", "value")}
+        match fields:
+            case {"key": str(key), **rest} if not rest:
+                return key, found["value"]
+            case {"queue": str(name), **rest} if rest.keys() <= set(ItemDetails._fields):
+                return QueueName(name, _checked_details(ItemDetails(**rest))), found["value"]
+            case {"settings": str(name), "kind": str(kind), **rest} if not rest:
+                return _checked_settings(name, kind, found["value"]), found["value"]
     raise ValueError('expected {"key": "...", "value": ...} and nothing else')
+
+
+def _checked_details(details: ItemDetails) -> ItemDetails:
+    """The client checks the key and the delay."""
+    if type(details.tries) is not int or not 0 <= details.tries <= TRIES_MAX:
+        raise ValueError(f'"tries" must be a whole number from 0 to {TRIES_MAX}')
+    if not isinstance(details.error, str | None):
+        raise ValueError('"error" must be a string')
+    return details
+
+
+def _checked_settings(name: str, kind: str, settings: object) -> SettingsName:
+    try:
+        checked = SettingsName(name, NameKind[kind.upper()])
+        check_settings(checked.kind, settings)  # type: ignore[arg-type]
+    except (KeyError, AttributeError):
+        raise ValueError(f"these are not the settings of a {kind!r}") from None
+    return checked
 
 
 def _read_dump(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
     header = read_json(next(lines))
-    if header[MARK] != VERSION:
+    if header[MARK] not in range(1, VERSION + 1):
         raise ValueError(f"a dump of format {header[MARK]!r}, and this version knows {VERSION}: upgrade raft-actors")
     return f"a dump of store {header.get('store')!r}", _dump_pairs(lines)
 
@@ -419,7 +444,7 @@ _READERS: Final[dict[str, Callable[[_Lines, FileLayout], tuple[str, Pairs]]]] = 
 # -- dumps ------------------------------------------------------------------------------------------------------------
 
 MARK: Final = "raft-kv dump"
-VERSION: Final = 1
+VERSION: Final = 2
 END: Final = {MARK: "end"}
 
 
@@ -439,6 +464,15 @@ def dump_lines(store: SavedStore) -> Iterator[str]:
             value = opened(found.value)
         except ValueUnreadable as broken:
             raise ValueUnreadable(f"key {key!r}: {broken}, or delete the key") from broken
-        what = "queue" if isinstance(key, QueueName) else "key"
-        yield f"{json_text({what: key, 'version': found.version, 'value': noted(value)})}\n"
+        yield f"{json_text({**_head(key), 'version': found.version, 'value': noted(value)})}\n"
     yield f"{json_text(END)}\n"
+
+
+def _head(key: str) -> dict[str, object]:
+    """Returns the fields of a line that say what its value is."""
+    if isinstance(key, QueueName):
+        details = key.details._asdict().items()
+        return {"queue": key} | {name: field for name, field in details if field != ItemDetails._field_defaults[name]}
+    if isinstance(key, SettingsName):
+        return {"settings": key, "kind": key.kind.name.lower()}
+    return {"key": key}

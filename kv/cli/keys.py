@@ -38,6 +38,7 @@ from raft_actors.kv.protocol.leases import BARRIER, CONTENDERS_MAX
 from raft_actors.kv.protocol.queues import QueueItem
 from raft_actors.kv.protocol.results import Contender
 from raft_actors.kv.protocol.values import opened
+from raft_actors.kv.recipes.queue import Queue
 
 MISSING: Final = object()
 PRINTED_KEYS_MAX: Final = 200
@@ -277,7 +278,9 @@ def watch(common: Common, prefix: str, since: int | None, allow_pickle: bool) ->
 
 
 LOCK_COLUMNS: Final = ("name", "state", "since", "host", "process", "label", "ends_in_s", "id")
-ITEM_COLUMNS: Final = ("item", "state", "tries", "value", *LOCK_COLUMNS[2:-1])
+ITEM_COLUMNS: Final = ("item", "state", "tries", "value", "error", *LOCK_COLUMNS[2:-1])
+PURGE_TIMEOUT_S: Final = 600.0
+"""Seconds for going through a whole queue, unless --timeout is given."""
 
 
 @click.command(cls=WordsCommand)
@@ -353,28 +356,51 @@ def unlock(common: Common, lock: str, lease_id: int | None) -> None:
 @click.argument("queue")
 @click.option("--retry-dead", is_flag=True, help="First requeue its dead letters.")
 @click.option("--drop-dead", is_flag=True, help="First delete its dead letters.")
-def queue(common: Common, queue: str, retry_dead: bool, drop_dead: bool) -> None:
-    """What is in QUEUE: dead letters, which were claimed too often, then what waits or is claimed, and by whom.
+@click.option("--item", type=click.IntRange(min=1), help="Retry, drop or show in full only this dead letter.")
+@click.option("--delete", "deletes", is_flag=True, help="Delete the queue with all its items and its settings.")
+def queue(common: Common, queue: str, retry_dead: bool, drop_dead: bool, item: int | None, deletes: bool) -> None:
+    """What is in QUEUE: dead letters with their last errors, then what is claimed and by whom, waits, or is delayed.
 
     The first 1,000 items are listed.
     """
+    if retry_dead + drop_dead + deletes > 1 or (deletes and item is not None):
+        raise click.UsageError("give only one of --retry-dead, --drop-dead and --delete, and no --item with --delete")
+    timeout_s = common.timeout or PURGE_TIMEOUT_S
     with common.store() as store:
-        items = store.queue(queue)
+        jobs = store.queue(queue)
+        if deletes:
+            say(f"{queue!r} is deleted" if jobs.delete(timeout_s=timeout_s) else f"there is no queue {queue!r}")
+            return
         if retry_dead:
-            say(f"{items.retry_dead():,} dead letters of {queue!r} wait again")
-        if drop_dead:
-            say(f"{items.drop_dead():,} dead letters of {queue!r} are gone")
-        state = items.state()
-    say(f"{state.waiting:,} wait, {state.claimed:,} are claimed, {state.dead:,} are dead letters")
+            say(f"{jobs.retry_dead(item, timeout_s=timeout_s):,} dead letters of {queue!r} wait again")
+        elif drop_dead:
+            say(f"{jobs.drop_dead(item, timeout_s=timeout_s):,} dead letters of {queue!r} are gone")
+        elif item is not None:
+            click.echo(json_text(_dead_letter_row(jobs, item)))
+            return
+        state = jobs.state()
+    say(
+        f"{state.waiting:,} wait, {state.claimed:,} are claimed, {state.delayed:,} are delayed, "
+        f"{state.dead:,} are dead letters; {state.consumers:,} consumers and {state.producers:,} producers wait"
+    )
     if state.has_more:
         say(f"the first {len(state.items):,} are shown")
     for part in pages_text([list(map(_item_row, state.items))], common.format, ITEM_COLUMNS, CELL_CHARACTERS_MAX):
         click.echo(part, nl=False)
 
 
+def _dead_letter_row(jobs: Queue, number: int) -> dict[str, Any]:
+    for letter in jobs.dead_letters(start_after=number - 1, limit=1):
+        if letter.number == number:
+            value = noted(opened(letter.encoded))
+            return {"item": number, "tries": letter.tries, "key": letter.key, "error": letter.error, "value": value}
+    raise click.ClickException(f"the queue has no dead letter {number}: list it without --item")
+
+
 def _item_row(item: QueueItem) -> dict[str, Any]:
     value = "more than 4 KiB" if item.value is None else noted(opened(item.value))
-    row = {"item": item.number, "state": item.state, "tries": item.tries, "value": value}
+    row = {"item": item.number, "state": item.state, "tries": item.tries, "value": value, "key": item.key}
+    row |= {"error": item.error, "ends_in_s": round(item.delay_s, 1) if item.state == "delayed" else None}
     return row if item.claim is None else row | _holder_row(item.claim)
 
 
