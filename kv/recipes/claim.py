@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any
 
-from raft_actors.errors import Overloaded, TooManyCallbacks
+from raft_actors.errors import LogFull, Overloaded, TooManyCallbacks
 from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
 from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, KVError, StoreFull
 from raft_actors.kv.protocol.encoded import Encoded
@@ -255,9 +255,9 @@ class HeldClaim(HeldLease):
         self._release = Release(True, delay_ms, (error or "its consumer released it").encode(errors="backslashreplace"))
 
     def plan_failure(self, failure: BaseException) -> None:
-        """Sets how the items return after this exception. A full store is no fault of theirs."""
+        """Sets how the items return after this exception. A full store or disk is no fault of theirs."""
         self.plan_release(None, "".join(traceback.format_exception_only(failure)).strip())
-        self._release = self._release._replace(is_try=not isinstance(failure, StoreFull))
+        self._release = self._release._replace(is_try=not isinstance(failure, StoreFull | LogFull))
 
     def end_request(self) -> StoreRequest[bool]:
         release = self._release

@@ -37,7 +37,7 @@ class Site:
 
     @property
     def members(self) -> Sequence[MemberStatus]:
-        return kv.status(NAME).members
+        return kv.status(self.store.group).members
 
     @property
     def leader(self) -> int:
@@ -85,21 +85,21 @@ class Site:
         with store.lock("lock", ttl_s=5, timeout_s=TIMEOUT_S) as held:
             time.sleep(6)  # longer than its TTL
             assert store.delete(self.keys.pop(), fence=held)
-        assert ray.get(_delete_as_new_client.remote(self.keys.pop()))
-        kv.start(NAME).close()
+        assert ray.get(_delete_as_new_client.remote(store.group, self.keys.pop()))
+        kv.start(store.group).close()
         path = self.elsewhere / "backup"
-        kv.save_snapshot(NAME, str(path), force=True)
+        kv.save_snapshot(store.group, str(path), force=True)
         with kv.restore_snapshot(str(path), "copy", members=1, data_dir=str(self.elsewhere / "copy")) as copy:
             assert copy.count("big/") == len(self.keys)
             assert copy.get(self.keys[-1]) == VALUE
         kv.shutdown("copy", delete_data=True)
         print(f"  reads, queues, a lock, a new client, and a backup of {path.stat().st_size / 1e6:.0f} MB go on")
 
-    def heal(self, pressure: str = "ok") -> None:
+    def heal(self) -> None:
         """Deletes everything. The store must then take writes, and no peer may have restarted."""
         self.store.delete_prefix("big/", timeout_s=TIMEOUT_S)
         self.keys, began_s = [], time.monotonic()
-        eventually(lambda: self.having(pressure, range(3)), TIMEOUT_S)
+        eventually(lambda: self.having("ok", range(3)), TIMEOUT_S)
         self.store.put("healed", VALUE, timeout_s=TIMEOUT_S)
         eventually(lambda: len({member.last_applied for member in self.members}) == 1, TIMEOUT_S)
         assert [member.pid for member in self.members] == self.pids, "a peer has ended"
@@ -141,8 +141,8 @@ def _fill(paths: Sequence[Path]) -> None:
 
 
 @ray.remote(num_cpus=0, max_calls=1)
-def _delete_as_new_client(key: str) -> bool:
-    return kv.connect(NAME).delete(key, timeout_s=TIMEOUT_S)
+def _delete_as_new_client(name: str, key: str) -> bool:
+    return kv.connect(name).delete(key, timeout_s=TIMEOUT_S)
 
 
 def own_data(site: Site) -> None:
@@ -219,6 +219,20 @@ def restart(site: Site) -> None:
     site.heal()
 
 
+def shared_disk(site: Site) -> None:
+    """The three members of another store share one disk, and fill it."""
+    with kv.start("shared", data_dir=str(site.disks[0] / "shared")) as store:
+        shared = Site(store, [site.disks[0]] * 3, site.elsewhere)
+        jobs = shared.jobs()
+        for _ in range(3):
+            refusal = shared.require_refusal()
+            time.sleep(1)
+        print(refusal)
+        shared.require_way_out(jobs)
+        shared.heal()
+    kv.shutdown("shared", delete_data=True)
+
+
 CASES: Final[dict[str, Callable[[Site], None]]] = {
-    case.__name__.replace("_", "-"): case for case in (own_data, follower, leader, all_disks, restart)
+    case.__name__.replace("_", "-"): case for case in (own_data, follower, leader, all_disks, restart, shared_disk)
 }

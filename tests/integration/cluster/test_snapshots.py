@@ -203,5 +203,25 @@ def test_a_machine_that_cannot_be_snapshotted_goes_on_until_its_log_is_full(
             refusals.append(refusal.outcome)
     assert set(refusals) == {"not_done"}
     assert group.query(b"")
-    assert any("RuntimeError" in (member.snapshot_error or "") for member in kv.status(group_name).members)
+    assert group.submit(b"x", exempt=True) == b"2"
+    (member,) = kv.status(group_name).members
+    assert "RuntimeError" in (member.snapshot_error or "")
+    assert (member.pressure, "log_bytes_max" in (member.warning or "")) == ("short", True)
     assert os.path.isdir(data_dir)
+
+
+def test_a_member_that_cannot_write_a_snapshot_is_backed_up_from_memory(
+    ray_cluster: None, data_dir: str, group_name: str, tmp_path: Path
+) -> None:
+    with kv.start(group_name, members=1, data_dir=data_dir) as store:
+        values = {f"k{number}": os.urandom(500_000) for number in range(10)}  # two slices
+        store.put_many(values)
+        (member,) = kv.status(group_name).members
+        for index in range(100):  # no snapshot's file can be created
+            Path(data_dir, group_name, "0", f"snap-{index:020d}-00000001.snap.new").mkdir()
+        backup = kv.save_snapshot(group_name, str(tmp_path / "backup"))
+        assert kv.status(group_name).members[0].snapshot_index == 0
+        assert backup.index >= (member.commit_index or 0)
+    kv.shutdown(group_name)
+    with kv.restore_snapshot(backup.path, group_name, members=1, data_dir=f"{data_dir}/restored") as restored:
+        assert restored.get_many(values) == values

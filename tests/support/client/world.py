@@ -22,7 +22,7 @@ from raft_actors.client.engine import ClientEngine
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind, OperationReport, Result, ServerCall
 from raft_actors.core.entries import Command
-from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
+from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term, WriteClass
 from raft_actors.protocol.application_messages import (
     LogFull,
     NotLeader,
@@ -64,6 +64,7 @@ class FakeGroup:
         """What a follower names instead of the true leader."""
         self.refusal: LogFull | Overloaded | None = None
         """What the leader's peer says to proposals."""
+        self.refused_classes = set(WriteClass)
         self.term = Term(1)
         self.stamp_ms = 0
         self.index = LogIndex(0)
@@ -96,7 +97,7 @@ class FakeGroup:
         host, ticket = self.hosts[member_id], self._ticket()
         host.submit(ticket, attempt, FOREVER_MS)
         while (proposal := host.next_proposal()) is not None:
-            if self.refusal is not None:
+            if self.refusal is not None and proposal.write_class in self.refused_classes:
                 host.proposal_refused(proposal.number, self.refusal)
                 continue
             self.index = LogIndex(self.index + 1)

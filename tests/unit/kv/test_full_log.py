@@ -1,0 +1,98 @@
+"""While the leader refuses growth for lack of room, every call that makes room or coordinates goes on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.core.types import WriteClass
+from raft_actors.protocol.application_messages import LogFull
+from tests.support.kv.apis import Api, done
+from tests.support.kv.watched import WatchedServers
+
+Call = Callable[[Any], Any]
+
+
+async def _delete_in(t: Any) -> None:
+    await done(t.get("text"))
+    t.delete("text")
+
+
+async def _put_in(t: Any) -> None:
+    t.delete("text")
+    t.put("new", 1)
+
+
+REFUSED: dict[str, Call] = {
+    "put": lambda store: store.put("text", ""),
+    "append": lambda store: store.append("text", "!"),
+    "put_many": lambda store: store.put_many({"new": 1}),
+    "a commit that may put": lambda store: store.commit(then={"text": kv.MISSING}, otherwise={"new": 1}),
+    "add": lambda store: store.counter("count").add(1),
+    "a queue's put": lambda store: store.queue("jobs").put(3),
+    "a queue's batch": lambda store: store.queue("jobs").put_nowait_batch([3, 4]),
+    "configure": lambda store: store.rate_limiter("llm").configure(per_s=5),
+}
+PASSING: dict[str, Call] = {
+    "get": lambda store: store.get("text"),
+    "delete": lambda store: store.delete("text"),
+    "delete_prefix": lambda store: store.delete_prefix("t"),
+    "a commit that only deletes": lambda store: store.commit(then={"text": kv.MISSING}),
+    "set_quota": lambda store: store.set_quota(1 << 20),
+    "a queue's get": lambda store: store.queue("jobs").get(),
+    "get_nowait_batch": lambda store: store.queue("jobs").get_nowait_batch(2),
+    "clear": lambda store: store.queue("jobs").clear(),
+    "drop_dead": lambda store: store.queue("jobs").drop_dead(),
+    "retry_dead": lambda store: store.queue("jobs").retry_dead(),
+    "deleting a queue": lambda store: store.queue("jobs").delete(),
+    "a lease": lambda store: store.lease(),
+    "a lock": lambda store: store.lock("lock").acquire(),
+    "a semaphore": lambda store: store.semaphore("gpus", permits=2).acquire(),
+    "a barrier": lambda store: store.barrier("start", parties=1).wait(),
+    "a limiter": lambda store: store.rate_limiter("llm", per_s=10).take(),
+}
+
+
+@pytest.fixture(autouse=True)
+def _full(store: kv.Client, servers: WatchedServers) -> None:
+    store.put_many({"text": "twelve bytes", "count": 1})
+    store.queue("jobs").put_nowait_batch([1, 2])
+    servers.group.refusal = LogFull(is_disk=True, why="the disk of member 1 is full")
+    servers.group.refused_classes = {WriteClass.ORDINARY}
+
+
+@pytest.mark.parametrize("call", REFUSED)
+def test_growth_is_refused_by_name(api: Api, servers: WatchedServers, call: str) -> None:
+    write_count = servers.group.machines[0].write_count
+    with pytest.raises(kv.DiskFull, match="the disk of member 1 is full: delete data") as raised:
+        api.run(REFUSED[call], api.store)
+    assert raised.value.outcome == "not_done"
+    assert servers.group.machines[0].write_count == write_count
+
+
+@pytest.mark.parametrize("call", PASSING)
+def test_the_way_out_is_open(api: Api, call: str) -> None:
+    api.run(PASSING[call], api.store)
+
+
+def test_a_transaction_passes_if_it_only_deletes(api: Api, store: kv.Client) -> None:
+    with pytest.raises(kv.DiskFull):
+        api.transact(_put_in)
+    api.transact(_delete_in)
+    assert "text" not in store
+
+
+def test_deletes_are_not_refused_with_the_puts_beside_them(store: kv.Client) -> None:
+    store.get("text")
+    futures = [(store.submit_put(f"new{n}", n), store.submit_delete(f"old{n}")) for n in range(200)]
+    assert {(type(put.exception()), delete.exception()) for put, delete in futures} == {(kv.DiskFull, None)}
+
+
+def test_a_block_that_ends_in_the_refusal_costs_its_item_no_try(store: kv.Client) -> None:
+    jobs = store.queue("jobs")
+    with pytest.raises(kv.DiskFull), jobs.claim() as job:
+        store.put("result", job.value)
+    assert [item.tries for item in jobs.state().items] == [0, 0]
