@@ -111,7 +111,7 @@ def start(
         StartTimeout: `start_timeout_s` has passed. The message says which member waits for what.
         StartFailed: A node cannot hold a new member, or the keeper or too many members fail. Raised within seconds.
         ConfigError: An option is invalid.
-        VersionDiffers: It runs another version of raft-actors.
+        VersionDiffers: It runs another version of raft-actors, or its data is of a version that this one cannot read.
         UnsupportedSystem: raft-actors does not run on this system.
         InvalidName: The name is not valid.
         RayNotInitialised: `ray.init` has not been called.

@@ -23,7 +23,15 @@ from raft_actors.cluster.recovery import RecoveryPlan, carry_out
 from raft_actors.cluster.recovery import plan_recovery as plan_of
 from raft_actors.config import RaftConfig
 from raft_actors.core.types import MemberId
-from raft_actors.errors import BackupForeign, BackupNewer, CannotRecover, ConfigError, UnknownGroup, VersionDiffers
+from raft_actors.errors import (
+    BackupForeign,
+    BackupNewer,
+    BackupOlder,
+    CannotRecover,
+    ConfigError,
+    UnknownGroup,
+    VersionDiffers,
+)
 from raft_actors.kv.admin import A_STORE, connect, store_options, warn_of_other_quota
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, Limits, decode_settings, without_quota
@@ -294,13 +302,14 @@ def _options_of_running(name: str, running: RunningOptions) -> GroupOptions:
 
 
 def settings_of(reader: BackupReader) -> tuple[Limits, SessionLimits]:
-    """Limits that the store in the file was created with. Raises `BackupForeign`, `BackupNewer` for other files."""
+    """Limits that the store in the file was created with. Raises `BackupRefused` for other files."""
     try:
         settings = application_settings.decode_settings(reader.snapshot_header.genesis.settings)
         limits = decode_settings(settings.machine)
         state_format = FieldReader(map(memoryview, reader.chunks())).read(str)
-    except VersionDiffers as newer:
-        raise BackupNewer(f"{reader.path}: {newer}", path=reader.path) from newer
+    except VersionDiffers as other:
+        kind = BackupOlder if other.group_version < other.own_version else BackupNewer
+        raise kind(f"{reader.path}: {other}", path=reader.path) from other
     except (ConfigError, Malformed) as refusal:
         raise BackupForeign(
             f"{reader.path} is a backup of another state machine than the key-value store ({refusal})", path=reader.path

@@ -6,16 +6,18 @@ Never:  where members run and where their data lies (arguments of `kv.start`); l
 
 from __future__ import annotations
 
+import re
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Final
 
 import msgpack
 
+from raft_actors._version import __version__
 from raft_actors.application import settings as application_settings
 from raft_actors.application.settings import ApplicationSettings, SessionLimits
 from raft_actors.client.limits import BATCH_FRAMING_BYTES, require_room_for_batches
 from raft_actors.config import MIB, RaftConfig, require_positive
-from raft_actors.errors import ConfigError, VersionDiffers
+from raft_actors.errors import MIGRATION, ConfigError, VersionDiffers
 from raft_actors.kv.errors import BatchTooLarge, KeyInvalid, KeyTooLarge, LeaseTtlInvalid, ValueTooLarge
 from raft_actors.protocol.codec import require_whole
 
@@ -27,6 +29,10 @@ MACHINE_VERSION: Final = 6
 
 2: a delete says its number. 3: commands and results begin with one byte that says what follows. 4: commits.
 5: leases, queues, counters and rate limiters. 6: settings, wait queues and expiry in the store; a quota."""
+
+CREATED_BY: Final = "created_by"
+"""The field of a genesis's settings that names the release which created the store. Every later version keeps it, and
+`machine_version`, so that any version can say whose data it refuses."""
 
 BATCH_BYTES_LARGEST: Final = 64 * MIB
 """The most that a leader holds uncommitted. A larger batch could never be proposed."""
@@ -163,9 +169,9 @@ def without_quota(limits: Limits) -> Limits:
     return replace(limits, state_bytes_max=Limits().state_bytes_max)
 
 
-def encode_settings(limits: Limits) -> bytes:
-    """The limits as the opaque settings of a group's genesis; equal limits give equal bytes."""
-    return bytes(msgpack.packb(asdict(limits)))
+def encode_settings(limits: Limits, *, created_by: str | None = None) -> bytes:
+    """The limits as bytes; equal arguments give equal bytes. `created_by`: the release, for a group's genesis."""
+    return bytes(msgpack.packb(asdict(limits) | ({} if created_by is None else {CREATED_BY: created_by})))
 
 
 def decode_settings(settings: bytes) -> Limits:
@@ -184,7 +190,7 @@ def decode_settings(settings: bytes) -> Limits:
     version = knobs.get("machine_version")
     if type(version) is not int:  # left out of the message: it may be nested too deeply to print
         raise ConfigError("the settings of the group name no machine version")
-    check_machine_version(version)
+    check_machine_version(version, knobs.pop(CREATED_BY, None))
     known = {field.name for field in fields(Limits)}
     if knobs.keys() != known:
         raise ConfigError(f"the settings of the group must be exactly {sorted(known)}")
@@ -193,15 +199,22 @@ def decode_settings(settings: bytes) -> Limits:
     return Limits(**knobs)
 
 
-def check_machine_version(version: object) -> None:
-    """Raises `VersionDiffers` unless this code implements that machine version."""
-    if version != MACHINE_VERSION:
-        raise VersionDiffers(
-            f"the group runs machine version {version!r} of the key-value store and this process knows "
-            f"{MACHINE_VERSION}: use the version of raft-actors that the group was started with",
-            group_version=version,
-            own_version=MACHINE_VERSION,
-        )
+def check_machine_version(version: int, created_by: object = None) -> None:
+    """Raises `VersionDiffers` unless this code implements that machine version. `created_by`: what the data records."""
+    if version == MACHINE_VERSION:
+        return
+    if isinstance(created_by, str) and re.fullmatch(r"[\w.+!-]{1,40}", created_by):
+        creator = f"raft-actors {created_by}"
+    elif 3 <= version <= 5:  # they recorded no release; machine versions 1 and 2 have the first file format
+        creator = "raft-actors 0.1.0 in its second format"
+    else:
+        creator = "an unknown version of raft-actors"
+    cure = MIGRATION if version < MACHINE_VERSION else "use that version or a later one"
+    raise VersionDiffers(
+        f"the store was created by {creator} (machine version {version}), which {__version__} cannot read: {cure}",
+        group_version=version,
+        own_version=MACHINE_VERSION,
+    )
 
 
 # -- what a store is started with -------------------------------------------------------------------------------------
@@ -244,5 +257,5 @@ class Config:
     def settings(self) -> bytes:
         """The replicated part, as the genesis record holds it."""
         return application_settings.encode_settings(
-            ApplicationSettings(sessions=self.sessions, machine=encode_settings(self.limits))
+            ApplicationSettings(sessions=self.sessions, machine=encode_settings(self.limits, created_by=__version__))
         )

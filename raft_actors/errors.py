@@ -10,7 +10,7 @@ it may have happened or may yet happen; unknown is never reported as failed.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, ClassVar, Literal, Self, TypeAlias
+from typing import Any, ClassVar, Final, Literal, Self, TypeAlias
 
 Outcome: TypeAlias = Literal["not_done", "unknown"]
 
@@ -88,8 +88,15 @@ class OptionsDiffer(RefusedError):
     """The group runs with different options than those given; the message lists each difference."""
 
 
+MIGRATION: Final = (
+    "with that version, take the data out by `raft-kv dump FILE` from the running store or by `raft-kv dump --backup "
+    "BACKUP FILE`; with this one, start a store under another name or data_dir and run `raft-kv load FILE`"
+)
+"""What the refusal of an older version's data says to do."""
+
+
 class VersionDiffers(RefusedError):
-    """The group runs other code or formats than this process."""
+    """The group runs, or its data needs, other code or formats than this process has."""
 
 
 class StartTimeout(RefusedError, TimeoutError):

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from pathlib import PurePath
 from typing import BinaryIO, Final, NamedTuple, TypeAlias
 
+from raft_actors._version import __version__
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.backup import QueueName, SavedStore
 from raft_actors.kv.cli.render import json_text, noted, read_json
@@ -428,6 +429,7 @@ def dump_lines(store: SavedStore) -> Iterator[str]:
     limits = store.limits
     header = {
         MARK: VERSION,
+        "written_by": __version__,
         "store": store.name,
         "index": store.index,
         "newest_version": store.write_count,

@@ -85,13 +85,19 @@ class KVServer(ApplicationActor):
 
     @staticmethod
     def fixed_settings(settings: bytes) -> bytes:
-        """Leaves the quota out: it is state, and a start's value counts only when the store is created."""
+        """Leaves out the release that created the store, and the quota: that is state, and a start's value counts only
+        when the store is created."""
         try:
             decoded = application_settings.decode_settings(settings)
             limits = without_quota(decode_settings(decoded.machine))
         except (ConfigError, Malformed, VersionDiffers):  # not a store of this version: they differ anyway
             return settings
         return application_settings.encode_settings(replace(decoded, machine=encode_settings(limits)))
+
+    @staticmethod
+    def check_settings(settings: bytes) -> None:
+        with contextlib.suppress(ConfigError, Malformed):  # not a store at all, which its members will say
+            decode_settings(application_settings.decode_settings(settings).machine)
 
     def preface(self) -> bytes | None:
         """Returns the command that starts a new store's versions above a deleted store's; None once it has begun."""

@@ -190,6 +190,11 @@ class ApplicationActor:
         """Returns a genesis's settings without what the log may change later. A start compares only the rest."""
         return settings
 
+    @staticmethod
+    def check_settings(settings: bytes) -> None:
+        """Raises `VersionDiffers` if this code cannot continue the group whose genesis has these settings. A start or a
+        recovery calls it before it changes any data."""
+
     def preface(self) -> bytes | None:
         """A command that the current state needs applied before the next client command, or None."""
         return None

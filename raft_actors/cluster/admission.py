@@ -12,7 +12,7 @@ from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions, RunningOptions, differences
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.errors import NothingToResume, OptionsDiffer, StartFailed
+from raft_actors.errors import NothingToResume, OptionsDiffer, StartFailed, VersionDiffers
 from raft_actors.storage.inspection import Holds
 
 
@@ -57,6 +57,23 @@ def directories_with_data(reports: Sequence[NodeReport]) -> list[placement.Held]
     """Each directory that is not empty, once: the raylets of one machine see the same directories."""
     held = ((report.node, found) for report in reports for found in report.found if not found.empty)
     return list({found.inode or found.path: (node, found) for node, found in held}.values())
+
+
+def judge_version(options: GroupOptions, stored: Sequence[bytes]) -> VersionDiffers | None:
+    """Returns the refusal of stopped data that another version wrote, or None. `stored`: the settings in the
+    directories.
+
+    One directory that this version can read refuses nothing: the others may be left over from an earlier group.
+    """
+    refusal = None
+    for settings in stored:
+        try:
+            options.application.check_settings(settings)
+        except VersionDiffers as other:
+            refusal = VersionDiffers(f"group {options.group!r} was not started: {other}", **other.details)
+        else:
+            return None
+    return refusal
 
 
 def judge_data(options: GroupOptions, contents: Mapping[DirectoryId | None, Holds | str]) -> OptionsDiffer | str | None:

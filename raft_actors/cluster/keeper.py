@@ -43,6 +43,7 @@ from raft_actors.cluster.nodes import (
     live_nodes,
     pin_in_words,
     preflight,
+    settings_in,
     survey,
 )
 from raft_actors.cluster.options import GroupOptions, RunningOptions, StartProgress
@@ -304,8 +305,12 @@ class Keeper:
         """Whether the first members may be created now. Raises, and stops this keeper, if they never may."""
         options = self._options
         if full := admission.directories_with_data(reports):
-            if not options.expected or ray.get_runtime_context().was_current_actor_reconstructed:
+            if ray.get_runtime_context().was_current_actor_reconstructed:
                 return True  # the members may have changed since this keeper's start was admitted
+            if refusal := admission.judge_version(options, settings_in(full, options.group, PROBE_TIMEOUT_S)):
+                self._refuse(refusal)
+            if not options.expected:
+                return True
             contents = zip(full, contents_of(full, options.group, PROBE_TIMEOUT_S), strict=True)
             verdict = admission.judge_data(options, {found.directory_id: holds for (_, found), holds in contents})
             if isinstance(verdict, RefusedError):

@@ -120,7 +120,7 @@ def _start_or_attach(
 ) -> Began:
     keeper, existed = _keeper(options, deadline_s)
     running = _within(keeper.options.remote(), deadline_s, options.group, made_here=not existed)
-    _check_version(options.group, running)
+    _check_version(options.group, running["version"])
     first: StartProgress | None = None
     reported, blocked = "", Blocked()
     while True:
@@ -329,7 +329,7 @@ def group_options(group: str, timeout_s: float) -> RunningOptions:
                 options = result_of(keeper.options.remote(), max(0.1, left_s))
         if (options and options["settings"] is not None) or left_s <= 0:
             if options:
-                _check_version(group, options)
+                _check_version(group, options["version"])
             return options
         time.sleep(POLL_S)  # the keeper is restarting
 
@@ -340,11 +340,13 @@ def may_have_faults(group: str, running: RunningOptions) -> bool:
     return bool(running["faults"]) if running else find_actor(faults_name(group)) is not None
 
 
-def _check_version(group: str, running: RunningOptions) -> None:
-    if running["version"] != __version__:
+def _check_version(group: str, version: str) -> None:
+    if version != __version__:
         raise VersionDiffers(
-            f"group {group!r} runs raft-actors {running['version']}, this process has {__version__}: use the same "
-            "version everywhere"
+            f"group {group!r} runs raft-actors {version}, this process has {__version__}: use the same "
+            f"version everywhere; to move a store to a newer version, take its data out by `raft-kv dump FILE` and end it "
+            "by `raft-kv shutdown` with its own version, then start a store with the newer one, under another name or "
+            "data_dir, and run `raft-kv load FILE`"
         )
 
 
@@ -356,11 +358,16 @@ def groups() -> list[str]:
 
 
 def member_rows(group: str, timeout_s: float = ASK_TIMEOUT_S) -> list[MemberAnswers]:
-    """Ask all members at once; there may be none yet. Raises `UnknownGroup` when the group has no keeper, either."""
+    """Ask all members at once; there may be none yet. Raises `UnknownGroup` when the group has no keeper, either,
+    and `VersionDiffers` when no peer that answers runs this version."""
     members = members_of(group)
     if not members and find_actor(keeper_name(group)) is None:
         raise UnknownGroup.of(group)
-    return ask_members(group, members, timeout_s)
+    rows = ask_members(group, members, timeout_s)
+    versions = [row.peer["version"] for row in rows if row.peer is not None]
+    if versions and __version__ not in versions:
+        _check_version(group, versions[0])
+    return rows
 
 
 def keeper_progress(group: str) -> StartProgress | None:

@@ -6,9 +6,9 @@ Never:  which member goes where (placement.py); killing an actor that may still 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import ray
 import ray.util
@@ -32,10 +32,13 @@ from raft_actors.storage.inspection import (
     member_directories,
     member_path,
     peek_identity,
+    read_settings,
     set_aside,
     try_place,
 )
 from raft_actors.system import require_calls
+
+T = TypeVar("T")
 
 PROBE_TIMEOUT_S: Final = 20.0
 PIN_AMOUNT: Final = 0.001
@@ -289,10 +292,21 @@ def last_entries(held: Sequence[tuple[RayNode, FoundDirectory]], group: str) -> 
 
 def contents_of(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[Holds | str]:
     """Reads directories that are not in use. Returns each directory's content, or why it could not be read in time."""
+    return _read_each(held, group, timeout_s, inspect_directory)
+
+
+def settings_in(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[bytes]:
+    """Returns the settings of the genesis in each of these directories that has one and could be read in time."""
+    return [each for each in _read_each(held, group, timeout_s, read_settings) if isinstance(each, bytes)]
+
+
+def _read_each(
+    held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float, read: Callable[..., T]
+) -> list[T | str]:
     by_node: dict[str, tuple[RayNode, list[FoundDirectory]]] = {}
     for node, found in held:  # one task for each node: a worker takes longer to start than a directory to read
         by_node.setdefault(node.node_id, (node, []))[1].append(found)
-    refs = {node_id: run_on(node, _read_all, group, each) for node_id, (node, each) in by_node.items()}
+    refs = {node_id: run_on(node, _read_all, group, each, read) for node_id, (node, each) in by_node.items()}
     answers, late = answers_of(refs, timeout_s, {}), f"its directory was not read within {timeout_s:.0f} s"
     for node_id, ref in refs.items():
         if not answers[node_id]:
@@ -301,14 +315,14 @@ def contents_of(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, time
 
 
 @TASK
-def _read_all(group: str, directories: list[FoundDirectory]) -> dict[str, Holds | str]:
-    contents: dict[str, Holds | str] = {}
+def _read_all(group: str, directories: list[FoundDirectory], read: Callable[..., T]) -> dict[str, T | str]:
+    contents: dict[str, T | str] = {}
     for found in directories:
         if found.directory_id is None:  # reading it would lock it, and give it an identity
             contents[found.path] = f"{found.path} is no readable directory of member {found.member_id}"
             continue
         try:
-            contents[found.path] = inspect_directory(found.path, group=group, member_id=found.member_id)
+            contents[found.path] = read(found.path, group=group, member_id=found.member_id)
         except (RaftActorsError, OSError) as failure:
             contents[found.path] = str(failure)
     return contents

@@ -127,10 +127,21 @@ class Seeder:
     def recover(self) -> Genesis:
         """Seeds a new cluster from the member's directory, then sets that directory aside. Returns the new genesis.
 
-        Raises `CannotRecover`, `DirectoryLocked` and the errors of opening it. A retry completes an interrupted call.
+        Raises `CannotRecover`, `DirectoryLocked`, `VersionDiffers` and the errors of opening it. A retry completes an
+        interrupted call.
         """
         with named_failures(self._place.path):
-            return seed_in_place_of(self._place, lambda: _unlocked(self._place), self._first())
+            return seed_in_place_of(self._place, self._open_old, self._first())
+
+    def _open_old(self) -> FileStorage:
+        storage = _unlocked(self._place)
+        try:
+            if (genesis := storage.recovered.genesis) is not None:
+                self._options.application.check_settings(genesis.settings)
+        except BaseException:
+            storage.close()
+            raise
+        return storage
 
     def _first(self) -> Command | None:
         """Returns the application's first command, which precedes all other commands of the new cluster."""

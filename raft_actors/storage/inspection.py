@@ -19,6 +19,7 @@ from raft_actors.core.entries import Configuration
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId
 from raft_actors.errors import StorageError, UnsupportedSystem
 from raft_actors.failures import describe
+from raft_actors.storage.backups import BackupReader
 from raft_actors.storage.directory import (
     IDENTITY,
     LOCK,
@@ -33,6 +34,7 @@ from raft_actors.storage.files import CREATE_NEW, Files, closed_after, write_all
 from raft_actors.storage.protection import check_place, is_refused
 from raft_actors.storage.records import SEGMENT_HEADER, SYNCED_MARK, record_kinds
 from raft_actors.storage.recovery import RecoveredLog, recover
+from raft_actors.storage.snapshots import snapshot_names
 
 HOME_VARIABLE: Final = "RAFT_ACTORS_HOME"
 DATA_DIR_DEFAULT: Final = "~/.raft_actors"
@@ -187,6 +189,14 @@ class Holds:
     """The configuration in force, and the settings of the state machine; None without a cluster."""
     stopped: str | None
     """Why its member must not run by itself, if a STOPPED file says so."""
+
+
+def read_settings(path: str, *, group: str, member_id: MemberId) -> bytes | None:
+    """Like `inspect_directory(...).settings`, but reads only a snapshot's header if the directory has one."""
+    if names := snapshot_names(os.listdir(path)):
+        with closing(BackupReader(os.path.join(path, names[-1].file))) as reader:
+            return reader.snapshot_header.genesis.settings
+    return inspect_directory(path, group=group, member_id=member_id).settings
 
 
 def inspect_directory(path: str, *, group: str, member_id: MemberId) -> Holds:

@@ -30,10 +30,11 @@ from struct import error as StructError
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from raft_actors._version import __version__
 from raft_actors.core.effects import Append, HardState, Reset, Truncate
 from raft_actors.core.entries import Entry, Genesis
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
-from raft_actors.errors import ForeignDirectory, LogDamaged, NewerFormat, OlderFormat, RaftActorsError
+from raft_actors.errors import MIGRATION, ForeignDirectory, LogDamaged, NewerFormat, OlderFormat, RaftActorsError
 from raft_actors.protocol.entries import CodecError, decode_entry, decode_genesis, encode_genesis, entry_parts
 from raft_actors.storage.log_state import ImpossibleRecord, LogRecord
 
@@ -417,8 +418,7 @@ def refuse_other_format(
         )
     if 0 < version < FORMAT_VERSION:
         raise older(
-            f"{file} has format {version}, written by an older version of raft-actors, and this one reads "
-            f"{FORMAT_VERSION}; take the data out with `raft-kv dump` of the version that wrote it, and put it into a "
-            "new store with `raft-kv load` of this one",
+            f"{file} was written by raft-actors 0.1.0 in its first format (file format {version}), which {__version__} "
+            f"cannot read: {MIGRATION}",
             path=path,
         )

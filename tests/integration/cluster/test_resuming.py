@@ -17,7 +17,8 @@ import raft_actors
 from raft_actors import kv
 from raft_actors.errors import NothingToResume, StartFailed
 from tests.support.cluster.shell import Shell
-from tests.support.cluster.world import FAST, actors_of, all_running, eventually
+from tests.support.cluster.world import FAST, actors_of, all_running, eventually, nothing_left_of
+from tests.support.kv.backups import copy_of_0_1_0
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -98,3 +99,19 @@ def test_what_must_exist_and_does_not_leaves_nothing_behind(group_name: str, dat
     shutil.rmtree(data_dir)
     with pytest.raises(NothingToResume):
         kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG, must_exist=True)
+
+
+@pytest.mark.usefixtures("ray_cluster", "a_real_disk")
+def test_the_data_of_an_older_version_is_refused_and_left_as_it_is(tmp_path: Path) -> None:
+    def files() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file() and path.name != "LOCK"}
+
+    data_dir = copy_of_0_1_0(tmp_path)
+    before = files()
+    with nothing_left_of("prod"):
+        with pytest.raises(raft_actors.VersionDiffers, match=r"0\.1\.0 in its second format.*raft-kv dump"):
+            kv.start("prod", data_dir=data_dir)
+        assert not actors_of("prod")
+        with pytest.raises(raft_actors.VersionDiffers, match=r"0\.1\.0 in its second format"):
+            kv.recover(kv.plan_recovery("prod", member=0, data_dir=data_dir), force_new_cluster=True, data_dir=data_dir)
+    assert files() == before

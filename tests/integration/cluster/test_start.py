@@ -100,8 +100,10 @@ class TestStartingWhatRuns:
 
     def test_another_version_is_refused(self, running: str, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("raft_actors.cluster.lifecycle.__version__", "99.0")
-        with pytest.raises(raft_actors.VersionDiffers, match=r"this process has 99\.0"):
-            kv.start(running)
+        for call in (kv.start, kv.connect, kv.status):
+            with pytest.raises(raft_actors.VersionDiffers, match=r"this process has 99\.0.*raft-kv dump"):
+                call(running)
+        monkeypatch.undo()
 
     def test_faults_are_not_let_into_a_running_group(self, running: str) -> None:
         with pytest.raises(OptionsDiffer, match="faults: given True, running False"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 from raft_actors.application import settings as application_settings
@@ -46,3 +47,15 @@ def saved(path: Path, settings: bytes, state: bytes = STATE) -> str:
     writer.write(state)
     writer.commit()
     return str(path / "file")
+
+
+OF_0_1_0 = Path(__file__).parent / "of_0_1_0"
+"""The data directory of a store of one member, named prod, and its dump, as raft-actors 0.1.0 wrote them."""
+
+
+def copy_of_0_1_0(folder: Path) -> str:
+    """Returns a `data_dir` in `folder` that holds this store, with the modes that a member gives its files."""
+    shutil.copytree(OF_0_1_0 / "prod", folder / "old" / "prod")
+    for path in folder.glob("old/**/*"):
+        path.chmod(0o700 if path.is_dir() else 0o600)
+    return str(folder / "old")

@@ -224,6 +224,8 @@ class TestWhatMustExist:
     @pytest.mark.parametrize("holds", [True, False])
     def test_members_are_made_only_where_there_is_data(self, monkeypatch: pytest.MonkeyPatch, holds: bool) -> None:
         """An empty directory of an earlier start is none."""
+        monkeypatch.setattr("ray.get_runtime_context", lambda: SimpleNamespace(was_current_actor_reconstructed=False))
+        monkeypatch.setattr(keeper, "settings_in", lambda *_: [])
         looking = HandDriven(dict.fromkeys(MEMBERS), must_exist=True)
         made: list[MemberId] = []
         monkeypatch.setattr(looking._actors, "create", lambda member_id, _: made.append(member_id))

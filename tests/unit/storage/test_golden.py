@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Term
-from raft_actors.errors import BackupOlder, OlderFormat
+from raft_actors.errors import MIGRATION, BackupOlder, OlderFormat
 from raft_actors.storage.backups import BackupReader
 from raft_actors.storage.records import FORMAT_VERSION
 from raft_actors.storage.wal import FileStorage
@@ -130,13 +130,10 @@ def test_every_type_of_record_is_there(kind):
     assert any(marker in path.read_bytes() for path in GOLDEN.glob("*/*"))
 
 
-WAY_OVER = "`raft-kv dump` of the version that wrote it, and put it into a new store with `raft-kv load`"
-
-
 def test_a_directory_of_an_older_format_is_refused_and_says_the_way_over():
-    with pytest.raises(OlderFormat, match="has format 1") as refusal:
+    with pytest.raises(OlderFormat, match=r"0\.1\.0 in its first format") as refusal:
         read("older")
-    assert WAY_OVER in str(refusal.value)
+    assert MIGRATION in str(refusal.value)
 
 
 @pytest.mark.parametrize("name", ["log-00000004.seg", "snap-00000000000000000004-00000002.snap"])
@@ -152,6 +149,6 @@ def test_a_single_file_of_an_older_format_is_no_damage(name):
 def test_a_backup_of_an_older_format_is_refused_and_says_the_way_over():
     """The newest snapshot of a member is a backup, too."""
     (snapshot,) = (GOLDEN / "older").glob("*.snap")
-    with pytest.raises(BackupOlder, match="has format 1") as refusal:
+    with pytest.raises(BackupOlder, match=r"0\.1\.0 in its first format") as refusal:
         BackupReader(str(snapshot))
-    assert WAY_OVER in str(refusal.value)
+    assert MIGRATION in str(refusal.value)
