@@ -6,7 +6,7 @@ See also: sending and waiting (raft_actors/client), the bytes themselves (comman
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -24,7 +24,7 @@ from raft_actors.kv.errors import (
     TooManyKeys,
     ValueUnreadable,
 )
-from raft_actors.kv.protocol import commands, names, results
+from raft_actors.kv.protocol import commands, names, results, transactions
 from raft_actors.kv.protocol import history_rows as rows
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import queues as queue_commands
@@ -42,6 +42,7 @@ from raft_actors.kv.protocol.names import Declared, Named, NameKind, Settings
 from raft_actors.kv.protocol.queues import ITEMS_SHOWN_MAX, Claimed, QueueState
 from raft_actors.kv.protocol.rate_limits import encode_take
 from raft_actors.kv.protocol.results import Committed, Contender, Page, PrefixDeleted, Quota, WaitPosition
+from raft_actors.kv.protocol.transactions import PointQuery, PointRead, Transact
 from raft_actors.kv.protocol.values import decode, encode, plain
 from raft_actors.recording.schema import Row
 
@@ -72,6 +73,7 @@ class StoreRequest(Request[T]):
     is_urgent: bool = False
     is_exempt: bool = False
     count: int = 1
+    keys: Collection[str] = ()
     found: Callable[[bytes], dict[str, Encoded]] | None = None
     """Extracts the encoded values of a multi-key read, by key, so that they can be decoded one at a time."""
 
@@ -171,7 +173,7 @@ class Requests:
             data = commands.encode_expiring(key_ttl_ms(ttl_s), data)
         known = key, encoded, if_version, lease_id, ttl_s is not None
         decode = _noting(lease, LeaseEnded, results.decode_version)
-        return StoreRequest("put", data, decode, None, rows.written, known, rows.version_columns)
+        return StoreRequest("put", data, decode, None, rows.written, known, rows.version_columns, keys=(key,))
 
     def append(self, key: str, value: Any, lease: LeaseToken | None = None) -> StoreRequest[int]:
         key, encoded = plain(key), self.encode(value)
@@ -179,13 +181,14 @@ class Requests:
         data = commands.encode_append(key, encoded, lease_id=lease_id, limits=self.limits)
         known = key, encoded, None, lease_id
         decode = _noting(lease, LeaseEnded, results.decode_version)
-        return StoreRequest("append", data, decode, None, rows.written, known, rows.version_columns)
+        return StoreRequest("append", data, decode, None, rows.written, known, rows.version_columns, keys=(key,))
 
     def delete(self, key: str, if_version: int | None) -> StoreRequest[bool]:
         key, if_version = plain(key), plain(if_version)
         data = commands.encode_delete(key, if_version=if_version, limits=self.limits)
         known = key, if_version
-        return StoreRequest("delete", data, results.decode_removed, None, rows.removed, known, rows.removal_columns)
+        decode, measure = results.decode_removed, rows.removal_columns
+        return StoreRequest("delete", data, decode, None, rows.removed, known, measure, is_exempt=True, keys=(key,))
 
     def delete_prefix(self, prefix: str, before: PrefixDeleted | None) -> StoreRequest[PrefixDeleted]:
         """Request for one step. `before`: the result of the step before; None for the first."""
@@ -230,7 +233,9 @@ class Requests:
         decode = partial(results.decode_versions, keys=tuple(encoded))
         record = rows.BatchRecord(encoded, bool(lease_id), decode, ttl_s is not None)
         noted = _noting(lease, LeaseEnded, decode)
-        return StoreRequest("put_many", data, noted, row=record.asked, measure=record.answered, count=len(encoded))
+        return StoreRequest(
+            "put_many", data, noted, row=record.asked, measure=record.answered, count=len(encoded), keys=tuple(encoded)
+        )
 
     def commit(
         self,
@@ -270,8 +275,49 @@ class Requests:
         count = len(conditions) + len(then) + len(otherwise)
         count += sum(operand.key_count for _, _, operand in conditions if isinstance(operand, commands.Scanned))
         if then or otherwise:
-            return StoreRequest("commit", data, decode, row=record.asked, measure=record.answered, count=count)
+            request = StoreRequest("commit", data, decode, row=record.asked, measure=record.answered, count=count)
+            request.keys = (*then, *otherwise)
+            request.is_exempt = all(value is None for value in (*then.values(), *otherwise.values()))
+            return request
         return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.answered, count=count)
+
+    def read_at(
+        self, point: int | None, read: StoreRequest[T], conditions: Sequence[tuple[ConditionKind, str, Any]]
+    ) -> StoreRequest[PointRead[T]]:
+        """Wraps a get_many or a scan, so that it reads at a point; None: at present. The record calls a read at an
+        earlier point stale, for a checker must not expect it to see later writes."""
+        compare = self.commit_encoded(conditions, {}, {}, {}, {})
+
+        def decode(result: bytes) -> PointRead[T]:
+            answered, failed, found = transactions.decode_point_read(result)
+            return PointRead(answered, failed, read.decode(found))
+
+        return StoreRequest(
+            read.op,
+            transactions.encode_read_at(PointQuery(point, read.data, compare.data)),
+            decode,
+            "linearizable",
+            partial(dict, consistency="linearizable" if point is None else "stale"),
+            measure=lambda result: read.measure(transactions.decode_point_read(result).found),
+            count=read.count + compare.count,
+        )
+
+    def transact(
+        self, commit: StoreRequest[Committed], changed: Collection[str], adds: Mapping[str, int]
+    ) -> StoreRequest[Committed]:
+        """Wraps a commit that changes these keys and has no `otherwise`, so that it also adds to counters."""
+        further = [commands.encode_add(key, amount, limits=self.limits) for key, amount in adds.items()]
+        data = transactions.encode_transact(Transact(commit.data, further), limits=self.limits)
+        decode = partial(transactions.decode_transacted, changed=tuple(changed), counters=tuple(adds))
+        record = rows.TransactRecord(commit.row, commit.measure, tuple(adds), decode)
+        return StoreRequest(
+            "commit",
+            data,
+            lambda result: decode(result)[0],
+            row=record.asked,
+            measure=record.answered,
+            count=commit.count + len(adds),
+        )
 
     def count(self, key: str) -> StoreRequest[int]:
         """A counter's value. Raises `NotANumber`."""
@@ -288,7 +334,7 @@ class Requests:
     def add(self, key: str, amount: int) -> StoreRequest[int]:
         key, amount = plain(key), plain(amount)
         data = commands.encode_add(key, amount, limits=self.limits)
-        return StoreRequest("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_columns)
+        return StoreRequest("add", data, _sum, row=partial(dict, key=key), measure=rows.sum_columns, keys=(key,))
 
     def take(self, name: str, count: int, declared: Declared) -> StoreRequest[int]:
         """Request for tokens; its result is the number that are left."""

@@ -30,6 +30,8 @@ rows; calls between processes are recorded (`rpcs`), and more gauges. 8: a fault
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
 
+UNKNOWN_VALUE: Final = "?"
+"""Stands in `parts` for the fingerprint of a sum that the client has not learned."""
 WRITE_OPS: Final = frozenset(
     {
         *("put", "append", "delete", "put_many", "commit", "add", "take", "submit"),
@@ -154,7 +156,8 @@ OPS: Final = FrameSchema(
         _details(
             "parts",
             "[version, fingerprint] by key, of put_many, commit, get_many and scan; [0, null]: a missing key,"
-            " [number, null] for one that a commit removed; null for too many keys",
+            " [number, null] for one that a commit removed,"
+            ' [null, "?"] for a counter whose sum is not known; null for too many keys',
             since=2,
         ),
         _details("conditions", "the versions by key that a commit depended on; 0 for a missing key", since=5),
