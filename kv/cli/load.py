@@ -14,13 +14,14 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from itertools import islice
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 import click
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.backup import QueueName
+from raft_actors.kv.backup import QueueName, SettingsName
 from raft_actors.kv.cli.input_files import (
     BLANKS,
     INPUT_FORMATS,
@@ -35,6 +36,8 @@ from raft_actors.kv.cli.options import Common, command_options, say, stdin
 from raft_actors.kv.cli.render import CELL_CHARACTERS_MAX, noted, pages_text, row_text
 from raft_actors.kv.client import Client
 from raft_actors.kv.errors import KVError, StoreRefusal
+from raft_actors.kv.protocol.names import NameKind
+from raft_actors.kv.protocol.requests import key_ttl_ms
 
 # -- batches of puts --------------------------------------------------------------------------------------------------
 
@@ -59,7 +62,7 @@ class _Pipeline:
         self._on_written = written
         self._batch: dict[str, InputItem] = {}
         self._batch_bytes = 0
-        self._open: deque[tuple[dict[str, InputItem], Future[dict[str, int]]]] = deque()
+        self._open: deque[tuple[dict[str, InputItem], Future[Any]]] = deque()
         self._queued: list[InputItem] = []
         """Queue items not yet sent, all for the same queue."""
         self.counts = {"written": 0, "unknown": 0, "not_written": 0}
@@ -68,6 +71,10 @@ class _Pipeline:
 
     def put(self, item: InputItem) -> None:
         """Adds an item. A key is never in two batches in flight, so that its last line wins."""
+        if isinstance(item.key, SettingsName):
+            self.finish()
+            self._send_now([item], partial(self._store_settings, item.key, item.value))
+            return
         if isinstance(item.key, QueueName):
             size_bytes = sum(before.size_bytes for before in self._queued) + item.size_bytes
             is_other = bool(self._queued) and self._queued[0].key != item.key
@@ -100,21 +107,43 @@ class _Pipeline:
         batch, self._batch, self._batch_bytes = self._batch, {}, 0
         if not batch or self.failure is not None:
             return
-        values = {key: item.value for key, item in batch.items()}
         try:
-            future = self._store.submit_put_many(values, timeout_s=self._timeout_s)
+            future = self._submit(batch)
         except KVError:
             self._one_by_one(batch)
             return
         self._open.append((batch, future))
 
+    def _submit(self, batch: Mapping[str, InputItem]) -> Future[Any]:
+        """Sends a put_many; or a commit, in which each key has a time to live of its own."""
+        values = {key: item.value for key, item in batch.items()}
+        ttls_ms = {key: key_ttl_ms(item.ttl_s) for key, item in batch.items() if item.ttl_s is not None}
+        if not ttls_ms:
+            return self._store.submit_put_many(values, timeout_s=self._timeout_s)
+        requests = self._store._requests
+        encoded = {key: requests.encode(value) for key, value in values.items()}
+        request = requests.commit_encoded((), encoded, {}, {}, {}, ttls_ms=ttls_ms)
+        return self._store._calls.submit(request, self._timeout_s)
+
     def _enqueue(self) -> None:
         """Sends the pending queue items and waits for the answer, so that items keep their order."""
         items, self._queued = self._queued, []
-        if not items or self.failure is not None:
+        if items:
+            rows = [(item.value, item.key.details) for item in items if isinstance(item.key, QueueName)]
+            self._send_now(items, partial(self._store.queue(str(items[0].key))._load, rows))
+
+    def _store_settings(self, name: SettingsName, settings: Any) -> None:
+        """A queue without settings is made by an enqueue of nothing."""
+        if settings:
+            self._store._calls.wait(self._store._requests.configure(name.kind, str(name), settings), self._timeout_s)
+        elif name.kind is NameKind.QUEUE:
+            self._store.queue(str(name))._load([])
+
+    def _send_now(self, items: list[InputItem], send: Callable[[], object]) -> None:
+        if self.failure is not None:
             return
         try:
-            self._store.queue(str(items[0].key)).put_nowait_batch([item.value for item in items])
+            send()
         except KVError as failure:
             self._failed(items, failure)
         except KeyboardInterrupt:
@@ -144,7 +173,7 @@ class _Pipeline:
             if self.failure is not None:
                 return
             try:
-                self._store.put(item.key, item.value, timeout_s=self._timeout_s)
+                self._store.put(item.key, item.value, ttl_s=item.ttl_s, timeout_s=self._timeout_s)
             except KVError as refusal:
                 self._failed([item], refusal)
             except KeyboardInterrupt:

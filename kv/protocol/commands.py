@@ -74,7 +74,11 @@ class Opcode(IntEnum):
     PURGE = 22
     QUEUE = 23
     CLAIMED = 24
-    UNCLAIM = 25
+    RELEASE = 25
+
+    AWAIT_ROOM = 40
+    DEAD_LETTERS = 41
+
     READ_AT = 55
     TRANSACT = 56
     EXPIRING = 60

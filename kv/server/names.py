@@ -67,10 +67,13 @@ class NameTable:
         if (settings := {**(before or {}), **changes}) != before:
             self._keys.write(self._prefix + name, _value(settings))
 
+    def growth_bytes(self, name: bytes, changes: Settings) -> int:
+        """Returns by how much `update` would grow the state."""
+        return self._keys.growth_bytes(self._prefix + name, _value({**(self.get(name) or {}), **changes}))
+
     def require_room(self, name: bytes, changes: Settings) -> None:
         """Raises `StoreFull` if `update` would grow the state beyond its quota."""
-        value = _value({**(self.get(name) or {}), **changes})
-        self._keys.require_room(self._keys.growth_bytes(self._prefix + name, value))
+        self._keys.require_room(self.growth_bytes(name, changes))
 
     def remove(self, name: bytes) -> bool:
         return self._keys.remove(self._prefix + name) > 0
