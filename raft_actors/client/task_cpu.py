@@ -76,7 +76,7 @@ def _cancel(gate: Any) -> None:
 def _wait(refs: list[Any], until_s: float) -> list[Any]:
     """Returns a list with the first reference that is ready, or an empty one at `until_s`."""
     try:
-        return ray.wait(refs, timeout=max(0.0, until_s - time.monotonic()))[0]
+        return list(ray.wait(refs, timeout=max(0.0, until_s - time.monotonic()))[0])
     except SystemError as wrapper:  # findings/ray-wait-defers-an-alarm.sh
         raise wrapper.__cause__ or wrapper from None
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import ray
@@ -28,7 +28,7 @@ from raft_actors.network.names import NAMESPACE, keeper_name
 from raft_actors.process import log_to_stderr
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.storage.backups import header_of
-from raft_actors.storage.inspection import member_path, peek_identity
+from raft_actors.storage.inspection import member_path, peek_identity, read_settings
 from raft_actors.storage.seeding import SeedTarget, SeedWriter, seed_in_place_of, settle
 from raft_actors.storage.wal import FileStorage
 
@@ -134,14 +134,13 @@ class Seeder:
             return seed_in_place_of(self._place, self._open_old, self._first())
 
     def _open_old(self) -> FileStorage:
-        storage = _unlocked(self._place)
-        try:
-            if (genesis := storage.recovered.genesis) is not None:
-                self._options.application.check_settings(genesis.settings)
-        except BaseException:
-            storage.close()
-            raise
-        return storage
+        """Checks the version first, for opening a directory writes to it."""
+        place, settings = self._place, None
+        with suppress(RaftActorsError, OSError):  # opening it gets past the damage, or reports it
+            settings = read_settings(place.path, group=place.group, member_id=place.member_id)
+        if settings is not None:
+            self._options.application.check_settings(settings)
+        return _unlocked(place)
 
     def _first(self) -> Command | None:
         """Returns the application's first command, which precedes all other commands of the new cluster."""
