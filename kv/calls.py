@@ -47,7 +47,7 @@ KEEP_CPU_S: Final = 0.02
 """Seconds that a task waits before it gives its CPU back, but at most a tenth of the wait. Giving it back costs about a
 millisecond of processor time, and may make Ray start another worker."""
 KEEP_CPU_IN_CALL_S: Final = 0.5
-"""The same while it waits for the store's answer, which takes that long only in an outage."""
+"""Seconds that a task keeps its CPU while it waits for an answer, which takes that long only in an outage."""
 
 GIVEN_BACK: Final = (
     "the call was cancelled but may go on in the store: a place or an item that it gets there is given back, or is "

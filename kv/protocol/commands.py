@@ -538,6 +538,7 @@ def fields_of(command: bytes, *, least: int = 0) -> list[Any]:
 
 
 def require_count(count: int) -> None:
-    """Raises `TooManyKeys` if a command or query names more keys or items than one call may (hazards.md#large-call)."""
+    """Raises `TooManyKeys` if a command or query names more keys or items than one call may
+    (hazards.md#million-at-once)."""
     if count > CALL_KEYS_MAX:
         raise TooManyKeys.of(count_max=CALL_KEYS_MAX)

@@ -414,7 +414,13 @@ class Requests:
                 )
             return places[:limit]
 
-        return StoreRequest("places", lease_commands.encode_contenders_query(plain(prefix)), listed, "linearizable")
+        return StoreRequest(
+            "places",
+            lease_commands.encode_contenders_query(plain(prefix)),
+            listed,
+            "linearizable",
+            count=CONTENDERS_MAX,
+        )
 
     def fenced(self, request: StoreRequest[T], fence: LeaseToken | None) -> StoreRequest[T]:
         """Makes the request conditional on `fence` still being held, if a fence is given."""

@@ -164,7 +164,8 @@ class Request(Generic[T]):
     keys: Collection[str] = ()
     """The keys that a write names. It does not overtake an earlier write of one of them that has another class."""
     count = 1
-    """The most keys or items that it touches. Batches and log entries are cut by the sum (hazards.md#large-call)."""
+    """The most keys or items that it touches. Batches and log entries are cut by the sum
+    (hazards.md#million-at-once)."""
 
     decode: Callable[[bytes], T]
     """Turns the result into the call's return value, or raises the refusal that it holds. The decoder lives until the

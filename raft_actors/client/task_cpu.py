@@ -1,4 +1,4 @@
-"""A Ray task gives its CPU back while it waits, as it does in `ray.get` (hazards.md#waiting-task).
+"""A Ray task gives its CPU back while it waits, as it does in `ray.get`.
 
 Ray frees a task's CPU only while the task's main thread is inside `ray.get` or `ray.wait`, and has no call that makes
 a reference ready. So the thread waits for two calls to a server, which has no part in waking it:
@@ -47,7 +47,7 @@ def release_until(source: object, is_ready: Callable[[], bool], until_s: float, 
     """Gives the CPU back until `is_ready()`, or until `until_s` on the monotonic clock. Returns earlier if none of
     `servers`, which are actor handles, holds a call. Only for a thread that `can_release`.
 
-    Whoever makes `is_ready` true then calls `wake(source)`. A future as the source does that by itself.
+    The thread that makes `is_ready` true then calls `wake(source)`. A future as the source does that by itself.
     """
     if isinstance(source, Future) and source not in _state.waking:
         _state.waking.add(source)

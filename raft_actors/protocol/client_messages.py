@@ -50,7 +50,7 @@ class Attempt:
     """The commands, encoded by `batches.encode_batch`."""
     command_count: int
     key_count: int = 0
-    """The most keys or items that the commands touch, as their client counts them (hazards.md#large-call)."""
+    """The most keys or items that the commands touch, as their client counts them (hazards.md#million-at-once)."""
     write_class: WriteClass = WriteClass.ORDINARY
 
     @property

@@ -1,4 +1,4 @@
-"""A task that waits for the store gives its CPU back, as in `ray.get` (hazards.md#waiting-task). Ray has two here."""
+"""A task that waits for the store gives its CPU back, as in `ray.get`. Ray has two here."""
 
 from __future__ import annotations
 

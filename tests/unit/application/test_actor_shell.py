@@ -185,7 +185,7 @@ class TestFailuresThatRepeat:
 
 
 class TestALongApplyCall:
-    """The event loop gets its turns meanwhile (hazards.md#large-call)."""
+    """The event loop gets its turns meanwhile (hazards.md#million-at-once)."""
 
     @pytest.fixture(autouse=True)
     def every_step_uses_up_a_turn(self, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from raft_actors import kv
+from raft_actors import __version__, kv
 from raft_actors.application.host import STATE_FORMAT
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.backup import QueueName, SavedStore, SettingsName
@@ -61,6 +61,7 @@ class TestLines:
         limits = {name: getattr(LIMITS, name) for name in ("key_bytes_max", "value_bytes_max", "batch_bytes_max")}
         assert json.loads(header) == {
             "raft-kv dump": 2,
+            "written_by": __version__,
             "store": "old",
             "index": 5,
             "newest_version": 5,

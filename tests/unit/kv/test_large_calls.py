@@ -1,4 +1,4 @@
-"""No legal call, and no crowd of them, holds a server's loop for long (hazards.md#large-call)."""
+"""No legal call, and no crowd of them, holds a server's loop for long (hazards.md#million-at-once)."""
 
 from __future__ import annotations
 
