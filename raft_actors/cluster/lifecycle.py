@@ -344,9 +344,8 @@ def _check_version(group: str, version: str) -> None:
     if version != __version__:
         raise VersionDiffers(
             f"group {group!r} runs raft-actors {version}, this process has {__version__}: use the same "
-            f"version everywhere; to move a store to a newer version, take its data out by `raft-kv dump FILE` and end it "
-            "by `raft-kv shutdown` with its own version, then start a store with the newer one, under another name or "
-            "data_dir, and run `raft-kv load FILE`"
+            "version everywhere; to upgrade the store, run `raft-kv dump FILE` and `raft-kv shutdown` of its own "
+            "version, then `raft-kv start` under another name or data_dir and `raft-kv load FILE` of the newer one"
         )
 
 
