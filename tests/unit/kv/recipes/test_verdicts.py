@@ -31,6 +31,7 @@ WAITS: dict[str, Callable[..., Any]] = {
     "semaphore": lambda api, **how: api.semaphore("x", permits=1).acquire(**how),
     "barrier": lambda api, **how: api.barrier("x", parties=2).wait(**how),
 }
+FULL = LogFull(is_disk=False, why="")
 each_permit = pytest.mark.parametrize("make", PERMITS.values(), ids=list(PERMITS))
 each_wait = pytest.mark.parametrize("wait", WAITS.values(), ids=list(WAITS))
 
@@ -117,9 +118,9 @@ class TestADeadline:
             servers.group.refusal = None
 
         monkeypatch.setattr(wait_queue.WaitQueue, "_pause", pause)
-        servers.group.refusal = LogFull()
+        servers.group.refusal = FULL
         done(wait(api, timeout_s=LONG_S))
-        assert pauses == [LogFull()]
+        assert pauses == [FULL]
 
     @each_permit
     def test_just_after_a_release_is_a_success(
@@ -165,10 +166,9 @@ class TestAPartyThatLosesItsLease:
             waiting = threads.submit(lambda: done(api.barrier("x", parties=2).wait()))
             until(lambda: standing(store) == 1)
             store.end_lease(store.contenders()[0].lease_id)
-            enter(store, "x", parties=2)
-            enter(store, "x", parties=2)  # notifies those who wait
-            until(lambda: standing(store) == 3)
-            assert store.barrier("x", parties=2).wait().number == waiting.result(LONG_S).number
+            store.barrier("x").configure(parties=1)
+            store.barrier("x").wait()  # notifies those who wait
+            assert waiting.result(LONG_S) == 0
 
     @pytest.mark.parametrize("error", [kv.LeaseEnded, kv.Cancelled])
     def test_says_so_if_it_may_have(self, store: kv.Client, api: Any, error: type[kv.KVError]) -> None:
