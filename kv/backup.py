@@ -23,7 +23,15 @@ from raft_actors.cluster.recovery import RecoveryPlan, carry_out
 from raft_actors.cluster.recovery import plan_recovery as plan_of
 from raft_actors.config import RaftConfig
 from raft_actors.core.types import MemberId
-from raft_actors.errors import BackupForeign, BackupNewer, CannotRecover, ConfigError, UnknownGroup, VersionDiffers
+from raft_actors.errors import (
+    BackupForeign,
+    BackupNewer,
+    BackupOlder,
+    CannotRecover,
+    ConfigError,
+    UnknownGroup,
+    VersionDiffers,
+)
 from raft_actors.kv.admin import A_STORE, connect, store_options, warn_of_other_quota
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, Limits, decode_settings, without_quota
@@ -298,13 +306,14 @@ def _options_of_running(name: str, running: RunningOptions) -> GroupOptions:
 
 
 def settings_of(reader: BackupReader) -> tuple[Limits, SessionLimits]:
-    """Limits that the store in the file was created with. Raises `BackupForeign`, `BackupNewer` for other files."""
+    """Limits that the store in the file was created with. Raises `BackupRefused` for other files."""
     try:
         settings = application_settings.decode_settings(reader.snapshot_header.genesis.settings)
         limits = decode_settings(settings.machine)
         state_format = FieldReader(map(memoryview, reader.chunks())).read(str)
-    except VersionDiffers as newer:
-        raise BackupNewer(f"{reader.path}: {newer}", path=reader.path) from newer
+    except VersionDiffers as other:
+        kind = BackupOlder if other.group_version < other.own_version else BackupNewer
+        raise kind(f"{reader.path}: {other}", path=reader.path) from other
     except (ConfigError, Malformed) as refusal:
         raise BackupForeign(
             f"{reader.path} is a backup of another state machine than the key-value store ({refusal})", path=reader.path
@@ -335,6 +344,18 @@ class QueueName(str):
     def __new__(cls, name: str, details: ItemDetails = ItemDetails()) -> Self:  # noqa: B008 - it is immutable
         self = super().__new__(cls, name)
         self.details = details
+        return self
+
+
+class ExpiringKey(str):
+    """A key with a time to live."""
+
+    ttl_s: float
+    """The seconds that are left."""
+
+    def __new__(cls, key: str, ttl_s: float) -> Self:
+        self = super().__new__(cls, key)
+        self.ttl_s = ttl_s
         return self
 
 
@@ -385,8 +406,14 @@ class SavedStore:
                     encoded = encode(dict(values), allow_pickle=False, value_bytes_max=len(value) + 1024)
                     settings.append((SettingsName(name.decode(), kind), Versioned(encoded, stored.version)))
                 elif key < INTERNAL and not stored.lease_id:
-                    yield key.decode("utf-8"), Versioned(Encoded(value), stored.version)
+                    yield self._key(key, stored.expires_ms), Versioned(Encoded(value), stored.version)
         yield from settings
+
+    def _key(self, key: bytes, expires_ms: int) -> str:
+        """An overdue key exists until an entry removes it, so it gets the shortest time to live."""
+        if not expires_ms:
+            return key.decode("utf-8")
+        return ExpiringKey(key.decode("utf-8"), max(1, expires_ms - self._reader.snapshot_header.meta.stamp_ms) / 1000)
 
     def _queue_name(self, item: QueueEntry) -> QueueName:
         """A claimed item returns without its try, as after a restore."""
