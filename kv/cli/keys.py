@@ -289,7 +289,7 @@ PURGE_TIMEOUT_S: Final = 600.0
 def names(common: Common, prefix: str) -> None:
     """Locks, semaphores, barriers, queues and rate limiters whose names begin with PREFIX, and their settings.
 
-    A setting that is not shown has its default. A lock is a semaphore with one permit.
+    A setting that is not shown has its default. A lock is listed as a semaphore while it is in use.
     """
     with common.store() as store:
         rows = [named._asdict() for named in store.names(prefix)]

@@ -31,7 +31,7 @@ class NameKind(IntEnum):
     """What a name stands for. The numbers are in the log: never give one another meaning."""
 
     SEMAPHORE = 0
-    """A lock is a semaphore of one permit."""
+    """A lock takes all permits of the semaphore of its name."""
     BARRIER = 1
     QUEUE = 2
     RATE_LIMITER = 3
@@ -53,7 +53,7 @@ class Named(NamedTuple):
     """A lock, semaphore, barrier, queue or rate limiter that the store knows."""
 
     kind: str
-    """"semaphore" (a lock is one with 1 permit), "barrier", "queue" or "rate_limiter"."""
+    """"semaphore" (also for a lock in use), "barrier", "queue" or "rate_limiter"."""
     name: str
     settings: dict[str, Any]
     """The stored settings. The others have their defaults."""

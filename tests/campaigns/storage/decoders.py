@@ -59,6 +59,7 @@ from tests.campaigns.storage.decoders_of_messages import APPLICATION
 from tests.campaigns.storage.on_disk import ON_DISK
 from tests.campaigns.storage.target import Decoder
 from tests.support.core.builders import without_heads
+from tests.support.kv import waiters
 from tests.support.storage.logs import CONFIGURATION, GENESIS, command, entry, meta
 
 _AT: Final = EntryId(Term(4), LogIndex(9))
@@ -266,7 +267,7 @@ def _known_kind(data: bytes) -> bytes:
 
 
 _GRANT: Final = lease_commands.encode_grant(15_000, b"me", limits=_LIMITS)
-_ENTER: Final = lease_commands.encode_enter("line", 15_000, 2, b"me", resize=True, limits=_LIMITS)
+_ENTER: Final = lease_commands.encode_enter(waiters.entry("line", 15_000, b"me", permits=2), limits=_LIMITS)
 _ADD: Final = commands.encode_add("n", -3, limits=_LIMITS)
 _TAKE: Final = rate_limits.encode_take("limiter", 2, Declared({"per_s": 2.5, "burst": 5}, is_first_use=True))
 _CONFIGURE: Final = names.encode_configure(NameKind.RATE_LIMITER, "limiter", {"per_s": 7})
@@ -283,8 +284,9 @@ _AWAIT_ROOM: Final = queue_commands.encode_await_room(queue_commands.AwaitRoom(*
 _RELEASE: Final = queue_commands.encode_release(7, queue_commands.Release(True, 500, b"error", 5))
 _PURGE: Final = queue_commands.encode_purge(queue_commands.Purge(b"queue", queue_commands.PurgeMode.DROP_ALL))
 _ITEM: Final = queue_commands.Item(5, 1, b"key", b"", b"\x01x")
-_MEET: Final = lease_commands.encode_enter("line", 15_000, 1, b"me", is_barrier=True, limits=_LIMITS)
-_COORDINATING: Final = (_GRANT, _ENTER, _MEET, _ADD, _TAKE, _ENQUEUE, _CLAIM, _AWAIT_ROOM, _RELEASE, _PURGE)
+_MEET: Final = lease_commands.encode_enter(waiters.entry("line", 15_000, b"me", waits=False, parties=1), limits=_LIMITS)
+_WITHDRAW: Final = lease_commands.encode_for_lease(commands.Opcode.WITHDRAW, 7)
+_COORDINATING: Final = (_GRANT, _ENTER, _MEET, _WITHDRAW, _ADD, _TAKE, _ENQUEUE, _CLAIM, _AWAIT_ROOM, _RELEASE, _PURGE)
 _NO_COMMIT: Final = commands.encode_commit((), {}, {}, limits=_LIMITS)
 _READS_AT: Final = (
     transactions.encode_read_at(transactions.PointQuery(None, _QUERIES[1], _COMMANDS[6])),
@@ -298,13 +300,15 @@ _RESULTS: Final = (
     results.encode_number(7),
     results.encode_committed(None, 9, [1]),
     results.encode_committed(2, 9, []),
-    results.encode_position(7, 1, 2, 0),
+    results.encode_position(results.WaitPosition(7, 1, 2, holds=True)),
+    results.encode_position(None),
+    results.encode_fields((False, 0, 1, b"line", 1, 0, 7, 900, b"me", True)),
     results.encode_added(8, 7, -3),
     queue_commands.encode_granted(queue_commands.Granted(7, False, 1, [_ITEM])),
     queue_commands.encode_items([_ITEM]),
     results.encode_fields(queue_commands.Purged(2, 7, 9)),
     results.encode_fields([1, 1, 0, 0, 2, 0, 9, 5, "claimed", 1, b"\x01x", b"key", b"", 0, 7, 900, b"me"]),
-    results.encode_fields(results.Contender(b"line", 1, 0, 7, 900, b"me")),
+    results.encode_fields(results.Contender(b"line", 1, 0, 7, 900, b"me", holds=True)),
     results.encode_fields([7, 8]),
     results.encode_fields([7, 8, b"k"]),
     *(
@@ -388,9 +392,7 @@ _STORE: Final = (
     _request_decoder(
         "enter",
         lease_commands.decode_enter,
-        lambda line, ttl_ms, permits, resize, holder: lease_commands.encode_enter(
-            line.decode(), ttl_ms, permits, holder, resize=resize, limits=_LIMITS
-        ),
+        lambda *fields: lease_commands.encode_enter(lease_commands.Enter(*fields), limits=_LIMITS),
         _ENTER,
     ),
     _request_decoder(
@@ -552,6 +554,8 @@ _STORE: Final = (
     _result_decoder("found_many", lambda data: results.decode_found_many(data, ["k", "l", "key 3"])),
     _result_decoder("page", results.decode_page),
     _result_decoder("standing", results.decode_position),
+    _result_decoder("enter", results.decode_entered),
+    _result_decoder("wait queue", results.decode_wait_queue),
     _result_decoder("added", results.decode_added),
     _result_decoder("granted", queue_commands.decode_granted),
     _result_decoder("items", queue_commands.decode_items),
