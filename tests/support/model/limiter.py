@@ -24,7 +24,6 @@ class Limiter:
         self.settings: dict[str, Any] = {}
         self.tokens: Fraction | None = None
         """None: the bucket is full."""
-        self.filled_ms = 0
 
     def take(self, count: int, declared: Declared) -> int:
         """Returns the tokens that are left."""
@@ -45,12 +44,14 @@ class Limiter:
             self.tokens = Fraction(_burst(self.settings))  # a higher burst gives nothing extra
         self.configured |= changes
         self.settings |= changes
+        if "per_s" in self.settings:
+            burst = Fraction(_burst(self.settings))
+            self.tokens = burst if self.tokens is None else min(self.tokens, burst)
 
     def forget(self) -> None:
         self.configured, self.settings, self.tokens = {}, {}, None
 
-    def settle(self) -> None:
-        elapsed_ms, self.filled_ms = self.shared.now_ms - self.filled_ms, self.shared.now_ms
+    def advance(self, elapsed_ms: int) -> None:
         if self.tokens is not None:
             self.tokens += Fraction(self.settings["per_s"]) * elapsed_ms / 1000
             if self.tokens >= _burst(self.settings):

@@ -56,6 +56,10 @@ class Waiter:
     turn_until_ms: int | None = None
     is_late: bool = False
 
+    @property
+    def waits(self) -> bool:
+        return self.turn_until_ms is None and not self.is_late
+
 
 class WaitQueue:
     """The consumers or the producers of a queue, in order of arrival. `supply` counts items or room."""
@@ -77,30 +81,32 @@ class WaitQueue:
     def available(self, supply: float, lease_id: int) -> float:
         """What this caller may take: all that is not reserved for others, and one for its turn, even a late one."""
         waiter, free = self.find(lease_id), max(0, supply - len(self.turns))
-        if waiter is not None and (waiter.is_late or waiter.turn_until_ms is not None):
-            return min(supply, max(1, free) if waiter.is_late else free + 1)
+        if waiter is not None and not waiter.waits:
+            return max(0, min(supply, max(1, free) if waiter.is_late else free + 1))
         return free
 
     def join(self, wait: Wait, holder: bytes) -> Waiter:
-        """The new waiter has the position of the one that it replaces, unless that was late."""
+        """The new waiter has the position of the one that it replaces."""
         waiter, before = Waiter(self.shared.grant(WAITER_TTL_MS, holder), wait.process), self.find(wait.waiter)
-        self.waiters.insert(len(self.waiters) if before is None or before.is_late else self.waiters.index(before), waiter)
+        self.waiters.insert(len(self.waiters) if before is None else self.waiters.index(before), waiter)
         return waiter
 
     def give_turn(self, waiter: Waiter) -> None:
         waiter.turn_until_ms = self.shared.now_ms + TURN_MS
         self.shared.record("turn given", waiter.lease.holder)
 
-    def settle(self, supply: float) -> None:
-        self.waiters = [each for each in self.waiters if each.lease.id in self.shared.leases]
-        for waiter in self.waiters:
+    def advance(self) -> None:
+        """A late waiter loses its turn, and the other waiters of its process leave."""
+        for waiter in self.turns:
             if waiter.turn_until_ms is not None and waiter.turn_until_ms <= self.shared.now_ms:
                 self.shared.record("turn was late", waiter.lease.holder)
                 waiter.turn_until_ms, waiter.is_late = None, True
-                for other in self.waiters:
-                    other.is_late |= other.process == waiter.process and other.turn_until_ms is None
+                self.waiters = [each for each in self.waiters if not (each.waits and each.process == waiter.process)]
+
+    def settle(self, supply: float) -> None:
+        self.waiters = [each for each in self.waiters if each.lease.id in self.shared.leases]
         for waiter in self.waiters:
-            if not waiter.is_late and waiter.turn_until_ms is None and len(self.turns) < supply:
+            if waiter.waits and len(self.turns) < supply:
                 self.give_turn(waiter)
 
 
@@ -126,10 +132,14 @@ class Queue:
     def _room(self, settings: Settings) -> float:
         return float(settings.get("maxsize") or "inf") - len(self._unfinished)
 
-    def settle(self) -> None:
+    def advance(self) -> None:
         for item in self.having("delayed"):
             if item.due_ms <= self.shared.now_ms:
                 item.state = "waiting"
+        self.consumers.advance()
+        self.producers.advance()
+
+    def settle(self) -> None:
         self.consumers.settle(len(self.having("waiting")))
         self.producers.settle(self._room(self.settings))
 
@@ -229,8 +239,6 @@ class Queue:
             if command.mode is not PurgeMode.RETRY_DEAD:
                 self.items.remove(item)
                 self.shared.record("item purged", item.value)
-                if item.state == "claimed" and not self.claimed_by(item.claim):
-                    self.shared.end(item.claim)
             elif item.key and any(other.key == item.key for other in self._unfinished):
                 continue
             else:

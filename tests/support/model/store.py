@@ -52,22 +52,27 @@ class Model:
     def named(self, kind: NameKind, name: bytes) -> Any:
         if (kind, name) not in self._named:
             self._named[kind, name] = KINDS[kind](self.shared)
-            self._named[kind, name].settle()
         return self._named[kind, name]
 
     def all_of(self, kind: type[T]) -> list[T]:
         return [each for each in self._named.values() if isinstance(each, kind)]
 
     def begin_entry(self, stamp_ms: int) -> None:
-        self.shared.now_ms = stamp_ms
+        """Leases expire first, then delays and turns."""
+        elapsed_ms, self.shared.now_ms = stamp_ms - self.shared.now_ms, stamp_ms
         for lease in list(self.shared.leases.values()):
             if lease.deadline_ms <= stamp_ms:
                 self.shared.record("lease expired", lease.holder)
                 self._end(lease.id, EXPIRED)
         self._settle()
+        for queue in self.all_of(Queue):
+            queue.advance()
+        for limiter in self.all_of(Limiter):
+            limiter.advance(elapsed_ms)
+        self._settle()
 
     def _settle(self) -> None:
-        for each in (self.keys, *self._named.values()):
+        for each in (self.keys, *self.all_of(WaitQueue), *self.all_of(Queue)):
             each.settle()
 
     # -- judging ------------------------------------------------------------------------------------------------------

@@ -43,7 +43,7 @@ class WaitQueue:
         self.settings, self.is_configured = dict(changes), True
 
     def forget(self) -> None:
-        self.is_configured = False
+        self.settings, self.is_configured = {}, False
 
     def settle(self) -> None:
         self.contenders = [each for each in self.contenders if each.lease.id in self.shared.leases]
@@ -67,7 +67,6 @@ class Semaphore(WaitQueue):
         refuse_if(
             {
                 SettingsDiffer: differs(self.settings, entry.declared),
-                SettingMissing: not wants_all and not settings,
                 GrantsPaused: self.shared.is_paused and not entry.waits,
             }
         )
@@ -81,7 +80,7 @@ class Semaphore(WaitQueue):
 
     def _has_room(self, ahead: list[Contender], wants_all: bool, settings: Settings) -> bool:
         shares = all(each.holds and not each.wants_all for each in ahead)
-        return not self.shared.is_paused and shares and len(ahead) < (1 if wants_all else settings["permits"])
+        return not self.shared.is_paused and shares and len(ahead) < (1 if wants_all else settings.get("permits", 1))
 
     def configure(self, changes: Settings) -> None:
         super().configure(changes)
@@ -120,8 +119,9 @@ class Barrier(WaitQueue):
         return self.confirm(party)
 
     def configure(self, changes: Settings) -> None:
+        if changes != self.settings:
+            self._ask_all_again()
         super().configure(changes)
-        self._ask_all_again()
 
     def _ask_all_again(self) -> None:
         for each in self.contenders:
@@ -131,7 +131,7 @@ class Barrier(WaitQueue):
         if not contender.holds:
             contender.has_confirmed = True
             cohort = [each for each in self.contenders if each.has_confirmed]
-            if len(cohort) == self.settings["parties"]:
+            if len(cohort) == self.settings.get("parties"):
                 for rank, party in enumerate(cohort):
                     party.holds, self.passed[party] = True, rank
                     self.contenders.remove(party)
