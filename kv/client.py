@@ -410,7 +410,7 @@ class Client:
 
         Raises:
             Conflict: Every run within `timeout_s` met a conflict. Nothing is written.
-            TooManyKeys: The transaction names more than 10,000 keys, or scans more than 10,000.
+            TooManyKeys: The transaction names more than 10,000 keys and items, or scans more than 10,000.
             WriteInTransaction: The function wrote to the store other than through its transaction.
         """
         return transact(self._waiter, function, self._calls.until_s(timeout_s), fence)

@@ -325,20 +325,26 @@ class Requests:
         )
 
     def transact(
-        self, commit: StoreRequest[Committed], changed: Collection[str], adds: Mapping[str, int]
+        self,
+        commit: StoreRequest[Committed],
+        adds: Mapping[str, int],
+        acks: Sequence[StoreRequest[int]],
+        enqueues: Sequence[StoreRequest[int]],
     ) -> StoreRequest[Committed]:
-        """Wraps a commit that changes these keys and has no `otherwise`, so that it also adds to counters."""
-        further = [commands.encode_add(key, amount, limits=self.limits) for key, amount in adds.items()]
-        data = transactions.encode_transact(Transact(commit.data, further), limits=self.limits)
-        decode = partial(transactions.decode_transacted, changed=tuple(changed), counters=tuple(adds))
+        """Wraps a commit without `otherwise`, so that it also adds to counters, acknowledges and enqueues."""
+        further = [self.add(key, amount) for key, amount in adds.items()], acks, enqueues
+        command = Transact(commit.data, *([each.data for each in kind] for kind in further))
+        decode = partial(transactions.decode_transacted, changed=commit.keys, counters=tuple(adds))
         record = rows.TransactRecord(commit.row, commit.measure, tuple(adds), decode)
         return StoreRequest(
             "commit",
-            data,
+            transactions.encode_transact(command, limits=self.limits),
             lambda result: decode(result)[0],
             row=record.asked,
             measure=record.answered,
-            count=commit.count + len(adds),
+            is_exempt=(commit.is_exempt or not commit.keys) and not adds and not enqueues,
+            count=commit.count + sum(each.count for kind in further for each in kind),
+            keys=(*commit.keys, *adds),
         )
 
     def count(self, key: str) -> StoreRequest[int]:

@@ -17,6 +17,7 @@ from raft_actors.kv.errors import CommandMalformed
 from raft_actors.kv.protocol import results
 from raft_actors.kv.protocol.commands import Opcode, fields_of, require_count
 from raft_actors.kv.protocol.encoded import pack_many
+from raft_actors.kv.protocol.queues import Enqueue, decode_enqueue
 from raft_actors.kv.protocol.results import Added, Committed, malformed
 
 T = TypeVar("T")
@@ -48,6 +49,8 @@ class Transact(NamedTuple):
     commit: bytes
     adds: Sequence[bytes] = ()
     """Each names another key, and none a key that the commit changes."""
+    acks: Sequence[bytes] = ()
+    enqueues: Sequence[bytes] = ()
 
 
 # -- the client's side ------------------------------------------------------------------------------------------------
@@ -59,7 +62,7 @@ def encode_read_at(read: PointQuery) -> bytes:
 
 def encode_transact(transact: Transact, *, limits: Limits) -> bytes:
     """Raises `BatchTooLarge`."""
-    command = bytes((Opcode.TRANSACT,)) + pack_many(chain((transact.commit,), transact.adds))
+    command = bytes((Opcode.TRANSACT,)) + pack_many(chain((transact.commit,), *transact[1:]))
     limits.check_batch(len(command))
     return command
 
@@ -103,10 +106,22 @@ def decode_read_at(query: bytes) -> PointQuery:
 def decode_transact(command: bytes) -> Transact:
     commit, *further = fields_of(command, least=1)
     require_count(len(further))
-    transact = Transact(commit, [each for each in further if _is_a(Opcode.ADD, each)])
-    if not _is_a(Opcode.COMMIT, commit) or len(transact.adds) != len(further):
+    kinds = Opcode.ADD, Opcode.ACKNOWLEDGE, Opcode.ENQUEUE
+    adds, acks, enqueues = ([each for each in further if _is_a(kind, each)] for kind in kinds)
+    if not _is_a(Opcode.COMMIT, commit) or len(adds) + len(acks) + len(enqueues) != len(further):
         raise CommandMalformed.of()
-    return transact
+    return Transact(commit, adds, acks, enqueues)
+
+
+def decode_enqueues(transact: Transact) -> list[Enqueue]:
+    """Raises `TooManyKeys` as soon as they have too many items together."""
+    enqueues, count = [], 0
+    for enqueue in map(decode_enqueue, transact.enqueues):
+        if enqueue.waiter or enqueue.is_forced:
+            raise CommandMalformed.of()
+        require_count(count := count + len(enqueue.items))
+        enqueues.append(enqueue)
+    return enqueues
 
 
 def _is_a(opcode: Opcode, request: object) -> bool:

@@ -299,14 +299,17 @@ class HeldClaim(HeldLease):
                 self._ack.add_done_callback(enqueue)
 
     @contextlib.contextmanager
-    def acknowledging(self) -> Iterator[None]:
+    def acknowledging(self, *, is_alone: bool = True) -> Iterator[None]:
         """Wraps an acknowledgement. A renewal may report the claim as ended before the answer arrives, which is not a
-        loss. Renewal stops after an unknown outcome: the item is either done or goes to another consumer."""
+        loss. Renewal stops after an unknown outcome: the item is either done or goes to another consumer.
+
+        `is_alone`: the command acknowledges no other claim, so `ClaimLost` means this one.
+        """
         self.mark_released()
         try:
             yield
         except KVError as failure:
-            if failure.outcome == "unknown" or isinstance(failure, ClaimLost):
+            if failure.outcome == "unknown" or (is_alone and isinstance(failure, ClaimLost)):
                 self.mark_ended()
             else:
                 self.mark_release_refused()

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
 from itertools import chain, islice
 from typing import Any, NoReturn, Self, TypeVar
 
@@ -27,6 +28,7 @@ from raft_actors.kv.errors import (
     ArgumentInvalid,
     Conflict,
     CounterOverflow,
+    Full,
     HistoryGone,
     KVError,
     NotANumber,
@@ -34,10 +36,15 @@ from raft_actors.kv.errors import (
 )
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX, ConditionKind, Scanned
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, Versioned, int_in, int_value
+from raft_actors.kv.protocol.queues import NewItem
 from raft_actors.kv.protocol.requests import LeaseToken, StoreRequest, check_count, each_once, key_ttl_ms
-from raft_actors.kv.protocol.results import Page, range_of
+from raft_actors.kv.protocol.results import Committed, Page, range_of
 from raft_actors.kv.protocol.values import plain
+from raft_actors.kv.recipes.claim import AsyncBatchClaim, AsyncClaim, BaseClaim, BatchClaim, Claim, HeldClaim
 from raft_actors.kv.recipes.counter import AsyncCounter, Counter
+from raft_actors.kv.recipes.queue import AsyncQueue, Queue
+from raft_actors.kv.recipes.queue_calls import QueueCalls
+from raft_actors.kv.recipes.queue_errors import QueueFull
 
 T = TypeVar("T")
 
@@ -62,6 +69,11 @@ class _Transaction:
         """The time to live of each key that is put with one."""
         self._adds: dict[str, int] = {}
         """What is added to each counter. No key is both here and in `_changes`."""
+        self._acks: dict[HeldClaim, None] = {}
+        self._enqueues: list[tuple[QueueCalls, list[NewItem]]] = []
+        """The items in their order; consecutive ones of one queue together."""
+        self._item_count = 0
+        """Number of items that are enqueued or acknowledged."""
         self._found: dict[str, Versioned[Encoded] | None] = {}
         """What each read or scanned key held at `_point`."""
         self._read_by_name: dict[str, None] = {}
@@ -136,19 +148,61 @@ class _Transaction:
         else:
             self._adds[key] = _sum(self._adds.get(key, 0), amount)
 
+    def enqueue(self, queue: Queue | AsyncQueue, item: Any, *, key: str | None = None, delay_s: float = 0) -> None:
+        """Appends an item to the queue when the transaction is committed. That is no read, so it causes no conflict.
+
+        The commit does not wait for room: it raises `Full`, and writes nothing.
+
+        Args:
+            queue: A result of `store.queue(name)`.
+            item: The item, any value that the store can hold.
+            key: Adds nothing while an item of this key waits, is delayed or is claimed. One that this transaction
+                acknowledges does not count.
+            delay_s: Seconds from the commit until the item can be claimed.
+        """
+        self._require_open()
+        self._require_own(queue, (QueueCalls,), "enqueue takes a result of store.queue(name)")
+        new_item = self._requests.new_item(item, key, delay_s)
+        self._count_items(1)
+        if not self._enqueues or self._enqueues[-1][0] is not queue:
+            self._enqueues.append((queue, []))
+        self._enqueues[-1][1].append(new_item)
+
+    def ack(self, claim: Claim | BatchClaim | AsyncClaim | AsyncBatchClaim) -> None:
+        """Acknowledges the claim when the transaction is committed; its `with` block then does nothing more. After an
+        abort the claim is still held.
+
+        Args:
+            claim: A result of a queue's `claim` or `claim_many` in this process.
+
+        Raises:
+            ClaimLost: The claim is over. The commit raises this too, and writes nothing.
+        """
+        self._require_open()
+        self._require_own(claim, (BaseClaim,), "ack takes a claim that this process holds on a queue")
+        held = claim._held
+        if not held.should_renew():
+            raise held.ended_error()
+        if held not in self._acks:
+            self._count_items(held.count)
+            self._acks[held] = None
+
     def __reduce__(self) -> NoReturn:
         raise TypeError("a transaction stays in its process: give the store to the task, and begin one there")
 
     def _require_own(self, given: Any, kinds: tuple[type, ...], rule: str) -> None:
-        is_of_the_kind = isinstance(given, kinds)
-        if not is_of_the_kind or given._requests.group != self._requests.group:
+        if _group_of(given, kinds) != self._requests.group:
             raise ArgumentInvalid(f"{rule} of the transaction's own store, and nothing was done: pass that")
 
     def _name(self, keys: Iterable[str]) -> None:
         """Counts the keys. Raises `TooManyKeys` here and not at the commit, so that the traceback shows the cause."""
         new = {key for key in keys if key not in self._named}
-        check_count(len(self._named) + len(new), "keys")
+        check_count(len(self._named) + len(new) + self._item_count, "keys")
         self._named |= new
+
+    def _count_items(self, count: int) -> None:
+        check_count(len(self._named) + self._item_count + count, "keys and items")
+        self._item_count += count
 
     def _begin(self) -> None:
         if self._has_begun:
@@ -179,7 +233,7 @@ class _Transaction:
 
     @property
     def _has_writes(self) -> bool:
-        return bool(self._changes or self._adds)
+        return bool(self._changes or self._adds or self._acks or self._enqueues)
 
     def _dependencies(self) -> Iterator[str]:
         """Yields the keys and prefixes whose change would be a conflict."""
@@ -200,13 +254,31 @@ class _Transaction:
         request = self._requests.commit_encoded(
             conditions, self._changes, {}, versions, self._leases, ttls_ms=self._ttls_ms
         )
-        if self._adds:
-            request = self._requests.transact(request, self._changes, self._adds)
-        committed = await self._call(self._requests.fenced(request, self._fence))
-        if committed.failed is not None:
-            self._changed = conditions[committed.failed][1]
-            raise _conflict()
+        request = self._requests.fenced(self._with_further_writes(request), self._fence)
+        with ExitStack() as acknowledging:
+            for held in self._acks:
+                acknowledging.enter_context(held.acknowledging(is_alone=len(self._acks) == 1))
+            try:
+                committed = await self._call(request)
+            except Full as full:
+                raise QueueFull(full.message, outcome="not_done", count=full.count, count_max=full.count_max) from None
+            if committed.failed is not None:
+                self._changed = conditions[committed.failed][1]
+                raise _conflict()
+        for queue, _ in self._enqueues:
+            queue._mark_compared()
         return committed.versions
+
+    def _with_further_writes(self, commit: StoreRequest[Committed]) -> StoreRequest[Committed]:
+        """Joins the adds, acks and enqueues to the commit of the keys. Raises `ClaimLost`."""
+        if not (self._adds or self._acks or self._enqueues):
+            return commit
+        for held in self._acks:
+            if not held.should_renew():
+                raise held.ended_error()
+        acks = [self._requests.acknowledge(held.id, held.count) for held in self._acks]
+        enqueues = [self._requests.enqueue(queue._enqueue(items)) for queue, items in self._enqueues]
+        return self._requests.transact(commit, self._adds, acks, enqueues)
 
     async def _read_at_the_point(self, request: StoreRequest[T]) -> T:
         """Returns an answer that holds together with all earlier ones. The caller records it before it waits again.
@@ -389,6 +461,13 @@ def _yields_to_a_conflict(failure: BaseException | None) -> bool:
     if isinstance(failure, KVError):
         return failure.outcome == "not_done" and not isinstance(failure, Conflict)
     return isinstance(failure, Exception | None)
+
+
+def _group_of(given: Any, kinds: tuple[type, ...]) -> str | None:
+    """Returns the store of a counter, a queue or a claim; None if it is of none of these kinds."""
+    if not issubclass(type(given), kinds):
+        return None
+    return str(given.group if isinstance(given, BaseClaim) else given._requests.group)
 
 
 def _version(found: Versioned[Encoded] | None) -> int:

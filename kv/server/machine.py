@@ -286,9 +286,14 @@ class KVMachine:
         keys = [change[0] for change in changes] + [each.key for each in sums]
         if len(set(keys)) < len(keys):
             raise CommandMalformed.of()
-        commands.require_count(len(keys))
-        self._keys.require_room(self._check_changes(changes) + sum(each.growth_bytes for each in sums))
-        return transactions.encode_transacted(self._change(None, changes), list(map(self._write_sum, sums)))
+        acks = list(map(lease_commands.decode_for_lease, transact.acks))
+        plan = self._plan(acks, transactions.decode_enqueues(transact))
+        commands.require_count(len(keys) + len(plan.added) + len(plan.removed))
+        growth_bytes = self._check_changes(changes) + sum(each.growth_bytes for each in sums)
+        self._keys.require_room(growth_bytes + self._queues.growth_bytes(plan))
+        result = transactions.encode_transacted(self._change(None, changes), list(map(self._write_sum, sums)))
+        self._apply_plan(plan)  # last: it ends the claims, which a change may name as its lease
+        return result
 
     def _choose_changes(self, command: bytes) -> tuple[int | None, list[Change]]:
         """Returns the index of a commit's first condition that fails, or None, and the changes of that branch."""

@@ -292,7 +292,9 @@ _READS_AT: Final = (
     transactions.encode_read_at(transactions.PointQuery(None, _QUERIES[1], _COMMANDS[6])),
     transactions.encode_read_at(transactions.PointQuery(3, _QUERIES[2], _NO_COMMIT)),
 )
-_TRANSACT: Final = transactions.encode_transact(transactions.Transact(_NO_COMMIT, [_ADD]), limits=_LIMITS)
+_TRANSACT: Final = transactions.encode_transact(
+    transactions.Transact(_NO_COMMIT, [_ADD], [], [_ENQUEUE]), limits=_LIMITS
+)
 _CHANGED: Final = change_log.Changed(8, b"k", 7, watch_messages.Kind.PUT, Rope.of(b"\x01x", 8), 3)
 
 _REFUSED: Final = (StoreRefusal, AnswerMalformed)
@@ -378,6 +380,12 @@ _STORE: Final = (
     Decoder(name="request: read at", decode=transactions.decode_read_at, errors=(CommandMalformed,), samples=_READS_AT),
     Decoder(
         name="request: transact", decode=transactions.decode_transact, errors=(CommandMalformed,), samples=(_TRANSACT,)
+    ),
+    Decoder(
+        name="request: enqueues of a transact",
+        decode=lambda data: transactions.decode_enqueues(transactions.decode_transact(data)),
+        errors=(CommandMalformed,),
+        samples=(_TRANSACT,),
     ),
     Decoder(name="machine, transacting", decode=_apply, samples=(_TRANSACT,)),
     Decoder(name="machine, asked at a point", decode=_query, samples=_READS_AT),

@@ -101,7 +101,12 @@ async def transactions(store: Noted) -> None:
         await t.put("k/e", 4)
         await t.delete("k/d")
         await t.add(store.real.counter("k/n"), 2)
+        await t.enqueue(jobs.real, "next")
+        await t.ack(job.real)
 
+    jobs = await store.queue("k/jobs")
+    await jobs.put("first")
+    job = await jobs.claim()
     t = await store.transaction()
     if hasattr(t.real, "__aenter__"):
         async with t.real:
@@ -110,6 +115,8 @@ async def transactions(store: Noted) -> None:
         with t.real:
             await body(t)
     assert await store.transact(lambda t: t.get_many(["k/d", "k/e", "k/n"])) == {"k/e": 4, "k/n": 2}
+    assert await jobs.get_nowait() == "next"
+    await jobs.shutdown()
 
 
 async def leases(store: Noted) -> None:

@@ -25,9 +25,9 @@ EXAMPLES = sorted(set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_
 PRINTS = {
     "configuration.py": "v1 [True, True, True]\nv2 [True, True, True]\n",
     "counter.py": "counted 6\n",
+    "crawler.py": "120 of 120 pages, counted 120 times\n",
     "faults.py": "c1: no answer\nc1: the majority\n",
     "jobs.py": "12 jobs were done\n",
-    "ledger.py": "12 jobs were done, each once\n",
     "ports.py": "[8000, 8001, 8002]\n8001\n",
     "quota.py": "[True, True, True, False]\n1 free\n",
     "registry.py": "[True, True, True] ['workers/a', 'workers/b', 'workers/c']\n['workers/a', 'workers/c']\n",

@@ -45,6 +45,7 @@ GROWING: dict[str, Call] = {
     "commit": lambda store: store.commit(then={"text": kv.MISSING, "new": 1, "other": 2}, ttl_s=60),
     "transact": lambda store: store.transact(lambda t: t.put("new", 1)),
     "an add in a transaction": lambda store: store.transact(lambda t: t.add(store.counter("new"))),
+    "an enqueue in a transaction": lambda store: store.transact(lambda t: t.enqueue(store.queue("jobs"), 3)),
     "a new counter": lambda store: store.counter("new").add(1),
     "a longer count": lambda store: store.counter("count").add(2**40),
     "configure": lambda store: store.rate_limiter("llm").configure(per_s=5),

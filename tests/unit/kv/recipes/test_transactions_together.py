@@ -66,7 +66,7 @@ class Rows:
 def change(store: kv.Client, t: kv.Transaction, rng: random.Random, value: str) -> None:
     """Some reads and writes, whatever they are."""
     for _ in range(rng.randint(1, 4)):
-        match rng.randrange(8):
+        match rng.randrange(9):
             case 0:
                 t.get(rng.choice(KEYS))
             case 1:
@@ -79,6 +79,8 @@ def change(store: kv.Client, t: kv.Transaction, rng: random.Random, value: str) 
                 t.add(store.counter(rng.choice(["m", "n"])), rng.randint(1, 3))
             case 5:
                 t.get("n")
+            case 6:
+                t.enqueue(store.queue("jobs"), value)
             case _:
                 t.put(rng.choice(KEYS), value)
 

@@ -1,0 +1,239 @@
+"""Enqueues and acknowledgements as writes of a transaction's one commit: all or none."""
+
+from __future__ import annotations
+
+import pickle
+from typing import Any
+
+import pytest
+import ray.util.queue
+
+from raft_actors import kv
+from raft_actors.kv.protocol import queues, results, transactions
+from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, encode_add, encode_commit
+from raft_actors.kv.server.machine import KVMachine
+from tests.support.kv.apis import Api, done, outside
+from tests.support.kv.clocks import Clocks
+from tests.support.kv.queues import enqueue_of
+from tests.support.kv.store import GENEROUS
+from tests.support.kv.watched import WatchedServers
+
+pytestmark = pytest.mark.timeout(60)
+
+
+@pytest.fixture(params=["transact", "block"])
+def run(request: pytest.FixtureRequest, api: Api) -> Any:
+    return getattr(api, request.param)
+
+
+def counts(jobs: kv.Queue) -> tuple[int, int]:
+    state = jobs.state()
+    return state.waiting, state.claimed
+
+
+def step(store: Any, job: Any, **options: Any) -> Any:
+    """Returns a function that makes a write of each kind."""
+
+    async def function(t: Any) -> None:
+        t.put("result", 1)
+        t.add(store.counter("count"))
+        t.enqueue(store.queue("next", **options), "item")
+        t.ack(job)
+
+    return function
+
+
+@pytest.fixture
+def job(store: kv.Client, api: Api) -> Any:
+    store.queue("jobs").put("job")
+    return api.run(api.store.queue("jobs").claim)
+
+
+def test_all_writes_are_one_entry(store: kv.Client, servers: WatchedServers, api: Api, run: Any, job: Any) -> None:
+    before = servers.group.index
+    run(step(api.store, job))
+    assert servers.group.index == before + 1
+    assert (store.scan(), counts(store.queue("jobs")), job.alive) == ({"count": 1, "result": 1}, (0, 0), False)
+    assert store.queue("next").get_nowait() == "item"
+
+
+def test_the_block_of_the_claim_does_nothing_more(store: kv.Client, servers: WatchedServers, api: Api) -> None:
+    store.queue("jobs").put("job")
+
+    async def work() -> int:
+        async with await store.aio.queue("jobs").claim() as job:
+            await store.aio.transact(step(store.aio, job))
+            await store.aio.get("the body is not cancelled")
+            return servers.group.index
+
+    if api.store is store:
+        with store.queue("jobs").claim() as job:
+            api.transact(step(store, job))
+            index = servers.group.index
+    else:
+        index = api.run(work)
+    assert (servers.group.index, counts(store.queue("jobs"))) == (index, (0, 0))
+
+
+@pytest.mark.parametrize("error", [LookupError, kv.Conflict])
+def test_after_an_abort_nothing_happened_and_the_claim_is_held(
+    store: kv.Client, api: Api, job: Any, error: Any
+) -> None:
+    async def abort(t: Any) -> None:
+        await step(api.store, job)(t)
+        await done(t.get("read"))
+        if error is LookupError:
+            raise error
+        outside(store.put, "read", 1)
+
+    with pytest.raises(error):
+        api.block(abort)
+    assert (store.get_many(["result", "count"]), counts(store.queue("next")), job.alive) == ({}, (0, 0), True)
+    api.run(job.ack)
+    assert counts(store.queue("jobs")) == (0, 0)
+
+
+def test_a_second_run_writes_once(store: kv.Client, api: Api, job: Any) -> None:
+    async def conflict_once(t: Any) -> None:
+        await step(api.store, job)(t)
+        if await done(t.get("read")) is None:
+            outside(store.put, "read", 1)
+
+    api.transact(conflict_once)
+    assert (store.get("count"), counts(store.queue("next")), counts(store.queue("jobs"))) == (1, (1, 0), (0, 0))
+
+
+@pytest.mark.parametrize("is_known", [False, True], ids=["the store knows", "the process knows"])
+def test_a_lost_claim_refuses_the_commit(store: kv.Client, api: Api, run: Any, job: Any, is_known: bool) -> None:
+    if is_known:
+        api.run(job.end)
+    else:
+        store.end_lease(job.id)
+    with pytest.raises(kv.ClaimLost) as caught:
+        run(step(api.store, job))
+    assert (caught.value.outcome, job.alive) == ("not_done", False)
+    assert (store.scan(), counts(store.queue("next")), store.queue("jobs").state().unfinished) == ({}, (0, 0), 1)
+
+
+def test_a_lost_claim_costs_no_other_claim(store: kv.Client) -> None:
+    jobs = store.queue("jobs")
+    jobs.put_nowait_batch([1, 2])
+    lost, kept = jobs.claim(), jobs.claim()
+    store.end_lease(lost.id)
+    with pytest.raises(kv.ClaimLost):
+        store.transact(lambda t: (t.ack(kept), t.ack(lost)))
+    kept.ack()
+    assert jobs.state().unfinished == 1
+
+
+def test_a_full_queue_refuses_the_commit(store: kv.Client, api: Api, run: Any, job: Any) -> None:
+    store.queue("next", 1).put("there")
+    with pytest.raises(kv.Full) as caught:
+        run(step(api.store, job))
+    assert isinstance(caught.value, ray.util.queue.Full)
+    assert (store.scan(), counts(store.queue("jobs")), job.alive) == ({}, (0, 1), True)
+
+
+def test_other_settings_refuse_the_commit(store: kv.Client, api: Api, job: Any) -> None:
+    store.queue("next", tries=2).put("there")
+    with pytest.raises(kv.SettingsDiffer):
+        api.transact(step(api.store, job, tries=3))
+    assert (store.scan(), counts(store.queue("next")), job.alive) == ({}, (1, 0), True)
+
+
+def test_an_ack_frees_its_key_and_its_room_for_an_enqueue(store: kv.Client) -> None:
+    jobs = store.queue("jobs", 1)
+    jobs.put("first", key="k")
+    job = jobs.claim()
+    with store.transaction() as t:
+        t.enqueue(jobs, "second", key="k")
+        t.enqueue(jobs, "duplicate", key="k")
+        t.ack(job)
+        t.ack(job)
+    assert (counts(jobs), jobs.get_nowait()) == ((1, 0), "second")
+
+
+def test_items_keep_their_order_and_their_delay(store: kv.Client, clocks: Clocks) -> None:
+    jobs = store.queue("jobs")
+    with store.transaction() as t:
+        t.enqueue(jobs, "late", delay_s=3)
+        for number, queue in enumerate([jobs, store.aio.queue("jobs"), jobs]):
+            t.enqueue(queue, number)
+    assert (jobs.get_nowait_batch(3), jobs.state().delayed) == ([0, 1, 2], 1)
+    clocks.pass_time(4)
+    assert jobs.get_nowait() == "late"
+
+
+def test_a_batch_is_acknowledged_whole(store: kv.Client) -> None:
+    jobs = store.queue("jobs")
+    jobs.put_nowait_batch(range(5))
+    with jobs.claim_many(5) as batch:
+        store.transact(lambda t: (t.add(store.counter("count"), len(batch)), t.ack(batch)))
+    assert (store.get("count"), counts(jobs)) == (5, (0, 0))
+
+
+def test_an_unknown_outcome_ends_the_claim(store: kv.Client, servers: WatchedServers, api: Api, job: Any) -> None:
+    servers.answering = False
+    with pytest.raises(kv.KVError) as caught:
+        api.transact(step(api.store, job), timeout_s=0.3)
+    servers.answering = True
+    assert (caught.value.outcome, job.alive) == ("unknown", False)
+
+
+def test_bad_input_is_refused_at_once(store: kv.Client) -> None:
+    jobs = store.queue("jobs")
+    jobs.put("job")
+    job = jobs.claim()
+    t: Any
+    with store.lease() as lease, store.transaction() as t:
+        for call in (
+            lambda: t.enqueue("jobs", 1),
+            lambda: t.enqueue(kv.Client("other").queue("jobs"), 1),
+            lambda: t.enqueue(jobs, 1, delay_s=-1),
+            lambda: t.enqueue(jobs, 1, key=""),
+            lambda: t.ack(lease),
+            lambda: t.ack(pickle.loads(pickle.dumps(job))),
+        ):
+            with pytest.raises(kv.ArgumentInvalid):
+                call()
+    assert counts(jobs) == (0, 1)
+
+
+def test_keys_and_items_are_bounded_together(store: kv.Client) -> None:
+    def too_many(t: kv.Transaction) -> None:
+        t.put("a", 1)
+        for number in range(CALL_KEYS_MAX):
+            t.enqueue(jobs, number)
+
+    jobs = store.queue("jobs")
+    with pytest.raises(kv.TooManyKeys):
+        store.transact(too_many)
+    assert (store.scan(), counts(jobs)) == ({}, (0, 0))
+
+
+@pytest.mark.parametrize(
+    ("adds", "enqueue", "error"),
+    [
+        ("nn", enqueue_of(1), kv.CommandMalformed),
+        ("n", enqueue_of(1)._replace(is_forced=True), kv.CommandMalformed),
+        ("n", enqueue_of(*range(CALL_KEYS_MAX)), kv.TooManyKeys),
+    ],
+    ids=["one counter twice", "forced", "too many"],
+)
+def test_the_machine_trusts_no_client(adds: str, enqueue: queues.Enqueue, error: Any) -> None:
+    machine = KVMachine(GENEROUS)
+    transact = transactions.Transact(
+        encode_commit((), {}, {}, limits=GENEROUS),
+        [encode_add(key, 1, limits=GENEROUS) for key in adds],
+        enqueues=[queues.encode_enqueue(enqueue, limits=GENEROUS)],
+    )
+    with pytest.raises(error):
+        results.fields_of(machine.apply(1, transactions.encode_transact(transact, limits=GENEROUS)))
+    assert machine.write_count == 0
+
+
+def test_a_restored_replica_goes_on_alike(store: kv.Client, servers: WatchedServers, api: Api, job: Any) -> None:
+    restored, *others = servers.group.machines
+    restored.restore(iter([memoryview(b"".join(restored.snapshot()))]))
+    api.transact(step(api.store, job))
+    assert {b"".join(each.snapshot()) for each in others} == {b"".join(restored.snapshot())}
