@@ -48,7 +48,7 @@ TURN_MS: Final = 1_000
 """How long a turn is kept for its waiter."""
 TURNS_MAX: Final = 1_000
 """The most turns that are out in one wait queue, so that no command gives more."""
-DUE_WORK: Final = 4
+DUE_WORK: Final = 6
 """Moving an entry that is due costs as much as removing so many small keys."""
 SCANNED_PER_MOVE: Final = 32
 """Reading so many waiters costs as much as moving one."""
