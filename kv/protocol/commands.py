@@ -58,6 +58,7 @@ class Opcode(IntEnum):
     RENEW = 8
     END_LEASE = 9
     ENTER = 10
+    """A command. As a query it returns what the entry would meet."""
     FENCED = 11
     """A command or a query."""
     ADD = 12
@@ -75,6 +76,8 @@ class Opcode(IntEnum):
     QUEUE = 23
     CLAIMED = 24
     RELEASE = 25
+
+    WITHDRAW = 30
 
     AWAIT_ROOM = 40
     DEAD_LETTERS = 41
@@ -538,6 +541,7 @@ def fields_of(command: bytes, *, least: int = 0) -> list[Any]:
 
 
 def require_count(count: int) -> None:
-    """Raises `TooManyKeys` if a command or query names more keys or items than one call may (hazards.md#large-call)."""
+    """Raises `TooManyKeys` if a command or query names more keys or items than one call may
+    (hazards.md#million-at-once)."""
     if count > CALL_KEYS_MAX:
         raise TooManyKeys.of(count_max=CALL_KEYS_MAX)

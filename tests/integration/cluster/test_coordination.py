@@ -213,14 +213,14 @@ class TestMany:
     def test_tasks_meet_and_count_and_share_work(self, store: kv.Client) -> None:
         @ray.remote(num_cpus=0)
         def work(store: kv.Client) -> tuple[int, int, list[int]]:
-            rank, group = store.barrier("meeting", parties=3, timeout_s=SLOW_S).wait()
+            rank = store.barrier("meeting", parties=3, timeout_s=SLOW_S).wait()
             done, queue = [], store.queue("shared")
             item = queue.claim(timeout_s=5)
             while item is not None:
                 done.append(item.value)
                 store.counter("done").add()
                 item = queue.claim(ack=item, timeout_s=5)
-            return rank, group, done
+            return rank, rank.number, done
 
         store.queue("shared").put_nowait_batch(range(30))
         found = ray.get([work.remote(store) for _ in range(3)], timeout=2 * SLOW_S)

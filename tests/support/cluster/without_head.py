@@ -142,7 +142,7 @@ def complaints(endings: Endings) -> list[str]:
         if ending["kind"] != "HeadUnreachable"
         or "Ray's head" not in ending["message"]
         or ending["outcome"] != ("unknown" if name in UNANSWERED and "or may yet" in ending["message"] else "not_done")
-        or ending["seconds"] > (DEFAULT_S if name in (*WITHOUT_TIMEOUT, "queue.put") else TIMEOUT_S) + LATE_S
+        or ending["seconds"] > (DEFAULT_S if name in (*WITHOUT_TIMEOUT, "lock", "queue.put") else TIMEOUT_S) + LATE_S
     ]
 
 
