@@ -62,7 +62,7 @@ class EndedLease(NamedTuple):
     keys: list[bytes]
     """Ascending."""
     is_void: bool = False
-    """Whether a restore or a recovery has ended it, through no fault of its holder."""
+    """Whether it ended before this entry, for example by a restore, and only its keys were left."""
 
 
 class LeaseTable:
@@ -72,7 +72,7 @@ class LeaseTable:
         self.paused_until_ms = paused_until_ms
         """Log time until which no permit and no claim is granted; 0: there is no pause."""
         self._void: dict[int, _Lease] = {}
-        """Leases of an earlier life of the store whose keys are still there, ascending."""
+        """Leases that have ended, and whose keys are still there."""
         self._leases: dict[int, _Lease] = {}
         for row in rows:
             leases = self._leases if row.ttl_ms else self._void
@@ -90,7 +90,8 @@ class LeaseTable:
 
     def rows(self) -> list[LeaseRow]:
         rows = [LeaseRow(lease_id, 0, 0, lease.holder) for lease_id, lease in self._void.items()]
-        return rows + [LeaseRow(id_, each.ttl_ms, each.deadline_ms, each.holder) for id_, each in self._leases.items()]
+        rows += [LeaseRow(id_, each.ttl_ms, each.deadline_ms, each.holder) for id_, each in self._leases.items()]
+        return sorted(rows)
 
     @property
     def next_due_ms(self) -> int | None:
@@ -133,19 +134,22 @@ class LeaseTable:
         self._drop_stale_deadlines()
         return None if lease is None else EndedLease(lease_id, sorted(lease.keys))
 
+    def make_void(self, lease_id: int) -> None:
+        """Ends the lease, and leaves its keys to `end_due`."""
+        self._void[lease_id] = self._leases.pop(lease_id)
+        self._drop_stale_deadlines()
+
     def end_due(self, now_ms: int) -> Iterator[EndedLease]:
         """Yields the void leases, then ends the expired ones, the longest overdue first.
 
         Stops at about `LEASE_KEYS_MAX` leases and keys in total; the rest wait for the next entry.
         """
         room = LEASE_KEYS_MAX + 1
-        while self._void:
-            lease_id, lease = self._void.popitem()
-            room -= 1 + len(lease.keys)
+        for lease_id in sorted(self._void, reverse=True):
+            room -= 1 + len(self._void[lease_id].keys)
             if room < 0:
-                self._void[lease_id] = lease
                 break
-            yield EndedLease(lease_id, sorted(lease.keys), is_void=True)
+            yield EndedLease(lease_id, sorted(self._void.pop(lease_id).keys), is_void=True)
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             lease_id = self._deadlines[0][1]
             room -= 1 + len(self._leases[lease_id].keys)
@@ -202,6 +206,10 @@ class LeaseTable:
             raise LeaseEnded.of()
         if len(lease.keys) + sum(key not in lease.keys for key in keys) > LEASE_KEYS_MAX:
             raise LeaseFull.of(keys_max=LEASE_KEYS_MAX)
+
+    def key_count(self, lease_id: int) -> int:
+        lease = self._leases.get(lease_id)
+        return 0 if lease is None else len(lease.keys)
 
     def has_items(self, lease_id: int) -> bool:
         lease = self._leases.get(lease_id)

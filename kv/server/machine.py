@@ -91,6 +91,8 @@ class KVMachine:
         """The stamp of the entry that is applied."""
         self._room = DUE_WORK_MAX
         """What is left of that entry's budget."""
+        self._ended_key_count = 0
+        """The keys that its commands have removed by ending their leases."""
         self._hold(limits, LeaseTable(), [], [], 0, {})
 
     def _hold(
@@ -171,7 +173,7 @@ class KVMachine:
         """Starts the entry at `index`. What is due by its stamp expires before its commands run, within one budget:
         leases first, keys last. The rest waits for the next entry (hazards.md#million-at-once)."""
         self.now_ms = stamp_ms
-        self._room = DUE_WORK_MAX
+        self._room, self._ended_key_count = DUE_WORK_MAX, 0
         self._expire()
         if self._leases.end_pause(stamp_ms):
             self._resume()
@@ -464,8 +466,19 @@ class KVMachine:
         return results.encode_fields(self._leases.renew(lease_commands.decode_renew(command), self.now_ms))
 
     def _end_lease(self, command: bytes) -> bytes:
-        """Ends a lease. The result is like a delete's: the write's number, or 0 if the lease had already ended."""
-        return results.encode_number(self._end(lease_commands.decode_for_lease(command), REVOKED))
+        """Ends a lease. The result is like a delete's: the write's number, or 0 if the lease had already ended.
+
+        No client knows how many keys a lease has, so entries are not cut by them. Beyond the entry's share, the lease
+        ends now and its keys go with a later entry (hazards.md#million-at-once)."""
+        lease_id = lease_commands.decode_for_lease(command)
+        key_count = self._leases.key_count(lease_id)
+        if key_count > 1 and self._ended_key_count + key_count > LEASE_KEYS_MAX:
+            self._leases.make_void(lease_id)
+            number = self._keys.next_number()
+            self._waits.leave(lease_id)
+            return results.encode_number(number)
+        self._ended_key_count += key_count
+        return results.encode_number(self._end(lease_id, REVOKED))
 
     def _end(self, lease_id: int, release: Release) -> int:
         ended = self._leases.end(lease_id)

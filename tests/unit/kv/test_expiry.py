@@ -129,6 +129,30 @@ class TestOneEntryDoesBoundedWork:
         store.pass_time(60_000)
         assert len(store.machine) == 0
 
+    def test_leases_that_end_together_leave_their_keys_to_later_entries(self) -> None:
+        one, other = Store(), Store()
+        leases = [one.grant() for _ in range(3)]
+        for lease in leases:
+            one.put_many(dict.fromkeys(f"{lease}/{number}" for number in range(6000)), lease=lease)
+        one.put("single", 1, lease=(single := one.grant()))
+        assert [one.end(lease) for lease in (*leases[::-1], single, leases[0])] == [True, True, True, True, False]
+        assert (len(one.machine), one.renew(*leases), one.machine.next_due_ms) == (12_000, leases, 0)
+        other.machine.restore(map(memoryview, one.snapshot()))
+        for count in (6000, 0):
+            one.pass_time(1)
+            other.pass_time(1)
+            assert (len(one.machine), one.snapshot()) == (count, other.snapshot())
+
+    def test_a_lock_is_free_before_its_keys_are_gone(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("raft_actors.kv.server.machine.LEASE_KEYS_MAX", 1)
+        with store.lock("lock") as held:
+            store.put_many({"a": 1, "b": 2}, lease=held)
+        assert (store.contenders(), store.count()) == ([], 2)
+        with store.lock("lock", timeout_s=0):
+            assert store.count() == 0
+
     def test_large_values_cost_more(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("raft_actors.kv.server.machine.DUE_WORK_MAX", 20)
         store = Store()
