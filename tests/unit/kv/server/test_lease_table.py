@@ -154,10 +154,10 @@ class TestBounds:
 
     def test_a_commit_with_many_leases_does_not_hold_up_the_member(self) -> None:
         store = Store()
-        leases = {f"{number}": store.grant() for number in range(20_000)}
+        leases = {f"{number}": store.grant() for number in range(10_000)}
         began_s = time.process_time()
         store.commit([], dict.fromkeys(leases, 1), {}, leases)
-        assert time.process_time() - began_s < 5
+        assert time.process_time() - began_s < 1.25
 
     def test_renewals_leave_nothing_behind(self) -> None:
         store = Store()
