@@ -55,9 +55,9 @@ class Reserve:
                 if self._descriptor is None:
                     self._descriptor = self._files.open_unnamed(self._directory)
                 self._files.allocate(self._descriptor, size_bytes)
-            except OSError as refusal:  # a file system that cannot allocate runs without a reserve
+            except (AttributeError, OSError) as refusal:  # where Python or the file system lacks a call: no reserve
                 self._shrink(self.held_bytes)
-                return refusal.errno not in _NO_SPACE
+                return not (isinstance(refusal, OSError) and refusal.errno in _NO_SPACE)
             self.held_bytes = size_bytes
             return True
 

@@ -14,10 +14,12 @@ from typing import Any, NoReturn
 import pytest
 
 from raft_actors import process
+from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryNotWritable, NoDirectory, UnsupportedSystem
 from raft_actors.kv.recipes import renewal
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import try_place
+from raft_actors.storage.wal import FileStorage
 from raft_actors.system import require_calls
 from tests.integration.platforms.rows import NEWEST, OLDEST, REPOSITORY
 
@@ -65,6 +67,17 @@ def test_and_what_its_storage_needs(take_away: Any, tmp_path: Path, call: str, n
     with pytest.raises(UnsupportedSystem, match=f"members need {named}"):
         try_place(str(tmp_path / "not" / "yet"), allow_unsafe_data_dir=True, files=Files())
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_member_runs_without_a_reserve(take_away: Any, tmp_path: Path) -> None:
+    take_away("os.posix_fallocate")
+    storage = FileStorage.open(
+        str(tmp_path / "0"), group="g", member_id=MemberId(0), segment_bytes_max=1000, allow_unsafe_data_dir=True
+    )
+    usage = storage.measure()
+    storage.close()
+    assert usage is not None
+    assert usage.free_bytes > 0
 
 
 def test_a_place_that_is_a_file_or_cannot_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
