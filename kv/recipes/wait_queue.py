@@ -57,14 +57,15 @@ class Acquisition:
     """How long it may wait for its turn; infinite: until it is cancelled; 0: not at all."""
     lease: HeldLease
     """Its contender. A new one replaces one that is lost."""
-    began_s: float = field(default_factory=time.monotonic)
+    began_s: float = field(init=False)
     until_s: float = field(init=False)
     reported_s: float = field(init=False)
     _newest: Future[Any] | None = None
     _was_possible: bool = False
 
     def __post_init__(self) -> None:
-        self.until_s, self.reported_s = self.began_s + self.seconds, self.began_s
+        self.began_s = self.reported_s = time.monotonic()
+        self.until_s = self.began_s + self.seconds
 
     @property
     def may_wait(self) -> bool:

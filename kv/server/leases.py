@@ -211,9 +211,10 @@ class LeaseTable:
         lease = self._leases.get(lease_id)
         return 0 if lease is None else len(lease.keys)
 
-    def has_items(self, lease_id: int) -> bool:
+    def any_queue_key(self, lease_id: int) -> bytes | None:
+        """Returns one of `queue_keys`, without sorting them."""
         lease = self._leases.get(lease_id)
-        return lease is not None and any(key.startswith(ITEM) for key in lease.keys)
+        return None if lease is None else next((key for key in lease.keys if key.startswith(ITEM)), None)
 
     def queue_keys(self, lease_id: int) -> list[bytes]:
         """Returns the keys of the lease's claimed items, or of its waiter, ascending."""

@@ -565,7 +565,7 @@ class KVMachine:
 
     def _within_fence(self, command: bytes) -> bytes:
         lease_id, fenced = lease_commands.decode_fenced(command)
-        if not self._waits.semaphores.holds(lease_id) and not self._leases.has_items(lease_id):
+        if not self._waits.semaphores.holds(lease_id) and not self._queues.is_claim(lease_id):
             raise NotHeld.of()
         return fenced
 

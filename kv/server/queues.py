@@ -194,6 +194,11 @@ class QueueTable:
         for name in settings:
             self.give_turns(name, now_ms)
 
+    def is_claim(self, lease_id: int) -> bool:
+        """Whether the lease holds items. A waiter's lease has a key in its queue too, but holds nothing."""
+        key = self._leases.any_queue_key(lease_id)
+        return key is not None and parse_entry(key).state == EntryState.CLAIMED
+
     def _claimed_by(self, lease_id: int) -> list[QueueEntry]:
         """Returns the items of a claim. Raises `ClaimLost`: only the claim in force counts (hazards.md#lost-item)."""
         entries = list(map(parse_entry, self._leases.queue_keys(lease_id)))

@@ -86,6 +86,7 @@ def options_of(size: int, config: RaftConfig, rng: random.Random) -> Options:
         operation_timeouts_ms=(1, 1),
         in_parallel=1,
         leased=0,
+        contended=False,
         hoarders=(),
         filing_us=(500, 3000),
         naming_us=(500, 3000),

@@ -33,6 +33,7 @@ from raft_actors.protocol.batches import ClientId
 from tests.simulation.sim.batches import Copies
 from tests.simulation.sim.checks.clients import written
 from tests.simulation.sim.consumer import Consumer
+from tests.simulation.sim.crowd import Crowd
 from tests.simulation.sim.keys import PREFIX, before
 from tests.simulation.sim.lease_holder import LeaseHolder
 from tests.simulation.sim.timeline import Process, SkewedClock
@@ -120,6 +121,8 @@ class ClientProcess(Process):
         if world.options.leased:
             LeaseHolder(self)
             Consumer(self)
+        if world.options.contended:
+            Crowd(self)
 
     # -- members ------------------------------------------------------------------------------------------------------
 

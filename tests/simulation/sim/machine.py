@@ -27,6 +27,9 @@ class WatchedMachine:
         self._index = 0
         self._member_id = member.member_id
         self._checks = member.world.checks
+        self._has_model = member.world.options.contended
+        self._is_judged = False
+        """Whether this machine is the first to apply the present entry. The others must agree with it."""
 
     @property
     def next_due_ms(self) -> object:
@@ -40,6 +43,7 @@ class WatchedMachine:
         self._index = index
         before = self._lease_ids()
         self._batched.begin_entry(index, stamp_ms)
+        self._is_judged = self._has_model and self._checks.primitives.begin_entry(index, stamp_ms, self.query)
         if before:
             self._checks.leases.timed_out(before - self._lease_ids(), self._member_id)
 
@@ -51,6 +55,8 @@ class WatchedMachine:
         for command, result in zip(commands, results, strict=True):
             self.ran_at.setdefault(command, self._index)
             self._checks.ran(self._member_id, self, self._index, command, result)
+        if self._is_judged:
+            self._checks.primitives.ran(commands, results, self.query)
         return results
 
     def apply(self, index: int, command: bytes) -> bytes:

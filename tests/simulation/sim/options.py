@@ -120,6 +120,8 @@ class Options:
     operation_timeouts_ms: Range
     in_parallel: int
     """Operations that one client has under way at most."""
+    contended: bool
+    """Clients also send crowds of commands for the primitives, which a model judges. Never together with `leased`."""
     leased: int
     """Each client holds leases, too, most of them as places in a line with so many permits; 0: none does. Then all
     clocks are wrong by 1 % at most."""
@@ -168,7 +170,8 @@ def draw(rng: random.Random) -> Options:
     crowded = rng.random() < CROWDED
     hoarding = rng.choice((0.0, 0.0, 0.3))
     rates = tuple(rng.randint(500, 2000) for _ in range(members)) if rng.random() < 0.3 else (RATE_ONE,) * members
-    leased = rng.choice((1, 1, 2)) if rng.random() < 0.15 else 0
+    coordination = rng.random()
+    leased = rng.choice((1, 1, 2)) if coordination < 0.15 else 0
     if leased:
         rates = tuple(rng.randint(990, 1010) for _ in range(members))
     return Options(
@@ -206,6 +209,7 @@ def draw(rng: random.Random) -> Options:
         operation_timeouts_ms=rng.choice(((300, 1500), (2000, 6000), (5000, 10_000))),
         in_parallel=rng.choice((8, 20, 40) if crowded else (1, 1, 2, 4)),
         leased=leased,
+        contended=coordination > 0.85,
         hoarders=tuple(number for number in range(1, members + 1) if rng.random() < hoarding),
         filing_us=rng.choice(((20, 100), (500, 3000), (2000, 30_000), (20_000, 200_000))),
         naming_us=rng.choice(((20, 100), (500, 3000), (50_000, 2_000_000))),

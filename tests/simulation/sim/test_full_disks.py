@@ -29,7 +29,9 @@ DISK_BYTES = 2 * MIB
 VALUE = bytes(8_000)
 REQUESTS = Requests(group="rig", allow_pickle=False, limits=LIMITS)
 CALM: dict[str, Any] = {
-    **dict.fromkeys(("non_voters", "leased", "drop", "duplicate", "reorder", "delay_ms", "in_parallel"), 0),
+    **dict.fromkeys(
+        ("non_voters", "leased", "contended", "drop", "duplicate", "reorder", "delay_ms", "in_parallel"), 0
+    ),
     **dict.fromkeys(("stall_probability", "lost_reference"), 0.0),
     **dict.fromkeys(("hoarders", "profiles", "faults"), ()),
     **dict.fromkeys(("network_us", "disk_us", "socket_us", "work_us", "filing_us", "naming_us"), (100, 1000)),

@@ -48,6 +48,7 @@ from tests.simulation.sim.steps import Step
 from tests.simulation.sim.story import KEPT, Story
 from tests.simulation.sim.timeline import SECOND_US, Timeline
 from tests.simulation.sim.watch import Watch
+from tests.support.model.commands import RandomCommands
 
 JUDGED_AS: Final = {"commit": Op.PUT, "scan": Op.GET}
 GENERATION: Final = 10
@@ -106,6 +107,11 @@ class Simulation:
         self.story = Story(kept)
         self.watch = Watch()
         self.checks = Checks()
+        self.commands: RandomCommands | None = None
+        """Draws the commands of all crowds."""
+        if self.options.contended:
+            self.checks.primitives.model.shared.counts = self.watch.counts
+            self.commands = RandomCommands(self.rng, self.checks.primitives.model)
         self.plan = Plan()
         self.network = Network(self.timeline, self.rng, self.plan, self.options.network_us)
         self.event_count = 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raft_actors.kv.errors import StoreRefusal
 from raft_actors.kv.protocol.names import Declared, Settings
@@ -46,6 +46,12 @@ class Lease:
         return self.renewed_ms + self.ttl_ms * (100 + GRACE_PERCENT) // 100
 
 
+class Event(NamedTuple):
+    case: str
+    at_ms: int
+    detail: Any
+
+
 @dataclass
 class Shared:
     """The state that is no single primitive's."""
@@ -58,8 +64,8 @@ class Shared:
     """The id of the lease that the present command may grant. The store chooses it."""
     counts: Counter[str] = field(default_factory=Counter)
     """The cases that were met."""
-    events: list[tuple[str, bytes, Any]] = field(default_factory=list)
-    """What has happened to which holder or item, with a detail."""
+    events: dict[bytes, list[Event]] = field(default_factory=dict)
+    """What has happened to each holder and to each item, by its description or its value."""
 
     @property
     def is_paused(self) -> bool:
@@ -74,4 +80,4 @@ class Shared:
 
     def record(self, case: str, subject: bytes = b"", detail: Any = None) -> None:
         self.counts[case] += 1
-        self.events.append((case, subject, detail))
+        self.events.setdefault(subject, []).append(Event(case, self.now_ms, detail))

@@ -18,8 +18,6 @@ from tests.support.model.store import PREFIX, Model
 
 LIMITS: Final = Limits(lease_ttl_ms_min=1_000)
 NAME: Final = b"crowded"
-TAG: Final = b"#"
-"""Marks the commands that have no twin: no other command has the same bytes."""
 SETTINGS: Final[dict[NameKind, dict[str, Sequence[Any]]]] = {
     NameKind.SEMAPHORE: {"permits": (1, 2, 2, 3)},
     NameKind.BARRIER: {"parties": (1, 2, 2, 3)},
@@ -34,7 +32,8 @@ class RandomCommands:
     def __init__(self, rng: random.Random, model: Model) -> None:
         self._rng = rng
         self._model = model
-        self._tags = 0
+        self.tag_count = 0
+        """Rises with each command that has a tag of its own, so that no other command has the same bytes."""
         self._kinds = rng.sample(list(NameKind), rng.choice((1, 1, 2, 4)))
         """A few kinds get deeper into their states than all."""
         weights: dict[NameKind, dict[Callable[[], bytes], int]] = {
@@ -63,8 +62,8 @@ class RandomCommands:
     # -- arguments ----------------------------------------------------------------------------------------------------
 
     def _tag(self) -> bytes:
-        self._tags += 1
-        return b"%s%d" % (TAG, self._tags)
+        self.tag_count += 1
+        return b"#%d" % self.tag_count
 
     def _settings(self, kind: NameKind, share: float) -> dict[str, Any]:
         rng = self._rng
@@ -188,5 +187,10 @@ class RandomCommands:
             limits=LIMITS,
         )
         adds = [commands.encode_add(counter, 1, limits=LIMITS)] * rng.randrange(2)
-        command = transactions.encode_transact(transactions.Transact(commit, adds), limits=LIMITS)
-        return leases.encode_fenced(self._contender(NameKind.SEMAPHORE), command) if rng.random() < 0.3 else command
+        transact = transactions.Transact(commit, adds)
+        if NameKind.QUEUE in self._kinds:
+            enqueue = queues.encode_enqueue(queues.Enqueue(NAME, Declared({}, False), self._items()), limits=LIMITS)
+            transact = transact._replace(acks=[self._acknowledge()] * rng.randrange(2), enqueues=[enqueue])
+        command = transactions.encode_transact(transact, limits=LIMITS)
+        fence = rng.choice((self._contender(NameKind.SEMAPHORE), self._claim_id()))
+        return leases.encode_fenced(fence, command) if rng.random() < 0.3 else command

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -14,6 +15,7 @@ from raft_actors.kv.protocol.queues import (
     AwaitRoom,
     ClaimItems,
     Enqueue,
+    NewItem,
     Purge,
     PurgeMode,
     Release,
@@ -91,10 +93,6 @@ class WaitQueue:
         self.waiters.insert(len(self.waiters) if before is None else self.waiters.index(before), waiter)
         return waiter
 
-    def give_turn(self, waiter: Waiter) -> None:
-        waiter.turn_until_ms = self.shared.now_ms + TURN_MS
-        self.shared.record("turn given", waiter.lease.holder)
-
     def advance(self) -> None:
         """A late waiter loses its turn, and the other waiters of its process leave."""
         for waiter in self.turns:
@@ -107,7 +105,8 @@ class WaitQueue:
         self.waiters = [each for each in self.waiters if each.lease.id in self.shared.leases]
         for waiter in self.waiters:
             if waiter.waits and len(self.turns) < supply:
-                self.give_turn(waiter)
+                waiter.turn_until_ms = self.shared.now_ms + TURN_MS
+                self.shared.record("turn given", waiter.lease.holder)
 
 
 class Queue:
@@ -126,11 +125,11 @@ class Queue:
         return [item for item in self.having("claimed") if item.claim == lease_id]
 
     @property
-    def _unfinished(self) -> list[Item]:
+    def unfinished(self) -> list[Item]:
         return self.having("waiting", "delayed", "claimed")
 
     def _room(self, settings: Settings) -> float:
-        return float(settings.get("maxsize") or "inf") - len(self._unfinished)
+        return float(settings.get("maxsize") or "inf") - len(self.unfinished)
 
     def advance(self) -> None:
         for item in self.having("delayed"):
@@ -154,37 +153,44 @@ class Queue:
 
     # -- producers ----------------------------------------------------------------------------------------------------
 
-    def enqueue(self, command: Enqueue) -> int:
-        """Returns how many items were added."""
-        settings, keys, added = merged(self.settings, command.declared), [each.key for each in self._unfinished], []
+    def new_items(self, command: Enqueue, done: Sequence[Item] = ()) -> list[NewItem]:
+        """The items that are no duplicates. Items that are `done` in the same command free their keys and their room."""
+        keys, added = [each.key for each in self.unfinished if each not in done], []
         for new in command.items:
             if not new.key or new.key not in keys:
                 keys.append(new.key)
                 added.append(new)
-        is_full = len(added) > self.producers.available(self._room(settings), command.waiter) and not command.is_forced
+        room = self._room(merged(self.settings, command.declared)) + len(done)
+        is_full = len(added) > self.producers.available(room, command.waiter) and not command.is_forced
         refuse_if({SettingsDiffer: differs(self.settings, command.declared), Full: is_full})
-        self.settings = settings
+        return added
+
+    def enqueue(self, command: Enqueue) -> int:
+        """Returns how many items were added."""
+        added = self.new_items(command)
+        self.settings = merged(self.settings, command.declared)
         if self.producers.find(command.waiter):
             self.shared.end(command.waiter)
         for new in added:
             self.items.append(item := Item(new.value, new.key, new.tries))
             self._delay(item, new.delay_ms)
             self.shared.record("item put back" if command.is_forced else "item added", new.value)
-        if len(added) < len(command.items):
-            self.shared.record("duplicate key skipped")
+        for new in command.items:
+            if new not in added:
+                self.shared.record("duplicate key skipped", new.value)
         return len(added)
 
     def await_room(self, command: AwaitRoom) -> Grant | None:
         refuse_if({SettingsDiffer: differs(self.settings, command.declared)})
         self.settings, wait = merged(self.settings, command.declared), command.wait
-        has_turn = self.producers.available(self._room(self.settings), wait.waiter) > 0
-        if has_turn or wait.goes_on:
-            waiter = self.producers.join(wait, b"")
-            if has_turn:
-                self.producers.give_turn(waiter)
-        if self.producers.find(wait.waiter):
-            self.shared.end(wait.waiter)
-        return Grant([], has_turn) if has_turn or wait.goes_on else None
+        waiter = self.producers.join(wait, b"")
+        self.shared.end(wait.waiter)
+        self.settle()
+        if waiter.waits and not wait.goes_on:
+            self.shared.end(waiter.lease.id)
+            self.shared.record("no room")
+            return None
+        return Grant([], has_turn=not waiter.waits)
 
     # -- consumers ----------------------------------------------------------------------------------------------------
 
@@ -206,8 +212,7 @@ class Queue:
             grant = Grant([])
         else:
             self.shared.record("items were reserved" if len(waiting) >= command.least else "no item", command.holder)
-        if self.consumers.find(wait.waiter):
-            self.shared.end(wait.waiter)
+        self.shared.end(wait.waiter)
         return grant
 
     def acknowledge(self, lease_id: int) -> None:
@@ -239,7 +244,7 @@ class Queue:
             if command.mode is not PurgeMode.RETRY_DEAD:
                 self.items.remove(item)
                 self.shared.record("item purged", item.value)
-            elif item.key and any(other.key == item.key for other in self._unfinished):
+            elif item.key and any(other.key == item.key for other in self.unfinished):
                 continue
             else:
                 item.state, item.tries = "waiting", 0

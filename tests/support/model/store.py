@@ -229,12 +229,28 @@ class Model:
         if (failed := self.keys.first_failed(conditions)) is not None:
             self.shared.record("transaction in conflict")
             return failed
-        refuse_if({LeaseEnded: any(each and each not in self.shared.leases for _, _, each, _ in changes)})
+        acks, enqueues = list(map(leases.decode_for_lease, transact.acks)), transactions.decode_enqueues(transact)
+        causes: dict[type[StoreRefusal], bool] = {
+            LeaseEnded: any(each and each not in self.shared.leases for _, _, each, _ in changes),
+            ClaimLost: not all(map(self._is_claim, acks)),
+        }
+        assert len(enqueues) <= 1, "the model checks one enqueue in a transaction"
+        for enqueue in enqueues:
+            queue = self.named(NameKind.QUEUE, enqueue.name)
+            try:
+                queue.new_items(enqueue, [item for lease_id in acks for item in queue.claimed_by(lease_id)])
+            except Refused as refused:
+                causes |= dict.fromkeys(refused.causes, True)
+        refuse_if(causes)
+        for lease_id in acks:
+            self._acknowledge(lease_id)
+        for enqueue in enqueues:
+            self.named(NameKind.QUEUE, enqueue.name).enqueue(enqueue)
         for change in changes:
             self.keys.change(change)
         for add in transact.adds:
             self.keys.add(*commands.decode_add(add))
-        self.shared.record("transaction committed")
+        self.shared.record("transaction with a queue" if acks or enqueues else "transaction committed")
         return "held"
 
 

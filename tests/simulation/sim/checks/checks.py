@@ -13,10 +13,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from raft_actors.analysis.checker.search import Verdict
+from raft_actors.client.operation import Result
 from raft_actors.core.effects import Record
 from raft_actors.core.entries import Configuration, SnapshotMeta
 from raft_actors.core.messages import Envelope
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, RequestId, Role, RpcId
+from raft_actors.errors import OperationError
 from raft_actors.storage.log_state import LogState
 from tests.simulation.sim.checks import bounds
 from tests.simulation.sim.checks.calls import Calls
@@ -26,6 +28,7 @@ from tests.simulation.sim.checks.disks import Disks, Image
 from tests.simulation.sim.checks.leases import Leases
 from tests.simulation.sim.checks.machines import Machines
 from tests.simulation.sim.checks.peers import Peers
+from tests.simulation.sim.checks.primitives import Primitives
 from tests.simulation.sim.checks.queues import Queues
 from tests.simulation.sim.checks.snapshots import Snapshots
 from tests.simulation.sim.checks.tree import Node, Tree
@@ -52,6 +55,8 @@ class Checks:
         """To be told who holds one, and which ended by time."""
         self.queues = Queues()
         """To be told what consumers do."""
+        self.primitives = Primitives()
+        """The model of locks, barriers, queues and limiters. It follows the applied entries."""
 
     # -- processes ----------------------------------------------------------------------------------------------------
 
@@ -190,6 +195,17 @@ class Checks:
     def done(self, index: int, term: int, directory_id: DirectoryId, member: str) -> None:
         """The application beside this directory's peer tells a client so, of a batch in this entry."""
         self._commits.answered(index, term, directory_id, member)
+
+    def unique(self, command: bytes) -> None:
+        """A client sends a command whose bytes no other command has."""
+        self._machines.unique(command)
+
+    def answered_unique(self, command: bytes, answer: Result) -> None:
+        """Compares the outcome of such a command with what the machines ran."""
+        if not isinstance(answer, OperationError):
+            self._machines.done(command, answer)
+        elif answer.outcome == "not_done":
+            self._machines.not_done(command)
 
     def ran(self, member_id: MemberId, machine: object, index: int, command: bytes, result: bytes) -> None:
         """A machine ran one command of the entry at `index`."""

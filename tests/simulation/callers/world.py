@@ -1,0 +1,200 @@
+"""One world of real callers from one seed: processes with crowds of coroutines, faults, and the record of each call."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from raft_actors import kv
+from raft_actors.client.sender import NOT_SENT
+from raft_actors.kv.calls import GIVEN_BACK
+from raft_actors.kv.errors import KVError
+from tests.simulation.callers.stepped import CALL, PROCESS, SteppedClient, VirtualLoop, virtual_time
+from tests.simulation.callers.store import Link, Store
+from tests.support.model.base import Event
+from tests.support.model.store import Disagreement
+
+PLAY_S: Final = 25
+REST_S: Final = 45
+"""After the last call: enough for a late grant to arrive and to expire."""
+TIMEOUTS_S: Final = (0, 0, 0.001, 0.004, 0.02, 0.2, 1, 3, 8, 20)
+CANCEL_AFTER_MS: Final = (*range(12), 20, 50, 200, 1_000, 3_000)
+FAULTS: Final = ("outage", "cut", "mute", "lossy", "restart", "recover")
+
+
+@dataclass
+class Call:
+    """What a caller was told."""
+
+    tag: bytes
+    began_ms: int
+    """Log time, as is `ended_ms`."""
+    ended_ms: int = 0
+    took_s: float = 0
+    result: Any = None
+    failure: BaseException | None = None
+
+    @property
+    def outcome(self) -> str:
+        """ "done", "not_done" or "unknown". A cancellation says in its note which it is."""
+        if self.failure is None:
+            return "done"
+        if isinstance(self.failure, KVError):
+            return self.failure.outcome
+        return "not_done" if {NOT_SENT, GIVEN_BACK} & set(getattr(self.failure, "__notes__", ())) else "unknown"
+
+    def __str__(self) -> str:
+        answer = self.result if self.failure is None else self.failure
+        return f"call {self.tag!r} from {self.began_ms} to {self.ended_ms} ms ({self.outcome}: {answer!r})"
+
+
+User = Callable[["World", kv.AsyncClient], Awaitable[None]]
+
+
+class World:
+    """In a calm world no message is lost or slow, so the callers are held to more."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = rng = random.Random(seed)
+        self.seed = seed
+        self.is_calm = rng.random() < 0.35
+        self.loop = VirtualLoop()
+        self.loop.set_exception_handler(lambda _, context: self.fail(context.get("exception") or Exception(context)))
+        self.store = Store(self.loop, self.fail)
+        self.model = self.store.model
+        self.counts: Counter[str] = self.model.shared.counts
+        self.calls: list[Call] = []
+        self.at_end: list[Callable[[], None]] = []
+        """Checks that need all that has happened."""
+        self.recovered_ms = -1
+        self._failures: list[BaseException] = []
+        delays_ms = (1, 1, 2, 3) if self.is_calm else rng.choice(((1, 2), (1, 2, 5, 40), (1, 2, 2, 2, 300, 1_200)))
+        self._links = [Link(self.store, rng, delays_ms) for _ in range(rng.randint(1, 3))]
+        self._cancelled_share = rng.choice((0, 0.2, 0.5))
+        self._until_s = self.loop.time() + PLAY_S
+
+    def fail(self, failure: BaseException) -> None:
+        self._failures.append(failure)
+
+    def require(self, holds: object, rule: str, *details: object) -> None:
+        if not holds:
+            self.fail(Disagreement(rule, "; ".join(map(str, (f"seed {self.seed}", *details)))))
+
+    def events(self, subject: bytes, *cases: str) -> list[Event]:
+        """What the model has recorded about a call or an item; all of it if no case is named."""
+        return [each for each in self.model.shared.events.get(subject, ()) if each.case in cases or not cases]
+
+    # -- calls --------------------------------------------------------------------------------------------------------
+
+    def timeout_s(self) -> float:
+        return self.rng.choice(TIMEOUTS_S)
+
+    async def pause(self) -> None:
+        await asyncio.sleep(self.rng.choice((0, 0.001, 0.005, 0.05, 0.2, 0.5, 1, 3)))
+
+    async def call(self, begin: Callable[[], Awaitable[Any]], *verdicts: type[KVError]) -> Call:
+        """Makes a call, and may cancel it at any of its steps. `verdicts`: the errors that need no fault."""
+        self.calls.append(call := Call(b"%d" % len(self.calls), self.store.now_ms))
+        CALL.set(call.tag)
+        task, began_s, is_open = asyncio.current_task(), self.loop.time(), True
+        assert task is not None
+
+        def cancel(steps: int) -> None:
+            if steps:
+                self.loop.call_soon(cancel, steps - 1)
+            elif is_open:
+                task.cancel()
+
+        if self.rng.random() < self._cancelled_share:
+            self.loop.call_later(self.rng.choice(CANCEL_AFTER_MS) / 1000, cancel, self.rng.randrange(6))
+        try:
+            call.result = await begin()
+        except asyncio.CancelledError as cancelled:
+            task.uncancel()
+            call.failure = cancelled
+        except KVError as failure:
+            call.failure = failure
+        is_open, call.ended_ms, call.took_s = False, self.store.now_ms, round(self.loop.time() - began_s, 3)
+        if call.failure is not None:
+            call.failure.__traceback__ = call.failure.__context__ = None  # they would keep a claim alive
+            self.counts[f"caller: {type(call.failure).__name__}, {call.outcome}"] += 1
+        if self.is_calm and isinstance(call.failure, KVError):
+            self.require(
+                isinstance(call.failure, verdicts) and call.outcome == "not_done", "an error has a cause", call
+            )
+        return call
+
+    # -- the course ---------------------------------------------------------------------------------------------------
+
+    def run(self, user: User) -> None:
+        """Lets a crowd do what `user` does, again and again. Raises the first thing that was wrong."""
+        clients = [
+            kv.Client(name, make_client=partial(SteppedClient, name, link, self.loop, self.rng))
+            for number, link in enumerate(self._links)
+            for name in [f"process-{number}"]
+        ]
+        try:
+            with virtual_time(self.loop):
+                self.loop.run_until_complete(self._play(user, clients))
+        finally:
+            for client in clients:
+                client.close()
+            self.loop.close()
+        self.require(not self.model.shared.leases, "no lease outlives its call", self.model.shared.leases)
+        if self.is_calm:
+            self.require(
+                not self.counts["lease expired"], "a caller ends its own leases", self._subjects("lease expired")
+            )
+            self.require(
+                not self.counts["turn was late"], "a waiter learns of its turn", self._subjects("turn was late")
+            )
+        for check in self.at_end:
+            check()
+        if self._failures:
+            raise self._failures[0]
+
+    def _subjects(self, case: str) -> list[str]:
+        return [f"{call}: {self.events(call.tag)}" for call in self.calls if self.events(call.tag, case)]
+
+    async def _play(self, user: User, clients: list[kv.Client]) -> None:
+        async def repeat(process: int) -> None:
+            PROCESS.set(process)
+            while self.loop.time() < self._until_s and not self._failures:
+                await self.pause()
+                await user(self, clients[process].aio)
+
+        crowd = [repeat(self.rng.randrange(len(clients))) for _ in range(self.rng.choice((2, 4, 8)))]
+        playing = asyncio.gather(self._disturb(), *crowd)
+        await asyncio.wait([playing], timeout=20 * PLAY_S)
+        self.require(playing.done(), "every call ends", *(call for call in self.calls if not call.ended_ms))
+        if playing.done():
+            playing.result()
+        await asyncio.sleep(REST_S)
+
+    async def _disturb(self) -> None:
+        rng = self.rng
+        faults = () if self.is_calm else rng.sample(FAULTS, 3)
+        while faults and self.loop.time() < self._until_s:
+            await asyncio.sleep(rng.uniform(0, 4))
+            fault, link, lasts_s = rng.choice(faults), rng.choice(self._links), rng.choice((0.05, 1.2, 3, 6, 12, 17))
+            self.counts[f"fault: {fault}"] += 1
+            match fault:
+                case "restart":
+                    self.store.restart()
+                case "recover":
+                    self.store.recover()
+                    self.recovered_ms = self.store.now_ms
+                    faults = [each for each in faults if each != fault]
+                case "outage":
+                    self.store.set_up(is_up=False)
+                    await asyncio.sleep(lasts_s)
+                    self.store.set_up(is_up=True)
+                case _:
+                    link.request_loss, link.answer_loss = {"cut": (1, 1), "mute": (0, 1), "lossy": (0.3, 0.3)}[fault]
+                    await asyncio.sleep(lasts_s)
+                    link.request_loss = link.answer_loss = 0

@@ -1,0 +1,42 @@
+"""Locks, barriers, queues, limiters and transactions do what their plain models do (tests/support/model)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from tests.simulation.sim.checks.violation import Violation
+from tests.support.model.store import Disagreement, Model
+
+Query = Callable[[bytes], bytes]
+
+
+class Primitives:
+    """Follows whichever machine applies an entry first, so also machines that were restored from a snapshot."""
+
+    def __init__(self) -> None:
+        self.model = Model()
+        self._index = 0
+
+    def begin_entry(self, index: int, stamp_ms: int, query: Query) -> bool:
+        """Returns whether no machine has begun this entry before."""
+        if index <= self._index:
+            return False
+        self._index = index
+        self.model.begin_entry(stamp_ms)
+        self.ran((), (), query)
+        return True
+
+    def ran(self, commands: Sequence[bytes], results: Sequence[bytes], query: Query) -> None:
+        with _as_violation():
+            for command, result in zip(commands, results, strict=True):
+                self.model.judge(command, result)
+            self.model.compare(query)
+
+
+@contextmanager
+def _as_violation() -> Iterator[None]:
+    try:
+        yield
+    except Disagreement as disagreement:
+        raise Violation(disagreement.rule, disagreement.text) from None
