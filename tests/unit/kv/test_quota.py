@@ -33,6 +33,12 @@ def claimed(store: kv.Client, **settings: Any) -> kv.Claim:
     return job
 
 
+def finish(store: kv.Client, job: kv.Claim) -> None:
+    with store.transaction() as t:
+        t.put("result", job.value)
+        t.ack(job)
+
+
 GROWING: dict[str, Call] = {
     "put": lambda store: store.put("new", 1),
     "a longer value": lambda store: store.put("text", "twelve bytes!"),
@@ -71,6 +77,7 @@ NOT_GROWING: dict[str, Call] = {
     "a queue's get": lambda store: store.queue("jobs").get(),
     "a consumer that names settings": lambda store: store.queue("jobs", tries=2).get_nowait_batch(2),
     "a consumer that waits": lambda store: store.queue("empty").claim(timeout_s=0.01),
+    "a result that replaces its item": lambda store: finish(store, claimed(store)),
     "a release": lambda store: claimed(store).release(delay_s=60),
     "a dead letter": lambda store: claimed(store, tries=1).release(error="a long error " * 20),
     "clear": lambda store: store.queue("jobs").clear(),
