@@ -11,14 +11,14 @@ from raft_actors import kv
 
 
 @ray.remote(num_cpus=0, max_retries=0)
-def work(queue: str, is_doomed: bool) -> None:
+def work(name: str, is_doomed: bool) -> None:
     """Do jobs until none came for a while."""
-    with kv.connect(queue) as store:
+    with kv.connect(name) as store:
         jobs = store.queue("jobs")
         while (job := jobs.claim(ttl_s=5, timeout_s=8)) is not None:
             if is_doomed:
                 os._exit(1)
-            with job:  # done at its end; given back if the body raises
+            with job:  # done at its end; tried again after a pause if the body raises
                 store.counter("done").add()
 
 

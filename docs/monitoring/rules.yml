@@ -68,3 +68,10 @@ groups:
         annotations:
           summary: "Nothing reports store {{ $labels.group }} any more: it was shut down, or its keeper is gone."
           action: "raft-kv list shows the stores that run."
+      - alert: RaftDeadLetters
+        expr: max by (group) (ray_raft_state{what="dead_letters"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Store {{ $labels.group }} has {{ $value }} dead letters: items that no consumer gets any more."
+          action: "raft-kv --name {{ $labels.group }} queue QUEUE shows their errors; --retry-dead or --drop-dead ends them."

@@ -108,3 +108,16 @@ tests:
             exp_annotations:
               summary: "The disk of member 1 of store a (/data/a/1 on node 10.0.0.2) has 4% free."
               action: "Free space on that disk, or find who else writes there."
+  - interval: 15s
+    input_series:
+      - {series: 'ray_raft_state{group="a",member="0",what="dead_letters"}', values: "3x12 0x20"}
+      - {series: 'ray_raft_state{group="b",member="0",what="queued"}', values: "900x32"}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: RaftDeadLetters
+        exp_alerts:
+          - exp_labels: {severity: warning, group: a}
+            exp_annotations:
+              summary: "Store a has 3 dead letters: items that no consumer gets any more."
+              action: "raft-kv --name a queue QUEUE shows their errors; --retry-dead or --drop-dead ends them."
+      - {eval_time: 5m, alertname: RaftDeadLetters, exp_alerts: []}

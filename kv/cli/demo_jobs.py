@@ -28,7 +28,8 @@ RESULTS: Final = "demo/result/"
 """Prefix of the key that a job writes. The value is the number of the worker that did it."""
 TTL_S: Final = 5.0
 """The shortest that a store permits by default. The killed worker's job waits this long."""
-POLL_S: Final = 0.25
+POLL_S: Final = 1.0
+"""Seconds between two checks of whether a worker has failed."""
 TIMEOUT_S: Final = 60.0
 """For a worker's start, and again for all jobs: long, so that a busy machine loses no job."""
 
@@ -99,13 +100,15 @@ def run_jobs(store: kv.Client) -> JobsOutcome:
     return JobsOutcome(
         held=held,
         done_by={int(key.removeprefix(RESULTS)): number for key, number in results.items()},
-        left_count=state.waiting + state.claimed + state.dead,
+        left_count=state.unfinished + state.dead,
     )
 
 
 def _wait_until_drained(jobs: kv.Queue, at_work: list[Any]) -> None:
-    """Waits until no job is waiting or claimed, for `TIMEOUT_S` at most. Raises the exception of a worker."""
+    """Waits until no job is unfinished, for `TIMEOUT_S` at most. Raises the exception of a worker."""
     deadline_s = time.monotonic() + TIMEOUT_S
-    while ((state := jobs.state()).waiting or state.claimed) and time.monotonic() < deadline_s:
-        ended, _ = ray.wait(at_work, timeout=POLL_S)
-        ray.get(ended)
+    while time.monotonic() < deadline_s:
+        with suppress(kv.Timeout):
+            jobs.join(timeout_s=POLL_S)
+            return
+        ray.get(ray.wait(at_work, timeout=0)[0])

@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any
 
-from raft_actors.errors import Overloaded, TooManyCallbacks
+from raft_actors.errors import LogFull, Outcome, Overloaded, TooManyCallbacks
 from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
-from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, KVError, StoreFull
+from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, KVError, LeaseEnded, StoreFull
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.names import Declared
 from raft_actors.kv.protocol.queues import UNTRIED, WAITER_TTL_MS, Enqueue, Item, NewItem, Release, text_of
@@ -245,6 +245,13 @@ class HeldClaim(HeldLease):
         if must_release:
             self.end_in_background()
 
+    def _error(self, sentence: str, outcome: Outcome) -> LeaseEnded:
+        return super()._error(f"{self._overrun}, so {sentence}" if self._has_overrun else sentence, outcome)
+
+    @property
+    def _overrun(self) -> str:
+        return f"the work took longer than max_s={self._max_s:g}"
+
     # -- giving back --------------------------------------------------------------------------------------------------
 
     def plan_release(self, delay_s: float | None, error: str | None) -> None:
@@ -255,14 +262,14 @@ class HeldClaim(HeldLease):
         self._release = Release(True, delay_ms, (error or "its consumer released it").encode(errors="backslashreplace"))
 
     def plan_failure(self, failure: BaseException) -> None:
-        """Sets how the items return after this exception. A full store is no fault of theirs."""
+        """Sets how the items return after this exception. A full store or disk is no fault of theirs."""
         self.plan_release(None, "".join(traceback.format_exception_only(failure)).strip())
-        self._release = self._release._replace(is_try=not isinstance(failure, StoreFull))
+        self._release = self._release._replace(is_try=not isinstance(failure, StoreFull | LogFull))
 
     def end_request(self) -> StoreRequest[bool]:
         release = self._release
         if self._has_overrun and not self.is_released:
-            release = Release(True, None, f"the work took longer than max_s={self._max_s:g}".encode())
+            release = Release(True, None, self._overrun.encode())
         return self.leases.requests.release(self.id, release, self.count)
 
     def unused_command(self, lease_id: int) -> bytes:

@@ -191,8 +191,8 @@ class QueueCalls(NamedHandle):
             try:
                 held.items = granted.items or await self._read_items(held, contender.until_s)
                 held.require_alive()
-            except ClaimLost:  # it has expired on its way here
-                contender.withdraw()
+            except ClaimLost:  # it has expired on its way here: the next command gives it back untried
+                contender.waiter, contender.requested = held, None
             else:
                 return held
 

@@ -147,7 +147,7 @@ class KVMachine:
     def gauges(self) -> dict[str, int]:
         """Returns counts for monitoring."""
         return {
-            "keys": len(self._keys.values),
+            "keys": self._keys.count(b""),
             "leases": len(self._leases),
             "locks": self._leases.lock_count,
             **self._queues.gauges(),

@@ -20,8 +20,6 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 import ray
-from ray.util.queue import Empty
-from ray.util.queue import Queue as RayQueue
 
 from raft_actors import kv
 from raft_actors.client.operation import OperationKind
@@ -30,6 +28,7 @@ from raft_actors.kv.protocol.results import decode_ended
 from raft_actors.network.actors import IN_NO_GROUP
 from tests.benchmarks.figures import Figure, median_ratio, timed_ms
 from tests.benchmarks.load import Outstanding
+from tests.benchmarks.queues import measure_queues
 from tests.benchmarks.rivals.registry import RIVALS
 
 TIMEOUT_S: Final = 30.0
@@ -39,10 +38,6 @@ CALLS: Final = 60
 CALLERS: Final = 64
 WAITING: Final = 1_500
 KILLS: Final = 3
-CONSUMERS: Final = 16
-PATIENCE_S: Final = 2.0
-ITEMS: Final = 1_600
-"""Of one turn."""
 PROCESSES: Final = 20
 WATCHERS: Final = 100
 """In each process."""
@@ -92,7 +87,7 @@ def run_coordination(store: kv.Client, say: Say) -> list[Figure]:
     """Measure one after the other; `say` is told of each."""
     return [
         figure
-        for measure in (_locks, _locks_of_many, _killed_holders, _waiting, _news, _leases, _queues, _watchers)
+        for measure in (_locks, _locks_of_many, _killed_holders, _waiting, _news, _leases, measure_queues, _watchers)
         for figure in _told(measure, store, say)
     ]
 
@@ -312,43 +307,3 @@ def _busy(store: kv.Client) -> Iterator[None]:
         finally:
             is_over = True
             loading.result()
-
-
-# -- queues ------------------------------------------------------------------------------------------------------------
-
-
-def _queues(store: kv.Client) -> Iterator[Figure]:
-    ours, theirs = [], []
-    of_ray, jobs = RayQueue(actor_options={"num_cpus": 0, **IN_NO_GROUP}), store.queue("jobs")
-
-    def claim() -> float:
-        done_s, item = 0.0, jobs.claim()
-        while item is not None:
-            item, done_s = jobs.claim(ack=item, timeout_s=PATIENCE_S), time.perf_counter()
-        return done_s - PATIENCE_S  # the last answer was that nothing came
-
-    def get() -> float:
-        done_s = 0.0
-        while True:
-            try:
-                of_ray.get(timeout=PATIENCE_S)
-            except Empty:
-                return done_s
-            done_s = time.perf_counter()
-
-    for _ in range(TURNS):
-        of_ray.put_nowait_batch(list(range(ITEMS)))
-        theirs.append(_drained_per_second(get))
-        jobs.put_nowait_batch(range(ITEMS))
-        ours.append(_drained_per_second(claim))
-    of_ray.shutdown()
-    yield Figure(name=f"queue, {CONSUMERS} consumers: claimed and acknowledged", value=median(ours), unit="/s")
-    yield Figure(name="the same / ray.util.queue.Queue", value=median_ratio(ours, theirs), at_least=1.0)
-
-
-def _drained_per_second(consume: Callable[[], float]) -> float:
-    """`consume` tells when its last item was done."""
-    began_s = time.perf_counter()
-    with ThreadPoolExecutor(CONSUMERS) as threads:
-        consuming = [threads.submit(consume) for _ in range(CONSUMERS)]
-        return ITEMS / (max(each.result() for each in consuming) - began_s)

@@ -33,6 +33,7 @@ CLASSES = [
     "Election",
     "Queue",
     "Claim",
+    "BatchClaim",
     "Counter",
     "RateLimiter",
     "Watch",
@@ -147,9 +148,18 @@ async def queues(store: Noted) -> None:
     await (await jobs.claim()).release()
     assert await jobs.retry_dead() == 1
     await (await jobs.claim()).end()
+    await (await jobs.claim_many(5)).end()
+    await (await jobs.claim_many(5)).release(error="no")
+    assert [letter.error for letter in await jobs.dead_letters()] == ["no"]
     assert (await jobs.state()).dead == await jobs.drop_dead() == 1
-    await jobs.put(5)
+    assert (await jobs.put(5, key="k"), await jobs.put(5, key="k")) == (True, False)
+    await (await jobs.claim_many(5)).ack()
+    await jobs.join(timeout_s=PATIENCE_S)
+    await jobs.configure(tries=2)
+    assert await jobs.settings() == {"maxsize": 5, "tries": 2}
+    await jobs.put(6, delay_s=60)
     assert await jobs.clear() == 1
+    assert await jobs.delete()
     await jobs.shutdown()
     counter = await store.counter("count")
     assert await counter.add(2) == await counter.get() == 2

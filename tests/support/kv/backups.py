@@ -17,6 +17,8 @@ from raft_actors.storage.records import Identity
 from raft_actors.storage.snapshots import SnapshotHeader
 
 MEMBERS = (Member(member_id=MemberId(0), directory_id=DirectoryId(b"A" * 16), voter=True),)
+HOST_PART = [STATE_FORMAT, 5, 1, bytes(16), bytes(16), 0, bytes(16), -1, 0]
+"""What a member writes before its store's own part: applied up to entry 5, without sessions."""
 LIMITS = Limits(value_bytes_max=2048)
 SESSIONS = SessionLimits(sessions_max=7)
 STATE = b"".join(pack_fields([STATE_FORMAT, 5, 1]))

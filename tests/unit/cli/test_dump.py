@@ -12,7 +12,6 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raft_actors import kv
-from raft_actors.application.host import STATE_FORMAT
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.backup import QueueName, SavedStore, SettingsName
 from raft_actors.kv.cli.input_files import BadLine, FileLayout, InputFile, dump_lines
@@ -22,14 +21,12 @@ from raft_actors.kv.config import encode_settings
 from raft_actors.kv.protocol.commands import encode_expiring, encode_put
 from raft_actors.protocol.codec import pack_fields
 from raft_actors.storage.backups import BackupReader
-from tests.support.kv.backups import LIMITS, saved, settings_of
+from tests.support.kv.backups import HOST_PART, LIMITS, saved, settings_of
 from tests.support.kv.queues import QueueStore
 from tests.support.kv.store import Store, to_encoded
 from tests.support.kv.waiters import LONG_S
 from tests.support.kv.watched import WatchedServers
 
-HOST_PART = [STATE_FORMAT, 5, 1, bytes(16), bytes(16), 0, bytes(16), -1, 0]
-"""What a member writes before its store's own part: applied up to entry 5, without sessions."""
 VALUES = {"a": (1, b"\xff", float("nan")), "b\n": {"z": 1.0, "a": -0.0}, "é": {1}}
 
 
