@@ -200,6 +200,9 @@ def test_each_call_of_a_client(running: str, prefix: str) -> None:
             await part(store)
 
     (asyncio.run if prefix else run_blocking)(tour())
+    if not prefix:
+        asyncio.run(Noted(client.queue("jobs"), called).put_async("a"))
+        assert asyncio.run(Noted(client.queue("jobs"), called).get_async()) == "a"
     run_blocking(Noted(client, called).close())
     assert set().union(*(calls_of(getattr(kv, prefix + name)) for name in CLASSES)) - called == set()
 

@@ -6,8 +6,10 @@ Each test runs with the blocking calls and with those of `aio`.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import io
+import json
 import pickle
 import threading
 import time
@@ -19,12 +21,15 @@ from typing import Any
 
 import pytest
 import ray.util.queue
+from click.testing import CliRunner
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.backup import SavedStore
 from raft_actors.kv.cli.input_files import FileLayout, InputFile, dump_lines
 from raft_actors.kv.cli.load import put_all
+from raft_actors.kv.cli.main import cli
+from raft_actors.kv.cli.options import Common
 from raft_actors.kv.config import encode_settings
 from raft_actors.kv.protocol.commands import Opcode
 from raft_actors.kv.server.machine import _COMMANDS, KVMachine
@@ -378,6 +383,22 @@ class TestDeadLetters:
         )
         job = jobs.claim()
         assert (job.value, job.tries, job.number, jobs.state().dead) == ("b", 1, second.number, 1)
+
+    def test_are_shown_and_handled_on_the_command_line(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        def run(*words: str) -> str:
+            return CliRunner().invoke(cli, ["queue", "jobs", *words], catch_exceptions=False).output
+
+        monkeypatch.setattr(Common, "store", lambda _: contextlib.nullcontext(store))
+        jobs = store.queue("jobs", tries=1)
+        jobs.put_nowait_batch(["x" * 5000, "b"])
+        fail(jobs.claim_many(2))
+        first, second = (str(letter.number) for letter in jobs.dead_letters())
+        assert run().count("ValueError: the service is down") == 2
+        assert json.loads(run("--item", first))["value"] == "x" * 5000
+        assert "1 wait, 0 are claimed, 0 are delayed, 1 are dead" in run("--retry-dead", "--item", second)
+        assert "no dead letter" in run("--item", second)
+        assert "only one of" in run("--retry-dead", "--drop-dead")
+        assert ("is deleted" in run("--delete"), store.names()) == (True, [])
 
     def test_survive_dump_and_load_as_dead(self, store: kv.Client, servers: WatchedServers, tmp_path: Path) -> None:
         jobs = store.queue("jobs", tries=1, backoff_s=(2, 3))
