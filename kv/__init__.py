@@ -138,7 +138,6 @@ __all__ = [
     "NotHeld",
     "Overloaded",
     "Permit",
-    "PermitsDiffer",
     "Queue",
     "QueueItem",
     "QueueState",

@@ -335,7 +335,7 @@ def _queue_item(row: list[Any]) -> QueueItem:
         case [int(number), str(state), int(tries), value, bytes(key), bytes(error), int(delay_ms), int(), int(), _] if (
             value is None or is_encoded(value)
         ):
-            claim = Contender(b"", 0, 0, *row[-3:]) if row[-3] else None
+            claim = Contender._make((b"", 0, 0, *row[-3:], False)) if row[-3] else None
             texts = text_of(key) or None, text_of(error) if state == "dead" else None
             return QueueItem(number, state, tries, value and Encoded(value), *texts, delay_ms / 1000, claim)
         case _:

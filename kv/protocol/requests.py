@@ -37,7 +37,7 @@ from raft_actors.kv.protocol.commands import (
 )
 from raft_actors.kv.protocol.conditions import MISSING, Condition, Missing
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned
-from raft_actors.kv.protocol.leases import CONTENDERS_MAX
+from raft_actors.kv.protocol.leases import CONTENDERS_MAX, Enter
 from raft_actors.kv.protocol.names import Declared, Named, NameKind, Settings
 from raft_actors.kv.protocol.queues import (
     DELAY_MS_MAX,
@@ -55,7 +55,15 @@ from raft_actors.kv.protocol.queues import (
     Release,
 )
 from raft_actors.kv.protocol.rate_limits import encode_take
-from raft_actors.kv.protocol.results import Committed, Contender, Page, PrefixDeleted, Quota, WaitPosition
+from raft_actors.kv.protocol.results import (
+    Committed,
+    Contender,
+    Page,
+    PrefixDeleted,
+    Quota,
+    WaitPosition,
+    WaitQueueState,
+)
 from raft_actors.kv.protocol.transactions import PointQuery, PointRead, Transact
 from raft_actors.kv.protocol.values import decode, encode, plain
 from raft_actors.recording.schema import Row
@@ -376,26 +384,26 @@ class Requests:
             raise ArgumentInvalid(f"ttl_s={ttl_s!r} must be seconds, as in store.lease(ttl_s=15)")
         return round(ttl_s * 1000)
 
-    def enter(
-        self,
-        wait_queue: str,
-        ttl_s: float,
-        permits: int,
-        holder: bytes,
-        *,
-        resize: bool = False,
-        is_barrier: bool = False,
-    ) -> StoreRequest[WaitPosition]:
-        how: dict[str, Any] = {"resize": resize, "is_barrier": is_barrier, "limits": self.limits}
-        data = lease_commands.encode_enter(plain(wait_queue), self.ttl_ms(ttl_s), plain(permits), holder, **how)
-        return StoreRequest("enter", data, results.decode_position, is_urgent=True, measure=rows.position_columns)
+    def enter(self, entry: Enter) -> StoreRequest[WaitPosition | None]:
+        """Request to join a wait queue. Its result is None if the entry would have to wait, and may not."""
+        data = lease_commands.encode_enter(entry, limits=self.limits)
+        return StoreRequest("enter", data, results.decode_entered, is_urgent=True, measure=rows.position_columns)
+
+    def withdraw(self, lease_id: int) -> StoreRequest[WaitPosition]:
+        """Request to end a contender's lease, unless its result says that the lease `holds`."""
+        data = lease_commands.encode_for_lease(Opcode.WITHDRAW, lease_id)
+        return StoreRequest("withdraw", data, results.decode_position, is_urgent=True)
+
+    def wait_queue(self, entry: Enter) -> StoreRequest[WaitQueueState]:
+        query = lease_commands.encode_enter(entry, limits=self.limits)
+        return StoreRequest("wait_queue", query, results.decode_wait_queue, "linearizable")
 
     def position(self, lease_id: int) -> StoreRequest[WaitPosition]:
         query = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
         return StoreRequest("standing", query, results.decode_position, "linearizable")
 
     def confirm(self, lease_id: int) -> StoreRequest[WaitPosition]:
-        """Like `position`, but also confirms that the holder of a place at a barrier is present."""
+        """Like `position`, but also confirms that a party at a barrier is present."""
         data = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
         return StoreRequest("confirm", data, results.decode_position, is_urgent=True)
 
@@ -414,7 +422,13 @@ class Requests:
                 )
             return places[:limit]
 
-        return StoreRequest("places", lease_commands.encode_contenders_query(plain(prefix)), listed, "linearizable")
+        return StoreRequest(
+            "places",
+            lease_commands.encode_contenders_query(plain(prefix)),
+            listed,
+            "linearizable",
+            count=CONTENDERS_MAX,
+        )
 
     def fenced(self, request: StoreRequest[T], fence: LeaseToken | None) -> StoreRequest[T]:
         """Makes the request conditional on `fence` still being held, if a fence is given."""

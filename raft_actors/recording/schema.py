@@ -37,7 +37,7 @@ WRITE_OPS: Final = frozenset(
         *("put", "append", "delete", "put_many", "commit", "add", "take", "submit"),
         *("delete_prefix", "set_quota"),
         *("configure", "forget"),
-        *("grant_lease", "end_lease", "enter", "confirm"),
+        *("grant_lease", "end_lease", "enter", "confirm", "withdraw"),
         *("enqueue", "claim", "await_room", "ack", "purge_queue"),
     }
 )

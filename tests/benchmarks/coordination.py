@@ -36,6 +36,9 @@ TTL_S: Final = 5.0
 TURNS: Final = 5
 CALLS: Final = 60
 CALLERS: Final = 64
+POLLERS: Final = 32
+POLL_S: Final = 1.0
+"""Of one turn."""
 WAITING: Final = 1_500
 KILLS: Final = 3
 PROCESSES: Final = 20
@@ -87,7 +90,17 @@ def run_coordination(store: kv.Client, say: Say) -> list[Figure]:
     """Measure one after the other; `say` is told of each."""
     return [
         figure
-        for measure in (_locks, _locks_of_many, _killed_holders, _waiting, _news, _leases, measure_queues, _watchers)
+        for measure in (
+            _locks,
+            _tries,
+            _locks_of_many,
+            _killed_holders,
+            _waiting,
+            _news,
+            _leases,
+            measure_queues,
+            _watchers,
+        )
         for figure in _told(measure, store, say)
     ]
 
@@ -112,6 +125,30 @@ def _locks(store: kv.Client) -> Iterator[Figure]:
         puts.append(median(timed_ms(partial(store.put, "a", "x" * 100)) for _ in range(CALLS)))
     yield Figure(name="lock and release: median", value=median(locks), unit="ms")
     yield Figure(name="lock and release / put", value=median_ratio(locks, puts), at_most=2.2)
+
+
+def _tries(store: kv.Client) -> Iterator[Figure]:
+    """Threads try one lock in a loop, and release it at once."""
+
+    def poll(until_s: float) -> int:
+        lock, count = store.lock("polled"), 0
+        while time.perf_counter() < until_s:
+            if (permit := lock.try_acquire()) is not None:
+                permit.release()
+                count += 1
+        return count
+
+    def per_second(pollers: int) -> float:
+        began_s = time.perf_counter()
+        with ThreadPoolExecutor(pollers) as threads:
+            return sum(threads.map(poll, [began_s + POLL_S] * pollers)) / (time.perf_counter() - began_s)
+
+    alone, crowd = [], []
+    for _ in range(TURNS):
+        alone.append(per_second(1))
+        crowd.append(per_second(POLLERS))
+    yield Figure(name=f"successful tries, {POLLERS} pollers", value=median(crowd), unit="/s")
+    yield Figure(name="the same / one poller", value=median_ratio(crowd, alone), at_least=0.5)
 
 
 def _locks_of_many(store: kv.Client) -> Iterator[Figure]:

@@ -131,7 +131,7 @@ class ChaosClient:
 
     def _lock(self) -> None:
         """Count one up under the lock: nobody else can have done so since this one got in."""
-        with self._store.lock("lock", ttl_s=TTL_S) as held:
+        with self._store.lock("lock", ttl_s=TTL_S, timeout_s=TIMEOUT_S) as held:
             found = self._store.get_versioned(EXCLUSIVE)
             before, version = (0, 0) if found is None else (found.value, found.version)
             try:

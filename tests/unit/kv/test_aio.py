@@ -226,7 +226,6 @@ def test_a_cancellation_while_many_values_are_decoded_says_that_the_call_was_sen
         lambda aio: aio.lock("x").acquire(),
         lambda aio: aio.lock("x").__aenter__(),
         lambda aio: aio.semaphore("x", permits=1).acquire(),
-        lambda aio: aio.barrier("x", parties=2).wait(),
         lambda aio: aio.queue("x").claim(),
         lambda aio: aio.queue("x").get(),
     ],
