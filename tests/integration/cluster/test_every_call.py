@@ -33,6 +33,7 @@ CLASSES = [
     "Election",
     "Queue",
     "Claim",
+    "BatchClaim",
     "Counter",
     "RateLimiter",
     "Watch",
@@ -161,9 +162,18 @@ async def queues(store: Noted) -> None:
     await (await jobs.claim()).release()
     assert await jobs.retry_dead() == 1
     await (await jobs.claim()).end()
+    await (await jobs.claim_many(5)).end()
+    await (await jobs.claim_many(5)).release(error="no")
+    assert [letter.error for letter in await jobs.dead_letters()] == ["no"]
     assert (await jobs.state()).dead == await jobs.drop_dead() == 1
-    await jobs.put(5)
+    assert (await jobs.put(5, key="k"), await jobs.put(5, key="k")) == (True, False)
+    await (await jobs.claim_many(5)).ack()
+    await jobs.join(timeout_s=PATIENCE_S)
+    await jobs.configure(tries=2)
+    assert await jobs.settings() == {"maxsize": 5, "tries": 2}
+    await jobs.put(6, delay_s=60)
     assert await jobs.clear() == 1
+    assert await jobs.delete()
     await jobs.shutdown()
     counter = await store.counter("count")
     assert await counter.add(2) == await counter.get() == 2
@@ -204,6 +214,9 @@ def test_each_call_of_a_client(running: str, prefix: str) -> None:
             await part(store)
 
     (asyncio.run if prefix else run_blocking)(tour())
+    if not prefix:
+        asyncio.run(Noted(client.queue("jobs"), called).put_async("a"))
+        assert asyncio.run(Noted(client.queue("jobs"), called).get_async()) == "a"
     run_blocking(Noted(client, called).close())
     assert set().union(*(calls_of(getattr(kv, prefix + name)) for name in CLASSES)) - called == set()
 
