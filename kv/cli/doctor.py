@@ -40,7 +40,7 @@ FSYNC_COUNT: Final = 9
 FSYNC_BYTES: Final = 150
 """About the size of a small put's log record."""
 NEARLY_FULL_SHARE: Final = 0.8
-"""As in the alert of docs/monitoring/rules.yml."""
+"""The share of the quota above which the doctor warns, like the alert in docs/monitoring/rules.yml."""
 CALL_COUNT: Final = 5
 CALL_TIMEOUT_S: Final = 3.0
 INSPECT_TIMEOUT_S: Final = 20.0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from raft_actors.application.actor import ApplicationActor
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.config import RaftConfig
 from tests.support.application.builders import Journal
@@ -17,7 +18,7 @@ def options_of(members: int, **others: Any) -> GroupOptions:
         "placement": None,
         "allow_unsafe_data_dir": False,
         "machine": lambda settings: Journal(),
-        "application": object,
+        "application": ApplicationActor,
         "settings": b"",
         "open_storage": _no_storage,
         "record_dir": None,
