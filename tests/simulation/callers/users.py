@@ -204,7 +204,16 @@ async def _after_acknowledging(world: World, call: Call, job: Any) -> None:
 
 
 async def _maintain(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> None:
-    await world.call(jobs.retry_dead)
+    if world.rng.random() < 0.5:
+        await world.call(jobs.retry_dead)
+        return
+    timeout_s, was_drained = world.timeout_s(), not world.model.named(NameKind.QUEUE, NAME.encode()).unfinished
+    call = await world.call(partial(jobs.join, timeout_s=timeout_s), kv.Timeout)
+    drained = [event.at_ms for event in world.events(b"", "queue drained") if event.at_ms >= call.began_ms]
+    if call.failure is None:
+        world.require(drained or was_drained, DONE_IS_DONE, call)
+    elif world.is_calm and isinstance(call.failure, kv.Timeout):
+        world.require(call.took_s >= timeout_s, "a caller waits as long as it was asked to", call, timeout_s)
 
 
 USERS: Final[dict[str, User]] = {"permits": use_a_permit, "barrier": meet, "limiter": take_tokens, "queue": use_a_queue}

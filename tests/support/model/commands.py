@@ -158,6 +158,8 @@ class RandomCommands:
         least, most = self._rng.choice(((1, 1), (1, 1), (1, 1), (1, 3), (2, 2)))
         ack = self._claim_id() if self._rng.random() < 0.15 else 0
         wait, declared = self._wait(self._queue.consumers, may_wait=least == 1), self._declared(NameKind.QUEUE)
+        if self._rng.random() < 0.05 and (claimed := self._queue.having("claimed")):
+            wait = wait._replace(waiter=claimed[0].claim)
         command = queues.ClaimItems(NAME, declared, self._ttl_ms(), least, most, ack, self._tag(), wait)
         return queues.encode_claim(command, limits=LIMITS)
 

@@ -117,6 +117,7 @@ class Queue:
         self.settings: dict[str, Any] = {}
         self.items: list[Item] = []
         self.consumers, self.producers = WaitQueue(shared), WaitQueue(shared)
+        self._had_work = False
 
     def having(self, *states: str) -> list[Item]:
         return [item for item in self.items if item.state in states]
@@ -139,6 +140,9 @@ class Queue:
         self.producers.advance()
 
     def settle(self) -> None:
+        if self._had_work and not self.unfinished:
+            self.shared.record("queue drained")
+        self._had_work = bool(self.unfinished)
         self.consumers.settle(len(self.having("waiting")))
         self.producers.settle(self._room(self.settings))
 

@@ -180,6 +180,9 @@ class Model:
                 queue = self.named(NameKind.QUEUE, claim.name)
                 refuse_if({ClaimLost: claim.ack and not self._is_claim(claim.ack), **queue.refusals_of(claim)})
                 self._acknowledge(claim.ack)
+                if self._is_claim(claim.wait.waiter):  # it has reached its caller too late
+                    self._end(claim.wait.waiter, UNTRIED)
+                    self._settle()
                 return queue.claim(claim)
             case _:
                 lease_id = leases.decode_for_lease(command)
