@@ -15,11 +15,9 @@ import queue
 import threading
 import time
 import weakref
-from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from operator import attrgetter
 from typing import Final, TypeAlias
 
 from raft_actors.client.sender import GroupClient
@@ -51,7 +49,6 @@ CHANGE_BYTES: Final = 200
 """Overhead of a change beyond its key and value, in bytes."""
 POLL_S: Final = 1.0
 """Seconds between two checks of the clock by a reader or by the hub's thread."""
-_LEASE_ID: Final = attrgetter("lease_id")
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,9 +78,6 @@ class WatchInbox:
     """Every change up to this number has been delivered; None: the starting number is not known yet. Not updated while
     the inbox shares the hub's position."""
     is_one_key: bool = False
-    lease_id: int = 0
-    """The lease that is in a wait queue. A change there concerns it only if it, or a later lease, now has a permit.
-    Set before the inbox joins."""
     is_awaited: bool = False
     """Whether the reader is waiting for an item."""
     asked: int = 0
@@ -122,8 +116,7 @@ class _Readers:
     """The inboxes that the hub's calls serve. Only the hub's thread uses it, and none is added during a call."""
 
     def __init__(self) -> None:
-        self.by_topic: dict[bytes, list[WatchInbox]] = {}
-        """Sorted by `lease_id`, so that a notification visits only the inboxes that it concerns."""
+        self.by_topic: dict[bytes, dict[WatchInbox, None]] = {}
         self.current: dict[WatchInbox, None] = {}
         """The inboxes that have every change up to `position`."""
         self.position = 0
@@ -136,9 +129,9 @@ class _Readers:
     def add(self, inbox: WatchInbox) -> None:
         topic = inbox.topic
         if topic not in self.by_topic:
-            self.by_topic[topic], self.edits[topic] = [], True
+            self.by_topic[topic], self.edits[topic] = {}, True
             self._topics.add(topic)
-        insort(self.by_topic[topic], inbox, key=_LEASE_ID)
+        self.by_topic[topic][inbox] = None
         self.catching_up[inbox] = inbox.asked
 
     def discard(self, inbox: WatchInbox) -> None:
@@ -149,7 +142,7 @@ class _Readers:
             return
         topic = inbox.topic
         inboxes = self.by_topic[topic]
-        del inboxes[inboxes.index(inbox, bisect_left(inboxes, inbox.lease_id, key=_LEASE_ID))]
+        del inboxes[inbox]
         if not inboxes:
             del self.by_topic[topic]
             self.edits[topic] = False
@@ -168,8 +161,7 @@ class _Readers:
         due: dict[WatchInbox, list[Row]] = {}
         for row in news.changes:
             for topic in self._topics.matching(row[1]):
-                inboxes = self.by_topic[topic]
-                for inbox in inboxes[: bisect_right(inboxes, row[2], key=_LEASE_ID)]:
+                for inbox in self.by_topic[topic]:
                     position = self.position if inbox in self.current else inbox.position
                     if position is not None and row[0] > position:
                         due.setdefault(inbox, []).append(row)

@@ -222,11 +222,10 @@ class Keyspace:
         """Returns the state that a server answers watchers from."""
         return Watched(self.write_count, self._changes)
 
-    def notify(self, wait_queue: bytes, last_in: int = 0) -> None:
-        """Notifies the waiters of a line or queue. `last_in` is the line's last lease with a permit, so that the
-        waiters after it need not ask for their position."""
+    def notify(self, wait_queue: bytes) -> None:
+        """Notifies those who wait under this name. The command must have taken a write number before."""
         key = WAIT_QUEUE + wait_queue
-        self._changes.add(Changed(self.write_count, key, last_in, Kind.DELETED, None, len(key)))
+        self._changes.add(Changed(self.write_count, key, 0, Kind.DELETED, None, len(key)))
 
     def freeze(self) -> Frozen[Rope]:
         """Returns a view of the current keys and values, which stays unchanged for as long as it is referenced."""

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 from raft_actors import kv
 from raft_actors.kv.protocol.commands import PAUSE_MS, encode_skip
+from raft_actors.kv.recipes import renewal
 from raft_actors.kv.server.leases import LEASE_KEYS_MAX
 from tests.support.kv.clocks import Clocks
 from tests.support.kv.store import Store
-from tests.support.kv.waiters import restore, standing, until
+from tests.support.kv.waiters import LONG_S, restore, standing, until
 from tests.support.kv.watched import WatchedServers
 
 SKIP = encode_skip(10**15, from_a_state=True)
@@ -48,10 +50,36 @@ class TestAHolder:
         clocks.pass_time(5)
         until(lambda: not held.alive)
 
+    @pytest.mark.parametrize("other", ["lock", "claim"])
+    def test_learns_of_it_when_its_process_meets_the_pause(
+        self, store: kv.Client, held: Any, clocks: Clocks, other: str
+    ) -> None:
+        with pytest.raises(kv.GrantsPaused):
+            store.lock("y").try_acquire() if other == "lock" else store.queue("jobs").claim(timeout_s=0)
+        clocks.pass_time(renewal.POLL_S)
+        until(lambda: not held.alive)
+
     def test_learns_of_it_from_a_refused_write(self, store: kv.Client, held: Any, kind: str) -> None:
         with pytest.raises(kv.LeaseEnded if kind == "lease" else kv.NotHeld):
             store.put("a", 1, **{"lease" if kind == "lease" else "fence": held})
         assert (held.alive, held.remaining_s) == (False, 0)
+
+
+@pytest.mark.parametrize("api", ["blocking", "aio"])
+def test_a_consumer_waits_out_the_pause(store: kv.Client, servers: WatchedServers, api: str) -> None:
+    jobs = store.queue("jobs", tries=1)
+    jobs.put("job")
+    with jobs.claim():
+        saved = servers.group.save()
+    restore(servers, saved)
+    index = servers.group.index
+    with ThreadPoolExecutor(1) as threads:
+        claiming = threads.submit(hold, store, "claim", api)
+        until(lambda: servers.group.index > index)
+        assert (jobs.qsize(), claiming.done()) == (1, False)
+        servers.group.stamp_ms += PAUSE_MS
+        job = claiming.result(LONG_S)
+    assert (job.value, job.tries) == ("job", 1)
 
 
 def test_a_plain_lease_is_no_fence_and_lives_on(store: kv.Client) -> None:

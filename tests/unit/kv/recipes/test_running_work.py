@@ -23,6 +23,7 @@ ACQUIRE: dict[str, Callable[[Any], Any]] = {
     "election": lambda store: store.election("x").lead().acquire(),
     "lease": lambda store: store.lease(),
     "claim": lambda store: store.queue("jobs").claim(),
+    "batch": lambda store: store.queue("jobs").claim_many(2),
 }
 pytestmark = pytest.mark.parametrize("acquire", ACQUIRE.values(), ids=list(ACQUIRE))
 
