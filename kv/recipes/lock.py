@@ -14,9 +14,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 from weakref import ReferenceType, ref
 
 from raft_actors.kv.calls import Asked, LoopWaiter, awaited, blocking
@@ -29,6 +31,12 @@ from raft_actors.kv.recipes.lease import AsyncLease, BaseLease, HeldLease, Lease
 from raft_actors.kv.recipes.wait_queue import WaitQueue
 
 P = TypeVar("P", bound=BaseLease)
+T = TypeVar("T")
+
+POLL_PAUSE_S: Final = (0.001, 0.05)
+"""Seconds from a refused try until the same thread or task may repeat it: the first pause, and the longest."""
+_refused: Final[ContextVar[tuple[str, float, float]]] = ContextVar("refused", default=("", 0.0, 0.0))
+"""The name of this thread's or task's last refused try, the pause after it, and when that pause ends."""
 
 
 # -- what a user holds ------------------------------------------------------------------------------------------------
@@ -69,6 +77,21 @@ class _Permits(WaitQueue):
         self._acquired = _PermitsByOwner()
         """The permits that `acquire` has returned."""
 
+    async def _attempt(self, seconds: float, hand_over: Callable[[HeldLease, WaitPosition], T]) -> T | None:
+        """Slows down a caller that tries in a tight loop. Each try is a command, and a crowd of such callers would keep
+        the holder's release waiting behind their refusals."""
+        if seconds:
+            return await super()._attempt(seconds, hand_over)
+        name, pause_s, until_s = _refused.get()
+        if name == self._name and (wait_s := until_s - time.monotonic()) > 0:
+            await self._waiter.sleep(wait_s)
+            pause_s = min(2 * pause_s, POLL_PAUSE_S[1])
+        else:
+            pause_s = POLL_PAUSE_S[0]
+        if (permit := await super()._attempt(0, hand_over)) is None:
+            _refused.set((self._name, pause_s, time.monotonic() + pause_s))
+        return permit
+
     def _remember(self, owner: object, kind: Callable[[HeldLease], P], lease: HeldLease, position: WaitPosition) -> P:
         self._acquired.prune(owner, position.permits)
         return self._acquired.add(owner, kind(lease))
@@ -103,6 +126,8 @@ class _BlockingPermits(_Permits):
 
     def try_acquire(self) -> Permit | None:
         """Takes a permit if one is free and no caller waits for it. Otherwise it changes nothing.
+
+        A thread or task that repeats a refused try at once is slowed down, by at most 50 ms a try.
 
         Returns:
             The permit, or None.

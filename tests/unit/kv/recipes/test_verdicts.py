@@ -9,6 +9,8 @@ import pickle
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -83,6 +85,24 @@ class TestATry:
                 [held] = filter(None, threads.map(lambda _: done(make(api).try_acquire()), range(32)))
                 assert standing(store) == 1
                 done(held.release())
+
+    def test_in_a_tight_loop_backs_off(
+        self, store: kv.Client, api: Any, make: Any, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        handle, pauses = make(api), []
+
+        async def sleep(seconds: float) -> None:
+            pauses.append(round(seconds, 3))
+
+        async def poll() -> None:
+            for _ in range(9):
+                assert await handle._attempt(0, print) is None
+
+        enter(store, "x")
+        monkeypatch.setattr(handle._waiter, "sleep", sleep)
+        monkeypatch.setattr("raft_actors.kv.recipes.lock.time", SimpleNamespace(monotonic=lambda: 0.0))
+        Context().run(asyncio.run if api is store.aio else store._calls.run, poll())
+        assert pauses == [0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.05, 0.05]
 
 
 class TestADeadline:
