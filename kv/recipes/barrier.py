@@ -32,7 +32,7 @@ class BarrierResult(int):
     true for one party of each round."""
 
     number: int
-    """Identifies the round: equal for all its parties, and higher than for any earlier round."""
+    """Identifies the round: equal for all its parties, and different for every other round."""
 
     def __new__(cls, rank: int, number: int) -> Self:
         result = super().__new__(cls, rank)
