@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any
 
-from raft_actors.errors import LogFull, Overloaded, TooManyCallbacks
+from raft_actors.errors import LogFull, Outcome, Overloaded, TooManyCallbacks
 from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
-from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, KVError, StoreFull
+from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, KVError, LeaseEnded, StoreFull
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.names import Declared
 from raft_actors.kv.protocol.queues import UNTRIED, WAITER_TTL_MS, Enqueue, Item, NewItem, Release, text_of
@@ -245,6 +245,13 @@ class HeldClaim(HeldLease):
         if must_release:
             self.end_in_background()
 
+    def _error(self, sentence: str, outcome: Outcome) -> LeaseEnded:
+        return super()._error(f"{self._overrun}, so {sentence}" if self._has_overrun else sentence, outcome)
+
+    @property
+    def _overrun(self) -> str:
+        return f"the work took longer than max_s={self._max_s:g}"
+
     # -- giving back --------------------------------------------------------------------------------------------------
 
     def plan_release(self, delay_s: float | None, error: str | None) -> None:
@@ -262,7 +269,7 @@ class HeldClaim(HeldLease):
     def end_request(self) -> StoreRequest[bool]:
         release = self._release
         if self._has_overrun and not self.is_released:
-            release = Release(True, None, f"the work took longer than max_s={self._max_s:g}".encode())
+            release = Release(True, None, self._overrun.encode())
         return self.leases.requests.release(self.id, release, self.count)
 
     def unused_command(self, lease_id: int) -> bytes:

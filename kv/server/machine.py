@@ -157,7 +157,7 @@ class KVMachine:
     def gauges(self) -> dict[str, int]:
         """Returns counts for monitoring."""
         return {
-            "keys": len(self._keys.values),
+            "keys": self._keys.count(b""),
             "leases": len(self._leases),
             "locks": len(self._waits.semaphores),
             **self._queues.gauges(),
