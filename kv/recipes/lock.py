@@ -33,7 +33,7 @@ from raft_actors.kv.recipes.wait_queue import WaitQueue
 P = TypeVar("P", bound=BaseLease)
 T = TypeVar("T")
 
-POLL_PAUSE_S: Final = (0.001, 0.05)
+POLL_PAUSE_S: Final = (0.01, 0.1)
 """Seconds from a refused try until the same thread or task may repeat it: the first pause, and the longest."""
 _refused: Final[ContextVar[tuple[str, float, float]]] = ContextVar("refused", default=("", 0.0, 0.0))
 """The name of this thread's or task's last refused try, the pause after it, and when that pause ends."""
@@ -127,7 +127,7 @@ class _BlockingPermits(_Permits):
     def try_acquire(self) -> Permit | None:
         """Takes a permit if one is free and no caller waits for it. Otherwise it changes nothing.
 
-        A thread or task that repeats a refused try at once is slowed down, by at most 50 ms a try.
+        A thread or task that repeats a refused try at once is slowed down, by at most 0.1 s a try.
 
         Returns:
             The permit, or None.

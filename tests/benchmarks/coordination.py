@@ -37,7 +37,7 @@ TURNS: Final = 5
 CALLS: Final = 60
 CALLERS: Final = 64
 POLLERS: Final = 32
-POLL_S: Final = 1.0
+POLL_S: Final = 2.0
 """Of one turn."""
 WAITING: Final = 1_500
 KILLS: Final = 3

@@ -95,14 +95,14 @@ class TestATry:
             pauses.append(round(seconds, 3))
 
         async def poll() -> None:
-            for _ in range(9):
+            for _ in range(7):
                 assert await handle._attempt(0, print) is None
 
         enter(store, "x")
         monkeypatch.setattr(handle._waiter, "sleep", sleep)
         monkeypatch.setattr("raft_actors.kv.recipes.lock.time", SimpleNamespace(monotonic=lambda: 0.0))
         Context().run(asyncio.run if api is store.aio else store._calls.run, poll())
-        assert pauses == [0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.05, 0.05]
+        assert pauses == [0.01, 0.02, 0.04, 0.08, 0.1, 0.1]
 
 
 class TestADeadline:
