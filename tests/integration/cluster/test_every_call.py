@@ -133,7 +133,7 @@ async def leases(store: Noted) -> None:
             await (getattr(permit, end)() if end else lock.release())
             assert await store.contenders() == []
         permit = await lock.try_acquire()
-        assert await lock.locked()
+        assert await lock.locked() is isinstance(lock.real, kv.Lock | kv.AsyncLock)  # the semaphore has another permit
         await permit.release()
         await lock.cancel()
     barrier = await store.barrier("barrier", parties=1)
