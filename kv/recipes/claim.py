@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any
 
+from raft_actors.client.sender import TIMEOUT_S_MAX
 from raft_actors.errors import LogFull, Outcome, Overloaded, TooManyCallbacks
 from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
 from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, KVError, LeaseEnded, StoreFull
@@ -292,14 +293,16 @@ class HeldClaim(HeldLease):
                 await waiter.result(self._ack)
 
     def put_again(self) -> None:
-        """Enqueues the items again if their acknowledgement succeeds, for no consumer received them. Does not wait."""
+        """Enqueues the items again unless their acknowledgement is refused, for no consumer received them. That goes on
+        through an outage, and at worst they are delivered twice. Does not wait."""
 
         def enqueue(acknowledged: Future[int]) -> None:
-            if acknowledged.exception() is None:
+            failure = acknowledged.exception()
+            if not isinstance(failure, KVError) or failure.outcome == "unknown":
                 for item in self.items:  # one by one: together they may exceed the size of a command
                     again = NewItem(item.value, item.key, tries=item.tries - 1)
                     command = Enqueue(self._queue, Declared({}, False), [again], is_forced=True)
-                    self.leases.calls.submit(self.leases.requests.enqueue(command), None)
+                    self.leases.calls.submit(self.leases.requests.enqueue(command), TIMEOUT_S_MAX)
 
         if self._ack is not None:
             with contextlib.suppress(TooManyCallbacks):

@@ -52,6 +52,7 @@ Q = TypeVar("Q", bound="QueueCalls")
 
 NO_WAIT: Final = 0.0
 """The deadline of a call that does not wait."""
+ACKNOWLEDGED: Final = "the claim given as ack= was acknowledged; only the wait for the next item has failed"
 
 
 @functools.cache
@@ -67,6 +68,7 @@ class _Contender:
         self.until_s: Final = until_s
         self.waiter: HeldClaim | None = None
         self.requested: HeldClaim | None = None
+        self.has_acknowledged = False
 
     @property
     def has_time(self) -> bool:
@@ -169,6 +171,10 @@ class QueueCalls(NamedHandle):
         except BaseException as failure:
             contender.withdraw()
             note_release(failure)
+            if contender.has_acknowledged:
+                failure.add_note(ACKNOWLEDGED)
+                if isinstance(failure, KVError):
+                    failure.outcome = "unknown"  # a part of the call was done
             raise
 
     async def _claim(
@@ -184,7 +190,8 @@ class QueueCalls(NamedHandle):
                     raise
                 await self._waiter.sleep(min(POLL_S, left_s(contender.until_s)))
                 continue
-            ack = None
+            if ack is not None:
+                ack, contender.has_acknowledged = None, True
             if granted is None:
                 return None
             if (held := contender.requested) is None:

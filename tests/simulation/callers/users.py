@@ -16,8 +16,6 @@ from tests.simulation.callers.world import Call, User, World
 from tests.support.model.keys import encoded
 
 NAME: Final = "name"
-PROMPT_MS: Final = 100
-"""In a calm world a caller learns of its grant within this time."""
 DONE_IS_DONE: Final = "what is reported as done was done once"
 NO_EFFECT: Final = "not done has no effect"
 
@@ -41,6 +39,9 @@ async def use_a_permit(world: World, store: kv.AsyncClient) -> None:
     if rng.random() < 0.05:
         await world.call(partial(store.semaphore(NAME).configure, permits=rng.randint(1, 3)))
     handle = rng.choice((store.lock, store.semaphore, store.semaphore))(NAME, ttl_s=rng.choice((5, 15)))
+    if rng.random() < 0.2:
+        await world.call(partial(_hold, world, handle))
+        return
     acquire = partial(handle.acquire, timeout_s=timeout_s) if timeout_s or rng.random() < 0.5 else handle.try_acquire
     call = await world.call(acquire, kv.Timeout)
     if (permit := call.result) is None:
@@ -49,10 +50,18 @@ async def use_a_permit(world: World, store: kv.AsyncClient) -> None:
         return
     granted = world.events(call.tag, "permit granted")
     world.require(granted, DONE_IS_DONE, call)
-    if world.is_calm and granted:
-        world.require(call.ended_ms - granted[0].at_ms < PROMPT_MS, "a waiter learns of its turn", call, granted)
+    world.require_prompt(call, granted)
     await _work_under(world, call, permit)
     await world.call(permit.release)
+
+
+async def _hold(world: World, block: Any) -> None:
+    """Waits as long as it takes. A cancellation may come before, within or after the body."""
+    began_ms = world.store.now_ms
+    async with block as held:
+        await world.pause()
+        has_right = began_ms <= world.recovered_ms or world.model.holds(held.id)
+        world.require(has_right, "a holder knows first", f"the block of lease {held.id} goes on")
 
 
 async def _work_under(world: World, call: Call, held: Any) -> None:
@@ -70,13 +79,13 @@ async def meet(world: World, store: kv.AsyncClient) -> None:
     )
     if _is_verdict(call):
         _check_giving_up(world, call, timeout_s, "try refused", "withdrawn")
+    if call.failure is None:
+        world.require_prompt(call, world.events(call.tag, "barrier passed"))
 
     def check() -> None:
         passed = world.events(call.tag, "barrier passed")
         if call.outcome == "done":
             world.require([event.detail for event in passed] == [call.result], DONE_IS_DONE, call, passed)
-            is_prompt = not world.is_calm or all(call.ended_ms - event.at_ms < PROMPT_MS for event in passed)
-            world.require(is_prompt, "a waiter learns of its turn", call, passed)
         world.require(len(passed) <= (call.outcome != "not_done"), NO_EFFECT, call, world.events(call.tag))
 
     world.at_end.append(check)
@@ -92,14 +101,14 @@ async def take_tokens(world: World, store: kv.AsyncClient) -> None:
     if isinstance(call.failure, kv.RateExceeded):
         has_cause = call.failure.wait_ms > 0 and call.took_s + call.failure.wait_ms / 1000 >= timeout_s
         world.require(has_cause, "a refusal has a cause", call, timeout_s)
-    world.counts[f"tokens: {call.outcome}"] += count
+    world.received["tokens", call.outcome] += count
     world.at_end[:] = [partial(_check_tokens, world)]
 
 
 def _check_tokens(world: World) -> None:
     """A command does not name its call, so only the sums can be compared."""
     taken = sum(event.detail for event in world.events(b"", "tokens taken"))
-    done, unknown = world.counts["tokens: done"], world.counts["tokens: unknown"]
+    done, unknown = world.received["tokens", "done"], world.received["tokens", "unknown"]
     world.require(done <= taken, DONE_IS_DONE, f"{done} tokens were given, {taken} taken")
     world.require(taken <= done + unknown, NO_EFFECT, f"{taken} tokens were taken, {done} given, {unknown} in doubt")
 
@@ -133,13 +142,13 @@ def _check_put(world: World, call: Call, item: int, *, is_added: bool) -> None:
         world.require(added <= 1, DONE_IS_DONE, call, world.events(value))
     else:
         world.require(added == is_added, DONE_IS_DONE if is_added else NO_EFFECT, call, world.events(value))
-    unused = [event for event in world.events(value, "item acknowledged") if not world.counts[f"had {event.detail}"]]
+    unused = [event for event in world.events(value, "item acknowledged") if not world.received["claim", event.detail]]
     returned = world.events(value, "item put back", "duplicate key skipped")
-    got = world.counts[f"got {item}"]
+    got = world.received["item", item]
     world.require(len(unused) <= got + len(returned), "no item is lost", item, world.events(value))
     if world.is_calm:
         world.require(got + len(returned) * bool(added) == len(unused), DONE_IS_DONE, item, world.events(value))
-        unseen = [e for e in world.events(value, "try failed", "dead letter") if not world.counts[f"had {e.detail}"]]
+        unseen = [e for e in world.events(value, "try failed", "dead letter") if not world.received["claim", e.detail]]
         world.require(not unseen, "an item that no caller saw was not tried", item, world.events(value))
 
 
@@ -151,7 +160,7 @@ async def _get(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> None
     if isinstance(call.failure, kv.Empty):
         _check_giving_up(world, call, timeout_s, "no item", "items were reserved")
     if call.failure is None:
-        world.counts.update(f"got {item}" for item in (call.result if is_batch else [call.result]))
+        world.received.update(("item", item) for item in (call.result if is_batch else [call.result]))
 
 
 async def _work(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> None:
@@ -165,7 +174,7 @@ async def _work(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> Non
             if call.failure is None:
                 _check_giving_up(world, call, timeout_s, "no item", "items were reserved")
             return
-        world.counts[f"had {job.id}"] += 1
+        world.received["claim", job.id] += 1
         await _work_under(world, call, job)
         if rng.random() < 0.6:
             break
@@ -173,6 +182,8 @@ async def _work(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> Non
         await world.call(job.release)
     elif rng.random() < 0.5:
         await _finish_in_a_transaction(world, store, jobs, job)
+    elif rng.random() < 0.5 and call.began_ms > world.recovered_ms:
+        await _after_acknowledging(world, await world.call(partial(_hold, world, job)), job)
     else:
         await _after_acknowledging(world, await world.call(job.ack), job)
 

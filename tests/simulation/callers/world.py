@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -24,6 +25,10 @@ REST_S: Final = 45
 """After the last call: enough for a late grant to arrive and to expire."""
 TIMEOUTS_S: Final = (0, 0, 0.001, 0.004, 0.02, 0.2, 1, 3, 8, 20)
 CANCEL_AFTER_MS: Final = (*range(12), 20, 50, 200, 1_000, 3_000)
+DELAYS_MS: Final = ((1, 1, 2, 3), (1, 2, 5, 40), (1, 2, 2, 2, 300, 1_200))
+CALM_PROMPT_MS: Final = 100
+PROMPT_MS: Final = 12_000
+"""A caller learns of its grant within this time after the last fault."""
 FAULTS: Final = ("outage", "cut", "mute", "lossy", "restart", "recover")
 
 
@@ -41,7 +46,7 @@ class Call:
 
     @property
     def outcome(self) -> str:
-        """ "done", "not_done" or "unknown". A cancellation says in its note which it is."""
+        """One of "done", "not_done" and "unknown". A cancellation says in its note which it is."""
         if self.failure is None:
             return "done"
         if isinstance(self.failure, KVError):
@@ -59,23 +64,27 @@ User = Callable[["World", kv.AsyncClient], Awaitable[None]]
 class World:
     """In a calm world no message is lost or slow, so the callers are held to more."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, is_scripted: bool = False) -> None:
+        """`is_scripted`: two processes on quick links, and no faults or cancellations but the script's."""
         self.rng = rng = random.Random(seed)
         self.seed = seed
-        self.is_calm = rng.random() < 0.35
+        self.is_calm = rng.random() < 0.35 and not is_scripted
         self.loop = VirtualLoop()
         self.loop.set_exception_handler(lambda _, context: self.fail(context.get("exception") or Exception(context)))
         self.store = Store(self.loop, self.fail)
         self.model = self.store.model
         self.counts: Counter[str] = self.model.shared.counts
         self.calls: list[Call] = []
+        self.received: Counter[tuple[str, object]] = Counter()
+        """What callers have got: claims by id, items by value, and tokens by the outcome of their call."""
         self.at_end: list[Callable[[], None]] = []
         """Checks that need all that has happened."""
         self.recovered_ms = -1
+        self._healed_ms: float = 0
         self._failures: list[BaseException] = []
-        delays_ms = (1, 1, 2, 3) if self.is_calm else rng.choice(((1, 2), (1, 2, 5, 40), (1, 2, 2, 2, 300, 1_200)))
-        self._links = [Link(self.store, rng, delays_ms) for _ in range(rng.randint(1, 3))]
-        self._cancelled_share = rng.choice((0, 0.2, 0.5))
+        delays_ms = DELAYS_MS[0] if self.is_calm or is_scripted else rng.choice(DELAYS_MS)
+        self.links = [Link(self.store, rng, delays_ms) for _ in range(2 if is_scripted else rng.randint(1, 3))]
+        self._cancelled_share = 0 if is_scripted else rng.choice((0, 0.2, 0.5))
         self._until_s = self.loop.time() + PLAY_S
 
     def fail(self, failure: BaseException) -> None:
@@ -88,6 +97,13 @@ class World:
     def events(self, subject: bytes, *cases: str) -> list[Event]:
         """What the model has recorded about a call or an item; all of it if no case is named."""
         return [each for each in self.model.shared.events.get(subject, ()) if each.case in cases or not cases]
+
+    def require_prompt(self, call: Call, grants: list[Event]) -> None:
+        """Call this when the call ends."""
+        for grant in grants:
+            late_ms = call.ended_ms - max(grant.at_ms, self._healed_ms)
+            is_prompt = late_ms < (CALM_PROMPT_MS if self.is_calm else PROMPT_MS)
+            self.require(is_prompt, "a waiter learns of its turn", call, grant)
 
     # -- calls --------------------------------------------------------------------------------------------------------
 
@@ -133,14 +149,19 @@ class World:
 
     def run(self, user: User) -> None:
         """Lets a crowd do what `user` does, again and again. Raises the first thing that was wrong."""
+        self.play(partial(self._play_crowd, user))
+
+    def play(self, script: Callable[[list[kv.AsyncClient]], Coroutine[Any, Any, None]]) -> None:
+        """Runs a script with one client for each link, lets the world come to rest, and checks it."""
         clients = [
             kv.Client(name, make_client=partial(SteppedClient, name, link, self.loop, self.rng))
-            for number, link in enumerate(self._links)
+            for number, link in enumerate(self.links)
             for name in [f"process-{number}"]
         ]
         try:
             with virtual_time(self.loop):
-                self.loop.run_until_complete(self._play(user, clients))
+                self.loop.run_until_complete(script([client.aio for client in clients]))
+                self.loop.run_until_complete(asyncio.sleep(REST_S))
         finally:
             for client in clients:
                 client.close()
@@ -161,12 +182,12 @@ class World:
     def _subjects(self, case: str) -> list[str]:
         return [f"{call}: {self.events(call.tag)}" for call in self.calls if self.events(call.tag, case)]
 
-    async def _play(self, user: User, clients: list[kv.Client]) -> None:
+    async def _play_crowd(self, user: User, clients: list[kv.AsyncClient]) -> None:
         async def repeat(process: int) -> None:
             PROCESS.set(process)
             while self.loop.time() < self._until_s and not self._failures:
                 await self.pause()
-                await user(self, clients[process].aio)
+                await user(self, clients[process])
 
         crowd = [repeat(self.rng.randrange(len(clients))) for _ in range(self.rng.choice((2, 4, 8)))]
         playing = asyncio.gather(self._disturb(), *crowd)
@@ -174,15 +195,15 @@ class World:
         self.require(playing.done(), "every call ends", *(call for call in self.calls if not call.ended_ms))
         if playing.done():
             playing.result()
-        await asyncio.sleep(REST_S)
 
     async def _disturb(self) -> None:
         rng = self.rng
         faults = () if self.is_calm else rng.sample(FAULTS, 3)
         while faults and self.loop.time() < self._until_s:
             await asyncio.sleep(rng.uniform(0, 4))
-            fault, link, lasts_s = rng.choice(faults), rng.choice(self._links), rng.choice((0.05, 1.2, 3, 6, 12, 17))
+            fault, link, lasts_s = rng.choice(faults), rng.choice(self.links), rng.choice((0.05, 1.2, 3, 6, 12, 17))
             self.counts[f"fault: {fault}"] += 1
+            self._healed_ms = math.inf
             match fault:
                 case "restart":
                     self.store.restart()
@@ -198,3 +219,4 @@ class World:
                     link.request_loss, link.answer_loss = {"cut": (1, 1), "mute": (0, 1), "lossy": (0.3, 0.3)}[fault]
                     await asyncio.sleep(lasts_s)
                     link.request_loss = link.answer_loss = 0
+            self._healed_ms = self.store.now_ms

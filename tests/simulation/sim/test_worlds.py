@@ -22,6 +22,7 @@ from tests.simulation.sim.options import FAULTS, FILE_FAULTS, draw
 from tests.simulation.sim.seeds import run_unit
 from tests.simulation.sim.watch import MUST_BE_SEEN, Watch
 from tests.simulation.sim.world import Simulation, WorldFailed
+from tests.support.model.store import CASES
 
 EVENTS = 400
 SOURCES = (
@@ -38,6 +39,7 @@ SOURCES = (
     "client",
     "rest",
     "consumer",
+    "crowd",
 )
 """Files that count."""
 
@@ -142,7 +144,7 @@ def test_what_must_be_seen_is_counted_under_that_name() -> None:
     sources = "".join((here / f"{name}.py").read_text() for name in SOURCES)
     named = {name for name in MUST_BE_SEEN if not name.startswith(("change refused: ", "transfer "))}
     said = {text for quoted in re.findall(r"count\(([^()]*)\)", sources) for text in re.findall(r'"([^"]+)"', quoted)}
-    assert named <= said
+    assert named - set(CASES) <= said, "test_model.py shows that the model counts its cases"
 
 
 @pytest.mark.long

@@ -27,6 +27,7 @@ from raft_actors.core.types import EntryId, LogIndex, Role, Term
 from raft_actors.protocol.application_messages import ReadAnswer, ReadAt
 from raft_actors.protocol.batches import SessionExpired, WindowExceeded
 from raft_actors.protocol.client_messages import Answer, Done, QueryAnswer
+from tests.support.model.store import CASES
 
 if TYPE_CHECKING:
     from tests.simulation.sim.member import Member
@@ -51,6 +52,8 @@ MUST_BE_SEEN: Final = (
     "lease lost by its holder's clock",
     "item done",
     "item lost by its holder",
+    "command of a crowd not done",
+    *CASES,
     "read shared a round",
     "duplicate command answered from its session",
     "several commands applied as one batch",

@@ -33,6 +33,23 @@ KINDS: Final = {
     NameKind.QUEUE: Queue,
     NameKind.RATE_LIMITER: Limiter,
 }
+CASES: Final = (
+    *("permit granted", "try refused", "withdrawn", "withdrawal found a grant", "permits lowered below the holders"),
+    *("barrier passed", "tokens taken", "rate changed while refilling", "lease expired", "restore under holders"),
+    *("turn given", "turn was late", "items were reserved", "no item", "no room", "duplicate key skipped"),
+    *(
+        "batch claimed",
+        "item acknowledged",
+        "try failed",
+        "item returned untried",
+        "dead letter",
+        "dead letter retried",
+    ),
+    *("transaction in conflict", "transaction with a queue", "key expired"),
+    *(f"refused: {refusal}" for refusal in ("Full", "ClaimLost", "LeaseEnded", "NotHeld", "GrantsPaused")),
+    *(f"refused: {refusal}" for refusal in ("RateExceeded", "BurstExceeded", "SettingsDiffer", "SettingMissing")),
+)
+"""What random commands must bring about, so that the model's silence means something."""
 
 
 class Disagreement(AssertionError):
