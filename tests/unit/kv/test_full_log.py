@@ -50,6 +50,7 @@ PASSING: dict[str, Call] = {
     "deleting a queue": lambda store: store.queue("jobs").delete(),
     "a lease": lambda store: store.lease(),
     "a lock": lambda store: store.lock("lock").acquire(),
+    "a try": lambda store: store.lock("lock").try_acquire(),
     "a semaphore": lambda store: store.semaphore("gpus", permits=2).acquire(),
     "a barrier": lambda store: store.barrier("start", parties=1).wait(),
     "a limiter": lambda store: store.rate_limiter("llm", per_s=10).take(),
@@ -83,6 +84,15 @@ def test_a_transaction_passes_if_it_only_deletes(api: Api, store: kv.Client) -> 
         api.transact(_put_in)
     api.transact(_delete_in)
     assert "text" not in store
+
+
+def test_a_transaction_passes_if_it_only_acknowledges(store: kv.Client) -> None:
+    jobs = store.queue("jobs")
+    with jobs.claim() as job:
+        with pytest.raises(kv.DiskFull):
+            store.transact(lambda t: (t.ack(job), t.enqueue(jobs, 3)))
+        store.transact(lambda t: t.ack(job))
+    assert jobs.qsize() == 1
 
 
 def test_deletes_are_not_refused_with_the_puts_beside_them(store: kv.Client) -> None:
