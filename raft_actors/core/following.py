@@ -54,7 +54,10 @@ def _take_entries(state: State, request: AppendEntries, out: list[Effect]) -> in
     """
     known = state.log.first_conflict(request.entries)
     fresh = request.entries[known:]
-    if not fresh or not takes(state, state.room, fresh):
+    if not fresh:
+        return known
+    if not takes(state, state.room, fresh):
+        state.declined_bytes = fresh[0].size_bytes
         return known
     if fresh[0].index <= state.log.last.index:
         truncate_log(state, fresh[0].index, out)

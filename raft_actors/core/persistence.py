@@ -46,6 +46,7 @@ def append_to_log(state: State, entries: Sequence[Entry], out: list[Effect]) -> 
     state.log.append(entries)
     _persist(state, Append(entries=tuple(entries)), out)
     state.pending_writes.append(PendingWrite(seq=state.write_seq, last_index=entries[-1].index))
+    state.declined_bytes = 0
     if state.room is not None:
         state.room = state.room.after(state.log.size_of_last(len(entries)))
     if state.configurations.appended(entries):
@@ -77,6 +78,7 @@ def reset_log(state: State, snapshot: SnapshotMeta, out: list[Effect]) -> None:
     """
     state.log.reset(snapshot.last, snapshot.stamp_ms)
     _persist(state, Reset(base=snapshot.last), out)
+    state.declined_bytes = 0
     state.durable_index = snapshot.last.index
     for pending in state.pending_writes:
         pending.last_index = snapshot.last.index

@@ -34,6 +34,8 @@ class Progress:
     """Whether the member restarted during this leadership; `match_index` may then be below what it acknowledged."""
     room: Room | None = None
     """The room that the member reported last; None: plenty (room.py)."""
+    declined_index: LogIndex | None = None
+    """The entry that the member declined last, for lack of room."""
 
     @classmethod
     def begin(cls, member: Member, next_index: LogIndex, now_ms: int) -> Progress:
@@ -70,4 +72,5 @@ class Progress:
         """Probe a restarted member afresh, and forget the appends in flight to its old process."""
         self.match_index = LogIndex(0)
         self.restarted = True
+        self.declined_index = None
         self.probe(self.next_index)

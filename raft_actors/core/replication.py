@@ -123,8 +123,12 @@ def feed(state: State, leading: Leading, progress: Progress, out: list[Effect]) 
 
 
 def _lacks_room(state: State, progress: Progress) -> bool:
-    """Whether the member would decline its next entry. It gets only heartbeats then, and its answers report room."""
-    if progress.room is None or not state.log.base.index < progress.next_index <= state.log.last.index:
+    """Whether the member has declined its next entry, and would again. It gets only heartbeats then, and its answers
+    report room. Each entry is offered once, so that the member knows what it lacks."""
+    if (
+        progress.next_index != progress.declined_index
+        or not state.log.base.index < progress.next_index <= state.log.last.index
+    ):
         return False
     return not takes(state, progress.room, [state.log.entry_at(progress.next_index)])
 
@@ -244,7 +248,8 @@ def handle_follower_reply(
             _confirm_match(state, progress, reply.match_index)
             advance_commit_index(state, leading, out)
             if isinstance(reply, AppendEntriesReply) and reply.declined:
-                progress.probe(LogIndex(progress.match_index + 1))
+                progress.declined_index = LogIndex(progress.match_index + 1)
+                progress.probe(progress.declined_index)
                 return None  # the next heartbeat asks again
     feed(state, leading, progress, out)
     return None

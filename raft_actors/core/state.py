@@ -125,6 +125,8 @@ class State:
     pending_writes: deque[PendingWrite] = field(default_factory=deque)
     room: Room | None = None
     """What the shell measured last, less what was appended since; None: plenty (room.py)."""
+    declined_bytes: int = 0
+    """Size of the entry that this member declined last; 0 once its log has grown since."""
 
     # Volatile on every peer.
     role: Role = Role.FOLLOWER

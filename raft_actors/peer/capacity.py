@@ -115,9 +115,12 @@ class Capacity:
         self.room: Room | None = None
         self.pressure = Pressure.OK
 
-    def update(self, *, log_bytes: int, unwritten: int, behind: int, grown: int, snapshot_error: str | None) -> None:
+    def update(
+        self, *, log_bytes: int, unwritten: int, behind: int, grown: int, declined: int, snapshot_error: str | None
+    ) -> None:
         """Recomputes the room. All numbers are bytes: of the log files, of the entries on their way there, of the log
-        after the newest snapshot, and the estimated growth of the state since that snapshot."""
+        after the newest snapshot, the estimated growth of the state since that snapshot, and the entry that the member
+        has declined, if any."""
         limit, logged = self._log_limits[0], behind + unwritten
         # A log below a limit takes any one entry, which may be larger than the limit.
         rooms = [each - logged + self._entry_bytes_max if logged < each else 0 for each in self._log_limits]
@@ -127,7 +130,7 @@ class Capacity:
             disk = self.disk = _budget(usage, log_bytes - usage.log_bytes + unwritten, grown + unwritten)
             is_disk = (disk.pressure, -disk.for_growth) > (pressure, -rooms[0])
             rooms = list(map(min, rooms, (disk.for_growth, disk.for_exempt, disk.for_entries)))
-            pressure = max(pressure, disk.pressure)
+            pressure = Pressure.FULL if declined > max(0, rooms[2]) else max(pressure, disk.pressure)
         self.pressure, self.room = pressure, None
         if pressure is not Pressure.OK or rooms[0] < self._ample_bytes:
             self.room = Room(

@@ -255,6 +255,7 @@ class PeerEngine:
             unwritten=state.log.size_of_last(state.log.last.index - state.durable_index),
             behind=snapshots.behind(self.log_bytes),
             grown=snapshots.grown(self.log_bytes),
+            declined=state.declined_bytes,
             snapshot_error=snapshots.error,
         )
         snapshots.disk = capacity.disk
