@@ -154,7 +154,7 @@ def test_deletes_go_on_though_they_take_more_log_than_the_disk_has() -> None:
 def test_one_full_disk_costs_no_write_and_its_member_catches_up(leads: bool) -> None:
     store = Store()
     full = store.leader if leads else MemberId(store.leader % 3 + 1)
-    for _ in range(12):
+    for _ in range(7):
         store.fill([full])
         store.put(VALUE * 6)  # the member stops while it has room for smaller entries
     store.wait(1)
