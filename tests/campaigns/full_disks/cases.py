@@ -200,8 +200,15 @@ def all_disks(site: Site) -> None:
     with site.filled(range(3), is_greedy=True):
         print(site.require_refusal())
         site.require_way_out(jobs)
+        before = max(member.commit_index or 0 for member in site.members)
         site.store.delete_prefix("big/", timeout_s=TIMEOUT_S)
-        eventually(lambda: all(member.snapshot_index == member.commit_index for member in site.members), TIMEOUT_S)
+
+        def have_snapshots() -> bool:
+            for member in site.members:
+                assert (member.snapshot_index or 0) > before, (before, member)
+            return True
+
+        eventually(have_snapshots, TIMEOUT_S)
         print("  the snapshots of the emptied store came out of the reserves")
     site.heal()
 
