@@ -9,7 +9,7 @@ from typing import Final
 from raft_actors.core.types import MemberId
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.commands import encode_skip
-from raft_actors.kv.server.change_log import Watchers
+from raft_actors.kv.server.change_log import Watched, Watchers
 from raft_actors.kv.server.machine import KVMachine
 from tests.simulation.callers.stepped import VirtualLoop
 from tests.support.client.world import FakeGroup, FakeServers
@@ -45,7 +45,7 @@ class Store:
         self.fail = fail
         self.model = Model()
         self.group = FakeGroup(1, machine=lambda: ModelledMachine(self))
-        self.watchers = Watchers(lambda: self.machine.watched(), lambda done: done(self.is_up), 100)
+        self.watchers = Watchers(self._watched, lambda done: done(self.is_up), 100)
         self._lost_ms = loop.now_ms()
         """Time that log time has not counted."""
         self._tick()
@@ -55,6 +55,9 @@ class Store:
         [machine] = self.group.machines
         assert isinstance(machine, KVMachine)
         return machine
+
+    def _watched(self) -> Watched:
+        return self.machine.watched()
 
     @property
     def is_up(self) -> bool:

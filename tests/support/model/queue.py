@@ -158,7 +158,7 @@ class Queue:
     # -- producers ----------------------------------------------------------------------------------------------------
 
     def new_items(self, command: Enqueue, done: Sequence[Item] = ()) -> list[NewItem]:
-        """The items that are no duplicates. Items that are `done` in the same command free their keys and their room."""
+        """The items that are no duplicates. Items that are `done` in the same command free their keys and room."""
         keys, added = [each.key for each in self.unfinished if each not in done], []
         for new in command.items:
             if not new.key or new.key not in keys:

@@ -148,7 +148,7 @@ class Model:
 
     # -- commands -----------------------------------------------------------------------------------------------------
 
-    def _apply(self, command: bytes) -> Any:  # noqa: PLR0911 - one case for each command
+    def _apply(self, command: bytes) -> Any:
         match command[0]:
             case Opcode.FENCED:
                 lease_id, wrapped = leases.decode_fenced(command)

@@ -7,12 +7,40 @@ from collections import Counter
 
 import pytest
 
-from raft_actors.kv.protocol.commands import encode_skip
+from raft_actors.kv.errors import StoreFull
+from raft_actors.kv.protocol.commands import Opcode, encode_quota, encode_skip
+from raft_actors.kv.protocol.queues import decode_enqueue
+from raft_actors.kv.protocol.results import REFUSAL_CODES
 from raft_actors.kv.server.machine import KVMachine
 from tests.support.model.commands import LIMITS, RandomCommands
+from tests.support.model.queue import Queue
 from tests.support.model.store import CASES, Model
 
 ENTRIES = 150
+
+
+def restored(machine: KVMachine) -> KVMachine:
+    copy = KVMachine(LIMITS)
+    copy.restore(iter([memoryview(b"".join(machine.snapshot()))]))
+    copy.now_ms = machine.now_ms
+    return copy
+
+
+def size_without_quota(machine: KVMachine, command: bytes) -> int:
+    """The models count no bytes, so a copy of the machine shows what the command would have cost."""
+    copy = restored(machine)
+    copy.apply(0, encode_quota(2**30))
+    copy.apply(0, command)
+    return copy.size_bytes
+
+
+def must_obey_the_quota(command: bytes, model: Model) -> bool:
+    """Claims, waiters and their turns have a reserve."""
+    has_waiters = any(queue.consumers.waiters or queue.producers.waiters for queue in model.all_of(Queue))
+    is_growth = command[0] == Opcode.TRANSACT or (
+        command[0] == Opcode.ENQUEUE and not decode_enqueue(command).is_forced
+    )
+    return is_growth and not has_waiters
 
 
 def play(seed: int) -> Counter[str]:
@@ -21,22 +49,31 @@ def play(seed: int) -> Counter[str]:
     commands = RandomCommands(rng, model)
     steps_ms = rng.choice(((0, 10, 50, 100), (0, 1, 10, 50, 100, 100, 250, 1_000)))
     machine.apply(0, encode_skip(1_000, from_a_state=False))
+    quota_bytes = rng.choice((1_500, 3_000, 2**30, 2**30))
+    machine.apply(0, encode_quota(quota_bytes))
     for index in range(1, ENTRIES):
         now_ms += rng.choice(steps_ms)
         machine.begin_entry(index, now_ms)
         model.begin_entry(now_ms)
         model.compare(machine.query)
         for _ in range(rng.choice((0, 1, 2, 4))):
-            command = commands.draw()
-            model.judge(command, machine.apply(index, command))
+            command, size_bytes = commands.draw(), machine.size_bytes
+            result = machine.apply(index, command)
+            if REFUSAL_CODES.get(result[0]) is StoreFull:
+                assert machine.size_bytes == size_bytes, "a refusal changes nothing"
+                assert size_without_quota(machine, command) > max(size_bytes, quota_bytes), "a refusal has a cause"
+                model.shared.record("refused: StoreFull")
+            else:
+                model.judge(command, result)
+            if must_obey_the_quota(command, model):
+                assert machine.size_bytes <= max(size_bytes, quota_bytes), "a grant has its right"
             model.compare(machine.query)
         if rng.random() < 0.05:
-            saved, machine = b"".join(machine.snapshot()), KVMachine(LIMITS)
-            machine.restore(iter([memoryview(saved)]))
+            machine = restored(machine)
     return model.shared.counts
 
 
 @pytest.mark.slow
 def test_the_machine_does_what_the_models_do_in_every_case() -> None:
     counts = sum(map(play, range(40)), Counter[str]())
-    assert [case for case in CASES if not counts[case]] == []
+    assert [case for case in (*CASES, "refused: StoreFull") if not counts[case]] == []
