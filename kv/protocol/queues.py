@@ -2,8 +2,8 @@
 
 See also: what they do (kv/server/queues.py), and who sends them when (kv/recipes/queue.py).
 
-A command is its opcode and the fields of its class, in order. Encoders refuse early what the store would refuse;
-decoders trust nothing.
+A command is its opcode and the fields of its class, in order; a claim, which every member decodes for each item, has a
+fixed header. Encoders refuse early what the store would refuse; decoders trust nothing.
 """
 
 from __future__ import annotations
@@ -11,12 +11,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from itertools import chain
+from struct import Struct
 from typing import Any, Final, NamedTuple
 
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import CommandMalformed
 from raft_actors.kv.protocol import results
-from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, HOLDER_BYTES_MAX, Opcode, fields_of, require_count
+from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, HOLDER_BYTES_MAX, Opcode, fields_of, head_of, require_count
 from raft_actors.kv.protocol.encoded import INT64_MAX, Encoded, Field, is_encoded, pack_many
 from raft_actors.kv.protocol.names import YEAR_S, Declared, NameKind, decode_declared, decode_name, encode_declared
 from raft_actors.kv.protocol.results import Contender, malformed
@@ -39,6 +40,8 @@ PURGED_MAX: Final = 2_000
 """The most items that one purge command handles."""
 ITEMS_SHOWN_MAX: Final = 1_000
 """The most items that one answer lists."""
+_CLAIM: Final = Struct(f"<BQHHQQ{PROCESS_BYTES}sBHH")
+"""Op, time to live in ms, least, most, ack, a `Wait`, two lengths; then the name, the declared settings, the holder."""
 
 
 # -- commands ---------------------------------------------------------------------------------------------------------
@@ -253,8 +256,9 @@ def encode_claim(claim: ClaimItems, *, limits: Limits) -> bytes:
     """Raises `LeaseTtlInvalid`."""
     name, declared, ttl_ms, least, most, ack, holder, wait = claim
     limits.check_ttl(ttl_ms)
-    holder = holder[:HOLDER_BYTES_MAX]
-    return _encode(Opcode.CLAIM, name, encode_declared(declared), ttl_ms, least, most, ack, holder, *wait)
+    settings = encode_declared(declared)
+    head = _CLAIM.pack(Opcode.CLAIM, ttl_ms, least, most, ack, *wait, len(name), len(settings))
+    return head + name + settings + holder[:HOLDER_BYTES_MAX]
 
 
 def encode_await_room(asked: AwaitRoom) -> bytes:
@@ -374,24 +378,21 @@ def _new_item(row: list[Any]) -> NewItem:
 
 
 def decode_claim(command: bytes) -> ClaimItems:
-    name, declared, ttl_ms, least, most, ack, holder, *fields = fields_of(command, least=7)
-    wait = _wait(fields)
-    if not all(map(_is_within, (ttl_ms, least, most, ack))) or type(holder) is not bytes:
+    _, ttl_ms, least, most, ack, waiter, process, goes_on, name_bytes, declared_bytes = head_of(_CLAIM, command)
+    declared_at = _CLAIM.size + name_bytes
+    holder_at = declared_at + declared_bytes
+    can_wait = least == 1  # a turn stands for one item
+    if not 1 <= least <= most <= CALL_KEYS_MAX or goes_on > can_wait or holder_at > len(command):
         raise CommandMalformed.of()
-    if not 1 <= least <= most <= CALL_KEYS_MAX or (wait.goes_on and least > 1):  # a turn stands for one item
-        raise CommandMalformed.of()
-    return ClaimItems(decode_name(name), _declared(declared), ttl_ms, least, most, ack, holder[:HOLDER_BYTES_MAX], wait)
+    name, declared = decode_name(command[_CLAIM.size : declared_at]), _declared(command[declared_at:holder_at])
+    holder = command[holder_at : holder_at + HOLDER_BYTES_MAX]
+    return ClaimItems(name, declared, ttl_ms, least, most, ack, holder, Wait(waiter, process, bool(goes_on)))
 
 
 def decode_await_room(command: bytes) -> AwaitRoom:
-    name, declared, *fields = fields_of(command, least=2)
-    return AwaitRoom(decode_name(name), _declared(declared), _wait(fields))
-
-
-def _wait(fields: list[Any]) -> Wait:
-    match fields:
-        case [int(waiter), bytes(process), bool(goes_on)] if len(process) == PROCESS_BYTES:
-            return Wait(waiter, process, goes_on)
+    match fields_of(command):
+        case [name, declared, int(waiter), bytes(process), bool(goes_on)] if len(process) == PROCESS_BYTES:
+            return AwaitRoom(decode_name(name), _declared(declared), Wait(waiter, process, goes_on))
         case _:
             raise CommandMalformed.of()
 

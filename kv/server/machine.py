@@ -507,7 +507,8 @@ class KVMachine:
         for key in ended.keys:
             if not key.startswith(ITEM):
                 self._keys.remove(key, kind)
-        self._queues.release([key for key in ended.keys if key.startswith(ITEM)], release, self.now_ms)
+        if ended.keys:
+            self._queues.release([key for key in ended.keys if key.startswith(ITEM)], release, self.now_ms)
         return number
 
     # -- locks, semaphores and barriers -------------------------------------------------------------------------------
@@ -633,6 +634,8 @@ class KVMachine:
     def _leave(self, name: bytes, declared: Declared, wait: Wait) -> QueueEntry | None:
         """Stores the caller's settings, and ends the lease with which it has waited. Returns that waiter, if any."""
         self._queues.declare(name, declared)
+        if not wait.waiter:
+            return None
         waiter = self._queues.leave(name, wait.waiter)
         self._end(wait.waiter, UNTRIED)
         return waiter

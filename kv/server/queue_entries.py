@@ -139,7 +139,7 @@ class Entries:
         return map(parse_entry, self._keys.walk(prefix, prefix + first.to_bytes(8, "big")))
 
     def first(self, name: bytes, state: EntryState, count: int) -> list[QueueEntry]:
-        return list(islice(self.walk(name, state), max(0, count)))
+        return list(islice(self.walk(name, state), count)) if count > 0 else []
 
     def first_with_tag(self, name: bytes, state: EntryState, tag: bytes, count: int) -> list[QueueEntry]:
         """Like `first`, among the waiters of one process. It reads the keys of all waiters in that state."""
@@ -189,8 +189,11 @@ class Entries:
         self._count(entry, -1)
         return value
 
-    def move(self, entry: QueueEntry, changed: QueueEntry, lease_id: int = 0) -> None:
-        self.add(changed, self.remove(entry), lease_id)
+    def move(self, entry: QueueEntry, changed: QueueEntry, lease_id: int = 0) -> bytes:
+        """Replaces the entry, and returns the value that they share."""
+        value = self.remove(entry)
+        self.add(changed, value, lease_id)
+        return value
 
     def _count(self, entry: QueueEntry, change: int) -> None:
         counts = self._counts.get(entry.name) or self._counts.setdefault(entry.name, list(_NONE))

@@ -15,7 +15,7 @@ import heapq
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice, takewhile
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple
 
 from raft_actors.kv.errors import ClaimLost, Full
@@ -66,6 +66,7 @@ class Side(NamedTuple):
 CONSUMERS: Final = Side(EntryState.CONSUMER, EntryState.CONSUMER_WITH_TURN)
 PRODUCERS: Final = Side(EntryState.PRODUCER, EntryState.PRODUCER_WITH_TURN)
 
+_of_unfinished: Final = itemgetter(*UNFINISHED)
 _PURGED_STATES: Final = {
     PurgeMode.RETRY_DEAD: (EntryState.DEAD,),
     PurgeMode.DROP_DEAD: (EntryState.DEAD,),
@@ -98,7 +99,7 @@ class QueueTable:
 
     # -- adding and acknowledging -------------------------------------------------------------------------------------
 
-    def check(self, acks: Iterable[int], enqueues: Iterable[Enqueue]) -> QueuePlan:
+    def check(self, acks: Iterable[int], enqueues: Sequence[Enqueue]) -> QueuePlan:
         """Plans these acknowledgements, then these enqueues: an item that is done frees its key and its room.
 
         Changes nothing. Raises `ClaimLost`, `Full`, `SettingsDiffer` and `TooManyKeys`.
@@ -107,6 +108,11 @@ class QueueTable:
         for lease_id in plan.ended:
             plan.removed.extend(self._claimed_by(lease_id))
             require_count(len(plan.removed))
+        if enqueues:
+            self._check_enqueues(plan, enqueues)
+        return plan
+
+    def _check_enqueues(self, plan: QueuePlan, enqueues: Sequence[Enqueue]) -> None:
         growth = Counter[bytes]()
         growth.subtract(entry.name for entry in plan.removed)
         taken = {(entry.name, entry.tag): False for entry in plan.removed}
@@ -123,7 +129,6 @@ class QueueTable:
                 plan.removed.append(waiter)
             plan.added.extend((name, item) for item in items)
             require_count(len(plan.added))
-        return plan
 
     def _is_new(self, name: bytes, item: NewItem, taken: dict[tuple[bytes, bytes], bool]) -> bool:
         """Whether the item is no duplicate. `taken` has the keys that the plan takes or frees, and gets the item's."""
@@ -157,7 +162,7 @@ class QueueTable:
             self._names.update(name, settings)
         for name, item in plan.added:
             self._entries.add(new_entry(name, item, self._keys.write_count + 1, now_ms), item.value)
-        for name in dict.fromkeys(chain((entry.name for entry in plan.removed), plan.settings)):
+        for name in {entry.name: None for entry in plan.removed} | plan.settings:
             self.give_turns(name, now_ms)
 
     # -- claiming and giving back -------------------------------------------------------------------------------------
@@ -170,15 +175,14 @@ class QueueTable:
 
     def claim(self, name: bytes, lease_id: int, count: int) -> Granted:
         """Assigns the first waiting items to this lease, and counts a try for each."""
-        claimed = []
+        items, size_bytes = [], 0
         for entry in self._entries.first(name, EntryState.WAITING, count):
-            claimed.append(
-                QueueEntry(name, EntryState.CLAIMED, entry.number, min(entry.tries + 1, TRIES_MAX), 0, entry.tag)
-            )
-            self._entries.move(entry, claimed[-1], lease_id)
-        items = list(self._items(claimed, INLINE_BYTES_MAX))
-        is_inline = len(items) == count and len(items[0].value) <= INLINE_BYTES_MAX
-        return Granted(lease_id, item_count=count, items=items if is_inline else ())
+            _, _, number, tries, _, key, _ = entry
+            claimed = QueueEntry(name, EntryState.CLAIMED, number, min(tries + 1, TRIES_MAX), 0, key)
+            value = self._entries.move(entry, claimed, lease_id)
+            items.append(Item(number, claimed.tries, key, b"", value))
+            size_bytes += len(value) + len(key) + ITEM_OVERHEAD_BYTES
+        return Granted(lease_id, False, count, items if size_bytes <= INLINE_BYTES_MAX else ())
 
     def release(self, keys: Iterable[bytes], release: Release, now_ms: int) -> None:
         """Handles what an ended lease held: its items return to their queue, and a waiter leaves."""
@@ -385,7 +389,7 @@ def _after(waiting: QueueEntry, delay_ms: int, now_ms: int) -> QueueEntry:
 
 
 def _unfinished(counts: Sequence[int]) -> int:
-    return sum(counts[state] for state in UNFINISHED)
+    return sum(_of_unfinished(counts))
 
 
 def _had_turn(waiter: QueueEntry | None, side: Side) -> bool:
