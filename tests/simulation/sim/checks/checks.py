@@ -129,6 +129,7 @@ class Checks:
         if member.engine is not None:
             self.after_peer_event(member.member_id)
         if member.host is not None:
+            self.primitives.require_agreement()
             self._machines.after_event(member.member_id, member.host)
 
     def after_peer_event(self, member_id: MemberId) -> None:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 
 from tests.simulation.sim.checks.violation import Violation
 from tests.support.model.store import Disagreement, Model
@@ -17,6 +16,7 @@ class Primitives:
     def __init__(self) -> None:
         self.model = Model()
         self._index = 0
+        self._first: Disagreement | None = None
 
     def begin_entry(self, index: int, stamp_ms: int, query: Query) -> bool:
         """Returns whether no machine has begun this entry before."""
@@ -28,15 +28,13 @@ class Primitives:
         return True
 
     def ran(self, commands: Sequence[bytes], results: Sequence[bytes], query: Query) -> None:
-        with _as_violation():
+        try:
             for command, result in zip(commands, results, strict=True):
                 self.model.judge(command, result)
             self.model.compare(query)
+        except Disagreement as disagreement:  # raised here, the host would take it for a fault of the machine
+            self._first = self._first or disagreement
 
-
-@contextmanager
-def _as_violation() -> Iterator[None]:
-    try:
-        yield
-    except Disagreement as disagreement:
-        raise Violation(disagreement.rule, disagreement.text) from None
+    def require_agreement(self) -> None:
+        if self._first is not None:
+            raise Violation(self._first.rule, self._first.text)
