@@ -43,7 +43,7 @@ async def use_a_permit(world: World, store: kv.AsyncClient) -> None:
         await world.call(partial(_hold, world, handle))
         return
     acquire = partial(handle.acquire, timeout_s=timeout_s) if timeout_s or rng.random() < 0.5 else handle.try_acquire
-    call = await world.call(acquire, kv.Timeout)
+    call = await world.call(acquire, kv.Timeout, timeout_s=timeout_s)
     if (permit := call.result) is None:
         if call.failure is None or _is_verdict(call):
             _check_giving_up(world, call, timeout_s, "try refused", "withdrawn")
@@ -75,7 +75,9 @@ async def _work_under(world: World, call: Call, held: Any) -> None:
 async def meet(world: World, store: kv.AsyncClient) -> None:
     timeout_s, parties = world.timeout_s(), 2 + world.seed % 2
     call = await world.call(
-        partial(store.barrier(NAME, parties=parties, ttl_s=5).wait, timeout_s=timeout_s), kv.Timeout
+        partial(store.barrier(NAME, parties=parties, ttl_s=5).wait, timeout_s=timeout_s),
+        kv.Timeout,
+        timeout_s=timeout_s,
     )
     if _is_verdict(call):
         _check_giving_up(world, call, timeout_s, "try refused", "withdrawn")
@@ -97,7 +99,7 @@ async def meet(world: World, store: kv.AsyncClient) -> None:
 async def take_tokens(world: World, store: kv.AsyncClient) -> None:
     count, timeout_s = world.rng.choice((1, 1, 1, 2)), world.timeout_s()
     limiter = store.rate_limiter(NAME, per_s=(2, 8)[world.seed % 2], burst=3)
-    call = await world.call(partial(limiter.take, count, timeout_s=timeout_s), kv.RateExceeded)
+    call = await world.call(partial(limiter.take, count, timeout_s=timeout_s), kv.RateExceeded, timeout_s=timeout_s)
     if isinstance(call.failure, kv.RateExceeded):
         has_cause = call.failure.wait_ms > 0 and call.took_s + call.failure.wait_ms / 1000 >= timeout_s
         world.require(has_cause, "a refusal has a cause", call, timeout_s)
@@ -129,9 +131,9 @@ def _new_item(world: World) -> int:
 async def _put(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> None:
     rng, item, timeout_s = world.rng, _new_item(world), world.timeout_s()
     key, delay_s = rng.choice((None, None, None, "key")), rng.choice((0, 0, 0, 0.3))
-    call = await world.call(partial(jobs.put, item, timeout=timeout_s, key=key, delay_s=delay_s), kv.Full)
-    if isinstance(call.failure, kv.Full):
-        world.require(call.took_s >= timeout_s, "a caller waits as long as it was asked to", call, timeout_s)
+    call = await world.call(
+        partial(jobs.put, item, timeout=timeout_s, key=key, delay_s=delay_s), kv.Full, timeout_s=timeout_s
+    )
     world.at_end.append(partial(_check_put, world, call, item, is_added=call.result is True))
 
 
@@ -156,7 +158,7 @@ async def _get(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> None
     is_batch = world.rng.random() < 0.2
     timeout_s = 0 if is_batch else world.timeout_s()
     get = partial(jobs.get_nowait_batch, 2) if is_batch else partial(jobs.get, timeout=timeout_s)
-    call = await world.call(get, kv.Empty)
+    call = await world.call(get, kv.Empty, timeout_s=timeout_s)
     if isinstance(call.failure, kv.Empty):
         _check_giving_up(world, call, timeout_s, "no item", "items were reserved")
     if call.failure is None:
@@ -167,7 +169,7 @@ async def _work(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> Non
     rng, job = world.rng, None
     while True:
         timeout_s, claim = world.timeout_s(), rng.choice((jobs.claim, partial(jobs.claim_many, 3)))
-        call = await world.call(partial(claim, ack=job, ttl_s=5, timeout_s=timeout_s))
+        call = await world.call(partial(claim, ack=job, ttl_s=5, timeout_s=timeout_s), timeout_s=timeout_s)
         if job is not None:
             await _after_acknowledging(world, call, job)
         if (job := call.result) is None:
@@ -219,12 +221,10 @@ async def _maintain(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) ->
         await world.call(jobs.retry_dead)
         return
     timeout_s, was_drained = world.timeout_s(), not world.model.named(NameKind.QUEUE, NAME.encode()).unfinished
-    call = await world.call(partial(jobs.join, timeout_s=timeout_s), kv.Timeout)
+    call = await world.call(partial(jobs.join, timeout_s=timeout_s), kv.Timeout, timeout_s=timeout_s)
     drained = [event.at_ms for event in world.events(b"", "queue drained") if event.at_ms >= call.began_ms]
     if call.failure is None:
         world.require(drained or was_drained, DONE_IS_DONE, call)
-    elif world.is_calm and isinstance(call.failure, kv.Timeout):
-        world.require(call.took_s >= timeout_s, "a caller waits as long as it was asked to", call, timeout_s)
 
 
 USERS: Final[dict[str, User]] = {"permits": use_a_permit, "barrier": meet, "limiter": take_tokens, "queue": use_a_queue}

@@ -29,6 +29,10 @@ DELAYS_MS: Final = ((1, 1, 2, 3), (1, 2, 5, 40), (1, 2, 2, 2, 300, 1_200))
 CALM_PROMPT_MS: Final = 100
 PROMPT_MS: Final = 12_000
 """A caller learns of its grant within this time after the last fault."""
+OVERRUN_S: Final = 12.5
+"""After its deadline a call may wait for two answers, 5 s each, and 2 s for a barrier's confirmations."""
+WAITED_OUT: Final = (kv.Timeout, kv.NoQuorum, kv.Overloaded, kv.Full, kv.Empty)
+"""Errors that a call raises only at its deadline."""
 FAULTS: Final = ("outage", "cut", "mute", "lossy", "restart", "recover")
 
 
@@ -113,8 +117,11 @@ class World:
     async def pause(self) -> None:
         await asyncio.sleep(self.rng.choice((0, 0.001, 0.005, 0.05, 0.2, 0.5, 1, 3)))
 
-    async def call(self, begin: Callable[[], Awaitable[Any]], *verdicts: type[KVError]) -> Call:
-        """Makes a call, and may cancel it at any of its steps. `verdicts`: the errors that need no fault."""
+    async def call(
+        self, begin: Callable[[], Awaitable[Any]], *verdicts: type[KVError], timeout_s: float | None = None
+    ) -> Call:
+        """Makes a call, and may cancel it at any of its steps. `verdicts`: the errors that need no fault.
+        `timeout_s`: how long the call was asked to wait."""
         self.calls.append(call := Call(b"%d" % len(self.calls), self.store.now_ms))
         CALL.set(call.tag)
         task, began_s, is_open = asyncio.current_task(), self.loop.time(), True
@@ -143,6 +150,10 @@ class World:
             self.require(
                 isinstance(call.failure, verdicts) and call.outcome == "not_done", "an error has a cause", call
             )
+        if timeout_s is not None:
+            is_early = isinstance(call.failure, WAITED_OUT) and call.took_s < timeout_s - 0.002
+            self.require(not is_early, "a caller waits as long as it was asked to", call, timeout_s)
+            self.require(call.took_s <= timeout_s + OVERRUN_S, "a caller waits no longer", call, call.took_s, timeout_s)
         return call
 
     # -- the course ---------------------------------------------------------------------------------------------------
