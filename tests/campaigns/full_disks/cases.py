@@ -205,7 +205,8 @@ def all_disks(site: Site) -> None:
 
         def have_snapshots() -> bool:
             for member in site.members:
-                assert (member.snapshot_index or 0) > before, (before, member)
+                if (member.snapshot_index or 0) <= before:
+                    raise ValueError(f"no snapshot after index {before}: {member}")
             return True
 
         eventually(have_snapshots, TIMEOUT_S)
