@@ -223,9 +223,8 @@ class TestClaims:
         item = jobs.claim()
         assert item is not None
         with ThreadPoolExecutor(1) as threads:
-            waiting = threads.submit(jobs.claim, timeout_s=5)
-            time.sleep(0.1)
-            assert not waiting.done()
+            waiting = threads.submit(jobs.claim, timeout_s=1.2 * LONG_S)  # at its deadline it would ask anyway
+            until(lambda: jobs.state().consumers == 1)
             item.release(delay_s=0)
             again = waiting.result(LONG_S)
         assert again is not None
