@@ -453,9 +453,9 @@ class TestBatches:
 
 def test_a_key_adds_nothing_while_its_item_is_unfinished(queues: Queues) -> None:
     jobs = queues(1)
-    assert (jobs.put("a", key="doc-17"), jobs.put("b", key="doc-17")) == (True, False)
+    assert (jobs.put("a", key="doc-17"), jobs.put("b", block=False, key="doc-17")) == (True, False)
     job = jobs.claim()
-    assert (job.key, jobs.put("c", key="doc-17")) == ("doc-17", False)
+    assert (job.key, jobs.put("c", block=False, key="doc-17")) == ("doc-17", False)
     job.ack()
     assert (jobs.put("d", key="doc-17"), jobs.get()) == (True, "d")
 
