@@ -264,8 +264,8 @@ def watch(common: Common, prefix: str, since: int | None, allow_pickle: bool) ->
     stdout = sys.stdout
     with (
         common.store(allow_pickle=allow_pickle) as store,
-        store.watch(prefix, since=since) as changes,
         suppress(KeyboardInterrupt),
+        store.watch(prefix, since=since) as changes,
     ):
         for change in changes:
             row = {"version": change.version, "kind": change.kind, "key": change.key, "value": noted(change.value)}
