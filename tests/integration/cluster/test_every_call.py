@@ -132,8 +132,8 @@ async def leases(store: Noted) -> None:
             assert len(await store.contenders()) == 1
             await (getattr(permit, end)() if end else lock.release())
             assert await store.contenders() == []
+        assert not await lock.locked()
         permit = await lock.try_acquire()
-        assert await lock.locked()
         await permit.release()
         await lock.cancel()
     barrier = await store.barrier("barrier", parties=1)
