@@ -33,10 +33,12 @@ from raft_actors.kv.recipes.wait_queue import WaitQueue
 P = TypeVar("P", bound=BaseLease)
 T = TypeVar("T")
 
-POLL_PAUSE_S: Final = (0.01, 0.1)
-"""Seconds from a refused try until the same thread or task may repeat it: the first pause, and the longest."""
+TIGHT_LOOP_S: Final = 0.002
+"""A thread or task that repeats a refused try within this many seconds polls in a tight loop."""
+POLL_PAUSE_S: Final = (0.05, 0.5)
+"""Seconds that it then pauses before each try: at first, and at most."""
 _refused: Final[ContextVar[tuple[str, float, float]]] = ContextVar("refused", default=("", 0.0, 0.0))
-"""The name of this thread's or task's last refused try, the pause after it, and when that pause ends."""
+"""The name of this thread's or task's last refused try, when it was refused, and the pause that had preceded it."""
 
 
 # -- what a user holds ------------------------------------------------------------------------------------------------
@@ -82,14 +84,14 @@ class _Permits(WaitQueue):
         the holder's release waiting behind their refusals."""
         if seconds:
             return await super()._attempt(seconds, hand_over)
-        name, pause_s, until_s = _refused.get()
-        if name == self._name and (wait_s := until_s - time.monotonic()) > 0:
-            await self._waiter.sleep(wait_s)
-            pause_s = min(2 * pause_s, POLL_PAUSE_S[1])
+        name, refused_s, pause_s = _refused.get()
+        if name == self._name and time.monotonic() < refused_s + TIGHT_LOOP_S:
+            pause_s = min(2 * pause_s or POLL_PAUSE_S[0], POLL_PAUSE_S[1])
+            await self._waiter.sleep(pause_s)
         else:
-            pause_s = POLL_PAUSE_S[0]
+            pause_s = 0.0
         if (permit := await super()._attempt(0, hand_over)) is None:
-            _refused.set((self._name, pause_s, time.monotonic() + pause_s))
+            _refused.set((self._name, time.monotonic(), pause_s))
         return permit
 
     def _remember(self, owner: object, kind: Callable[[HeldLease], P], lease: HeldLease, position: WaitPosition) -> P:
@@ -127,7 +129,7 @@ class _BlockingPermits(_Permits):
     def try_acquire(self) -> Permit | None:
         """Takes a permit if one is free and no caller waits for it. Otherwise it changes nothing.
 
-        A thread or task that repeats a refused try at once is slowed down, by at most 0.1 s a try.
+        A thread or task that repeats a refused try at once is slowed down, by at most 0.5 s a try.
 
         Returns:
             The permit, or None.

@@ -134,6 +134,7 @@ async def leases(store: Noted) -> None:
             assert await store.contenders() == []
         assert not await lock.locked()
         permit = await lock.try_acquire()
+        assert await lock.locked() is isinstance(lock.real, kv.Lock | kv.AsyncLock)  # the semaphore has another permit
         await permit.release()
         await lock.cancel()
     barrier = await store.barrier("barrier", parties=1)
