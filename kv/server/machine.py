@@ -507,7 +507,8 @@ class KVMachine:
         for key in ended.keys:
             if not key.startswith(ITEM):
                 self._keys.remove(key, kind)
-        self._queues.release([key for key in ended.keys if key.startswith(ITEM)], release, self.now_ms)
+        if ended.keys:
+            self._queues.release([key for key in ended.keys if key.startswith(ITEM)], release, self.now_ms)
         return number
 
     # -- locks, semaphores and barriers -------------------------------------------------------------------------------
@@ -565,7 +566,7 @@ class KVMachine:
 
     def _within_fence(self, command: bytes) -> bytes:
         lease_id, fenced = lease_commands.decode_fenced(command)
-        if not self._waits.semaphores.holds(lease_id) and not self._leases.has_items(lease_id):
+        if not self._waits.semaphores.holds(lease_id) and not self._queues.is_claim(lease_id):
             raise NotHeld.of()
         return fenced
 
@@ -633,6 +634,8 @@ class KVMachine:
     def _leave(self, name: bytes, declared: Declared, wait: Wait) -> QueueEntry | None:
         """Stores the caller's settings, and ends the lease with which it has waited. Returns that waiter, if any."""
         self._queues.declare(name, declared)
+        if not wait.waiter:
+            return None
         waiter = self._queues.leave(name, wait.waiter)
         self._end(wait.waiter, UNTRIED)
         return waiter
