@@ -132,6 +132,7 @@ async def leases(store: Noted) -> None:
             assert len(await store.contenders()) == 1
             await (getattr(permit, end)() if end else lock.release())
             assert await store.contenders() == []
+        assert not await lock.locked()
         permit = await lock.try_acquire()
         assert await lock.locked() is isinstance(lock.real, kv.Lock | kv.AsyncLock)  # the semaphore has another permit
         await permit.release()
