@@ -270,6 +270,7 @@ _GRANT: Final = lease_commands.encode_grant(15_000, b"me", limits=_LIMITS)
 _ENTER: Final = lease_commands.encode_enter(waiters.entry("line", 15_000, b"me", permits=2), limits=_LIMITS)
 _ADD: Final = commands.encode_add("n", -3, limits=_LIMITS)
 _TAKE: Final = rate_limits.encode_take("limiter", 2, Declared({"per_s": 2.5, "burst": 5}, is_first_use=True))
+_SETTINGS: Final = {"maxsize": 9, "tries": 2, "backoff_s": (0.5, 60)}
 _CONFIGURE: Final = names.encode_configure(NameKind.RATE_LIMITER, "limiter", {"per_s": 7})
 _FORGET: Final = names.encode_forget(NameKind.RATE_LIMITER, "limiter")
 _NAMES: Final = names.encode_names_query(NameKind.RATE_LIMITER, "l", "la", 10)
@@ -571,6 +572,18 @@ _STORE: Final = (
     _result_decoder("queue", queue_commands.decode_queue),
     _result_decoder("places", results.decode_contenders),
     _result_decoder("ended", results.decode_ended),
+    Decoder(
+        name="result: names",
+        decode=lambda data: names.decode_names(NameKind.QUEUE, data),
+        errors=_REFUSED,
+        samples=(names.encode_names([(b"a", {}), (b"b", _SETTINGS)]),),
+    ),
+    Decoder(
+        name="declared settings",
+        decode=lambda data: names.decode_declared(NameKind.QUEUE, data),
+        errors=(CommandMalformed,),
+        samples=(names.encode_declared(Declared(_SETTINGS, is_first_use=True)),),
+    ),
     Decoder(name="row of fields", decode=unpack, errors=(ValueError,), samples=(pack(1, b"x", "y", None),)),
     Decoder(
         name="long row of fields", decode=unpack_many, errors=(ValueError,), samples=(pack_many([1, b"x", "y", None]),)
