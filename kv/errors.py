@@ -146,7 +146,7 @@ class ClaimLost(LeaseEnded):
 class Full(StoreRefusal, queue.Full):
     """The queue is at its capacity. Delayed and claimed items count, and so does room kept for a waiting producer."""
 
-    sentence = "the queue has {count} items, and may have {count_max}: put it again later, or raise maxsize"
+    sentence = "the queue has {count} items, and may have {count_max}: put later or fewer at once, or raise maxsize"
     count: int
     count_max: int
 

@@ -38,7 +38,7 @@ from raft_actors.kv.protocol.leases import BARRIER, CONTENDERS_MAX
 from raft_actors.kv.protocol.queues import QueueItem
 from raft_actors.kv.protocol.results import Contender
 from raft_actors.kv.protocol.values import opened
-from raft_actors.kv.recipes.queue import Queue
+from raft_actors.kv.recipes.queue import DeadLetter, Queue
 
 MISSING: Final = object()
 PRINTED_KEYS_MAX: Final = 200
@@ -278,7 +278,7 @@ def watch(common: Common, prefix: str, since: int | None, allow_pickle: bool) ->
 
 
 LOCK_COLUMNS: Final = ("name", "state", "since", "host", "process", "label", "ends_in_s", "id")
-ITEM_COLUMNS: Final = ("item", "state", "tries", "value", "error", *LOCK_COLUMNS[2:-1])
+ITEM_COLUMNS: Final = ("item", "state", "tries", "value", "key", "error", *LOCK_COLUMNS[2:-1])
 PURGE_TIMEOUT_S: Final = 600.0
 """Seconds for going through a whole queue, unless --timeout is given."""
 
@@ -371,17 +371,23 @@ def queue(common: Common, queue: str, retry_dead: bool, drop_dead: bool, item: i
         if deletes:
             say(f"{queue!r} is deleted" if jobs.delete(timeout_s=timeout_s) else f"there is no queue {queue!r}")
             return
-        if retry_dead:
-            say(f"{jobs.retry_dead(item, timeout_s=timeout_s):,} dead letters of {queue!r} wait again")
-        elif drop_dead:
-            say(f"{jobs.drop_dead(item, timeout_s=timeout_s):,} dead letters of {queue!r} are gone")
+        if retry_dead or drop_dead:
+            count = (jobs.retry_dead if retry_dead else jobs.drop_dead)(item, timeout_s=timeout_s)
+            if item is not None and not count:
+                key = _dead_letter(jobs, item).key
+                raise click.ClickException(
+                    f"dead letter {item} stays, for an unfinished item has its key {key!r}: drop it, or retry it later"
+                )
+            say(f"dead letters of {queue!r} {'retried' if retry_dead else 'dropped'}: {count:,}")
         elif item is not None:
-            click.echo(json_text(_dead_letter_row(jobs, item)))
+            click.echo(json_text(_dead_letter_row(_dead_letter(jobs, item))))
             return
         state = jobs.state()
+        if not state.items and ("queue", queue) not in [(each.kind, each.name) for each in store.names(queue)]:
+            say(f"there is no queue {queue!r} yet: `raft-kv names` lists those that there are")
     say(
-        f"{state.waiting:,} wait, {state.claimed:,} are claimed, {state.delayed:,} are delayed, "
-        f"{state.dead:,} are dead letters; {state.consumers:,} consumers and {state.producers:,} producers wait"
+        f"items: {state.waiting:,} waiting, {state.claimed:,} claimed, {state.delayed:,} delayed, {state.dead:,} dead; "
+        f"waiting consumers: {state.consumers:,}, producers: {state.producers:,}"
     )
     if state.has_more:
         say(f"the first {len(state.items):,} are shown")
@@ -389,12 +395,16 @@ def queue(common: Common, queue: str, retry_dead: bool, drop_dead: bool, item: i
         click.echo(part, nl=False)
 
 
-def _dead_letter_row(jobs: Queue, number: int) -> dict[str, Any]:
+def _dead_letter(jobs: Queue, number: int) -> DeadLetter:
     for letter in jobs.dead_letters(start_after=number - 1, limit=1):
         if letter.number == number:
-            value = noted(opened(letter.encoded))
-            return {"item": number, "tries": letter.tries, "key": letter.key, "error": letter.error, "value": value}
+            return letter
     raise click.ClickException(f"the queue has no dead letter {number}: list it without --item")
+
+
+def _dead_letter_row(letter: DeadLetter) -> dict[str, Any]:
+    value = noted(opened(letter.encoded))
+    return {"item": letter.number, "tries": letter.tries, "key": letter.key, "error": letter.error, "value": value}
 
 
 def _item_row(item: QueueItem) -> dict[str, Any]:
