@@ -391,7 +391,7 @@ class HeldLease:
         if self.is_in_block:
             return True
         if thread is not threading.current_thread():
-            return thread is not None and thread.is_alive()
+            return thread is not None and _is_running(thread)
         return task is not None and not task.done() and task is not _current_task()
 
     def leave_to_holder(self) -> None:
@@ -496,6 +496,12 @@ class HeldLease:
 
 def _closing() -> ClientClosed:
     return ClientClosed("the store's client is being closed, and takes nothing any more", outcome="not_done")
+
+
+def _is_running(thread: threading.Thread) -> bool:
+    """Python 3.11 reports a thread as ended once a signal has interrupted a `join` of it, but still lists it. The main
+    thread is listed after its end, too."""
+    return thread.is_alive() or (thread is not threading.main_thread() and thread in threading.enumerate())
 
 
 def _current_task() -> asyncio.Task[Any] | None:

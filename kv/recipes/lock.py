@@ -155,7 +155,11 @@ class _BlockingPermits(_Permits):
 
     def __enter__(self) -> Permit:
         thread = threading.current_thread()
-        return self._calls.run(self._acquire(None, lambda lease, _: self._entered.add(thread, Permit(lease))))
+
+        def enter(lease: HeldLease, _: WaitPosition) -> Permit:
+            return self._entered.add(thread, Permit(lease).__enter__())
+
+        return self._calls.run(self._acquire(None, enter))
 
     def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
         permit = self._entered.take(threading.current_thread())

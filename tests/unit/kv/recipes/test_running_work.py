@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from types import FrameType
 from typing import Any
 
 import pytest
@@ -25,7 +27,16 @@ ACQUIRE: dict[str, Callable[[Any], Any]] = {
     "claim": lambda store: store.queue("jobs").claim(),
     "batch": lambda store: store.queue("jobs").claim_many(2),
 }
-pytestmark = pytest.mark.parametrize("acquire", ACQUIRE.values(), ids=list(ACQUIRE))
+ENTER = ACQUIRE | {
+    "with lock": lambda store: store.lock("x"),
+    "with semaphore": lambda store: store.semaphore("x", permits=2),
+    "with election": lambda store: store.election("x").lead(),
+}
+
+
+@pytest.fixture(params=list(ACQUIRE))
+def acquire(request: pytest.FixtureRequest) -> Callable[[Any], Any]:
+    return ACQUIRE[request.param]
 
 
 @pytest.fixture
@@ -42,14 +53,49 @@ def end(request: pytest.FixtureRequest, store: kv.Client, monkeypatch: pytest.Mo
     return store.close if request.param == "close" else leases._end_all
 
 
-def test_a_block_keeps_it_until_it_ends(store: kv.Client, other: kv.Client, acquire: Any, end: Any) -> None:
+@pytest.mark.parametrize("enter", ENTER.values(), ids=list(ENTER))
+def test_a_block_keeps_it_until_it_ends(store: kv.Client, other: kv.Client, enter: Any, end: Any) -> None:
     def work() -> None:
-        with acquire(store) as held:
+        with enter(store) as held:
             end()
             assert (held.alive, renewal._renewer.held(), standing(other)) == (False, [], 1)
 
     with pytest.raises(kv.LeaseEnded):
         work()
+    until(lambda: standing(other) == 0)
+
+
+def test_a_thread_whose_join_was_interrupted_keeps_it(
+    store: kv.Client, other: kv.Client, acquire: Any, end: Any
+) -> None:
+    """Ray's handler of SIGTERM raises `SystemExit` in the main thread, which mostly waits for its workers."""
+    interrupted, done = threading.Event(), threading.Event()
+
+    def interrupt(_: int, frame: FrameType | None) -> None:
+        if frame is not None and frame.f_code.co_name in ("join", "_wait_for_tstate_lock") and not interrupted.is_set():
+            interrupted.set()
+            raise SystemExit
+
+    def work() -> None:
+        held = acquire(store)
+        while not interrupted.wait(0.01):
+            signal.pthread_kill(main_id, signal.SIGUSR1)
+        done.wait(LONG_S)
+        held.end()
+
+    main_id, thread = threading.get_ident(), threading.Thread(target=work)
+    previous = signal.signal(signal.SIGUSR1, interrupt)
+    try:
+        thread.start()
+        with pytest.raises(SystemExit):
+            thread.join(LONG_S)
+        end()
+        assert standing(other) == 1
+    finally:
+        interrupted.set()
+        done.set()
+        until(lambda: thread not in threading.enumerate())
+        signal.signal(signal.SIGUSR1, previous)
     until(lambda: standing(other) == 0)
 
 
