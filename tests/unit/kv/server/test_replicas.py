@@ -1,0 +1,228 @@
+"""Random commands of every opcode, some of them damaged, on two machines: one applies the whole log, and the other is
+restored from a snapshot before every entry. The budgets of an entry are small, so that most snapshots find work left
+over."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from raft_actors.kv.config import Limits
+from raft_actors.kv.errors import StoreRefusal
+from raft_actors.kv.protocol import commands, leases, names, queues, results, transactions
+from raft_actors.kv.protocol.commands import ConditionKind, Opcode
+from raft_actors.kv.protocol.encoded import Encoded, pack_many, unpack_many
+from raft_actors.kv.protocol.leases import ContenderRole, Enter
+from raft_actors.kv.protocol.names import Declared, NameKind
+from raft_actors.kv.protocol.queues import NewItem, PurgeMode
+from raft_actors.kv.protocol.rate_limits import encode_take
+from raft_actors.kv.server.machine import KVMachine
+from tests.support.kv.store import GENEROUS, to_encoded
+
+BUDGETS = {
+    "leases.LEASE_KEYS_MAX": 11,
+    "machine.LEASE_KEYS_MAX": 2,
+    "machine.DUE_WORK_MAX": 12,
+    "leases.LEASES_MAX": 16,
+    "keyspace.STEP_WORK_MAX": 2,
+    "queues.PURGED_MAX": 2,
+    "queues.TURNS_MAX": 2,
+    "rate_limits.FORGOTTEN_MAX": 1,
+    "wait_queues.ADMITTED_PER_COMMAND": 1,
+    "wait_queues.ADMITTED_PER_ENTRY": 1,
+}
+SETTINGS: dict[NameKind, dict[str, list[Any]]] = {
+    NameKind.SEMAPHORE: {"permits": [1, 3, 5]},
+    NameKind.BARRIER: {"parties": [1, 2, 3]},
+    NameKind.QUEUE: {"maxsize": [0, 1, 4], "tries": [1, 3], "backoff_s": [(0, 0), (0.5, 2)]},
+    NameKind.RATE_LIMITER: {"per_s": [0.5, 2, 2.0], "burst": [1, 3]},
+}
+ODD_FIELDS = (None, True, -1, 0, 2**63 - 1, 2**64 - 1, 0.5, "text", b"", b"\xff", b"\xfe")
+COMMON = (Opcode.ENTER, Opcode.ENQUEUE, Opcode.CLAIM, Opcode.PUT, Opcode.AWAIT_ROOM, Opcode.RELEASE)
+OPCODES = (*Opcode, *COMMON * 3)
+
+
+class Traffic:
+    """Makes requests that mostly name keys and leases of the machine."""
+
+    def __init__(self, seed: int, machine: KVMachine) -> None:
+        self._rng = random.Random(seed)
+        self._machine = machine
+        self.pick = self._rng.choice
+
+    def request(self) -> bytes:
+        request = self._well_formed(self.pick(OPCODES))
+        return self._damaged(request) if self._rng.random() < 0.1 else request
+
+    def _damaged(self, request: bytes) -> bytes:
+        at = self._rng.randrange(len(request))
+        if self._flag():
+            return request[:at] + self._rng.randbytes(self.pick((0, 1))) + self.pick((request[at + 1 :], b""))
+        try:
+            fields = unpack_many(request[1:]) or [None]
+        except ValueError:  # a fixed header, and mostly a key at the end
+            return request[:-2] + self._stored_key()
+        fields[at % len(fields)] = self.pick((*ODD_FIELDS, self._stored_key()))
+        return request[:1] + pack_many(fields)
+
+    def _well_formed(self, opcode: Opcode) -> bytes:
+        pick, key, name, lease_id, limits = self.pick, self._key(), self.pick("mn"), self._lease_id(), GENEROUS
+        kind, ttl_ms, owner = pick(list(NameKind)), pick((5_000, 20_000)), pick((0, lease_id))
+        wait = queues.Wait(pick((0, 0, lease_id)), bytes((pick((1, 2)),)) * 8, pick((True, True, False)))
+        values = {self._key(): self._value() for _ in range(3)}
+        match opcode:
+            case Opcode.PUT:
+                return commands.encode_put(key, self._value(), lease_id=owner, limits=limits)
+            case Opcode.APPEND:
+                return commands.encode_append(key, self._value(), lease_id=owner, limits=limits)
+            case Opcode.DELETE:
+                return commands.encode_delete(key, if_version=pick((None, 1)), limits=limits)
+            case Opcode.PUT_MANY:
+                return commands.encode_put_many(values, lease_id=owner, limits=limits)
+            case Opcode.SKIP:
+                return commands.encode_skip(1, from_a_state=self._rng.random() < 0.3, pause_ms=pick((0, 3_000)))
+            case Opcode.COMMIT:
+                conditions = [(ConditionKind.VERSION_AT_LEAST, key, pick((0, 0, 1)))]
+                then, ttls_ms = {**values, self._key(): None}, {key: pick((0, 700))}
+                owners = dict.fromkeys(values, owner)
+                return commands.encode_commit(conditions, then, {}, leases=owners, ttls_ms=ttls_ms, limits=limits)
+            case Opcode.TRANSACT:
+                kinds = Opcode.ADD, Opcode.ACKNOWLEDGE, Opcode.ENQUEUE
+                further = ([self._well_formed(each) for _ in range(pick((0, 0, 1, 2)))] for each in kinds)
+                transact = transactions.Transact(self._well_formed(Opcode.COMMIT), *further)
+                return transactions.encode_transact(transact, limits=limits)
+            case Opcode.READ_AT:
+                read = self._well_formed(pick((Opcode.SCAN, Opcode.GET_MANY)))
+                return transactions.encode_read_at(
+                    transactions.PointQuery(None, read, self._well_formed(Opcode.COMMIT))
+                )
+            case Opcode.ADD:  # of any stored key, as a faulty client could
+                return commands.encode_add("k", 1, limits=limits)[:-1] + pick((key.encode(), self._stored_key()))
+            case Opcode.EXPIRING:
+                wrapped = self._well_formed(pick((Opcode.PUT, Opcode.PUT_MANY)))
+                return commands.encode_expiring(pick((1, 900, 9_000)), wrapped)
+            case Opcode.DELETE_PREFIX:
+                return commands.encode_delete_prefix(key[0], limits=limits)
+            case Opcode.COUNT:
+                return commands.encode_count(key[0], limits=limits)
+            case Opcode.QUOTA:
+                return commands.encode_quota(pick((1, self._machine.size_bytes + 500, 10**6, 10**6)))
+            case Opcode.GET:
+                return commands.encode_get(key, limits=limits)
+            case Opcode.GET_MANY:
+                return commands.encode_get_many(values, limits=limits)
+            case Opcode.SCAN:
+                return commands.encode_scan(pick(("", key[0])), limits=limits)
+            case Opcode.GRANT:
+                return leases.encode_grant(ttl_ms, b"me", limits=limits)
+            case Opcode.RENEW:
+                return leases.encode_renew((lease_id, self._lease_id()))
+            case Opcode.END_LEASE | Opcode.WITHDRAW | Opcode.STANDING | Opcode.ACKNOWLEDGE:
+                return leases.encode_for_lease(opcode, lease_id)
+            case Opcode.ENTER:
+                role = pick((*ContenderRole, ContenderRole.PERMIT))
+                declared = self._declared(NameKind.BARRIER if role is ContenderRole.PARTY else NameKind.SEMAPHORE)
+                entry = Enter(role, name.encode(), declared, ttl_ms, wait.goes_on, b"me")
+                return leases.encode_enter(entry, limits=limits)
+            case Opcode.PLACES:
+                return leases.encode_contenders_query(pick(("", name)))
+            case Opcode.FENCED:
+                return leases.encode_fenced(lease_id, self._well_formed(pick(OPCODES)))
+            case Opcode.ENQUEUE:
+                items = [self._item() for _ in range(pick((0, 1, 1, 3)))]
+                enqueue = queues.Enqueue(name.encode(), self._declared(), items, wait.waiter, self._rng.random() < 0.1)
+                return queues.encode_enqueue(enqueue, limits=limits)
+            case Opcode.CLAIM:
+                most, ack = pick((1, 3)), pick((0, 0, self._lease_id()))
+                claim = queues.ClaimItems(name.encode(), self._declared(), ttl_ms, 1, most, ack, b"me", wait)
+                return queues.encode_claim(claim, limits=limits)
+            case Opcode.AWAIT_ROOM:
+                return queues.encode_await_room(queues.AwaitRoom(name.encode(), self._declared(), wait))
+            case Opcode.RELEASE:
+                return queues.encode_release(lease_id, queues.Release(self._flag(), pick((None, 0, 800)), b"boom"))
+            case Opcode.PURGE:
+                return queues.encode_purge(queues.Purge(name.encode(), pick(list(PurgeMode))))
+            case Opcode.QUEUE:
+                return queues.encode_queue_query(name.encode())
+            case Opcode.CLAIMED:
+                return queues.encode_claimed_query(lease_id, 0)
+            case Opcode.DEAD_LETTERS:
+                return queues.encode_dead_query(name.encode(), 0, 10)
+            case Opcode.TAKE:
+                return encode_take(name, pick((1, 2)), self._declared(NameKind.RATE_LIMITER))
+            case Opcode.CONFIGURE:
+                return names.encode_configure(kind, name, self._declared(kind).settings)
+            case Opcode.FORGET:
+                return names.encode_forget(kind, name)
+            case Opcode.NAMES:
+                return names.encode_names_query(kind, "", "", 10)
+
+    def _flag(self) -> bool:
+        return self._rng.random() < 0.5
+
+    def _key(self) -> str:
+        return self.pick("ab") + self.pick("0123456")
+
+    def _stored_key(self) -> bytes:
+        return self.pick([b"a0", *self._machine._keys.order])
+
+    def _value(self) -> Encoded:
+        return to_encoded(self.pick((1, 2, "x", "y" * 50)))
+
+    def _lease_id(self) -> int:
+        return self.pick([1, *self._machine._leases])
+
+    def _item(self) -> NewItem:
+        key, delay_ms, error = self.pick((b"", b"", b"k", b"l")), self.pick((0, 0, 600)), self.pick((*[None] * 7, b""))
+        return NewItem(self._value().data, key, delay_ms, self.pick((0, 0, 255)), error)
+
+    def _declared(self, kind: NameKind = NameKind.QUEUE) -> Declared:
+        settings = {name: self.pick(values) for name, values in SETTINGS[kind].items() if self._rng.random() < 0.7}
+        return Declared(settings, self._rng.random() < 0.1)
+
+
+def snapshot_of(machine: KVMachine) -> bytes:
+    return b"".join(machine.snapshot())
+
+
+def is_refusal(result: bytes) -> bool:
+    try:
+        results.fields_of(result)
+    except StoreRefusal:
+        return True
+    except ValueError:  # a result of another form
+        pass
+    return False
+
+
+@pytest.fixture(autouse=True)
+def _small_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, budget in BUDGETS.items():
+        monkeypatch.setattr(f"raft_actors.kv.server.{name}", budget)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_restored_replica_goes_on_like_one_that_applied_the_log(seed: int) -> None:
+    steady, restored, stamp_ms = KVMachine(Limits()), KVMachine(Limits()), 0
+    traffic = Traffic(seed, steady)
+    for index in range(1, 200):
+        restored.restore(map(memoryview, steady.snapshot()))
+        assert (restored.next_due_ms, restored.size_bytes) == (steady.next_due_ms, steady.size_bytes)
+        assert restored.gauges() == steady.gauges()
+        stamp_ms += traffic.pick((0, 1, 100, 100, 500, 1_000, 3_000))
+        for machine in (steady, restored):
+            machine.begin_entry(index, stamp_ms)
+        for _ in range(traffic.pick((0, 2, 8))):
+            request, before = traffic.request(), snapshot_of(steady)
+            assert restored.query(request) == steady.query(request), request
+            result = steady.apply(index, request)
+            assert restored.apply(index, request) == result, request
+            assert not is_refusal(result) or snapshot_of(steady) == before, request
+        assert snapshot_of(restored) == snapshot_of(steady)
+
+    for index in range(200, 400):  # everything that is due gets done
+        if (due_ms := steady.next_due_ms) is not None:
+            steady.begin_entry(index, stamp_ms := max(stamp_ms, due_ms))
+    assert (steady.next_due_ms, len(steady._leases)) == (None, 0)
