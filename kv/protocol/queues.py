@@ -38,6 +38,8 @@ INLINE_BYTES_MAX: Final = 4096
 (hazards.md#session-window)."""
 PURGED_MAX: Final = 2_000
 """The most items that one purge command handles."""
+TURNS_MAX: Final = 1_000
+"""The most turns that are out in one wait queue, so that no command gives more."""
 ITEMS_SHOWN_MAX: Final = 1_000
 """The most items that one answer lists."""
 _CLAIM: Final = Struct(f"<BQHHQQ{PROCESS_BYTES}sBHH")

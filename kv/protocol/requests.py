@@ -43,6 +43,7 @@ from raft_actors.kv.protocol.queues import (
     DELAY_MS_MAX,
     PURGED_MAX,
     TEXT_BYTES_MAX,
+    TURNS_MAX,
     AwaitRoom,
     ClaimItems,
     Enqueue,
@@ -369,11 +370,14 @@ class Requests:
         return StoreRequest("take", encode_take(name, plain(count), declared), results.decode_number, is_exempt=True)
 
     def configure(self, kind: NameKind, name: str, changes: Settings) -> StoreRequest[int]:
-        return StoreRequest("configure", names.encode_configure(kind, name, changes), results.decode_number)
+        """Request to change the settings of a name. It counts as the waiters that it may serve, as does `forget`."""
+        data = names.encode_configure(kind, name, changes)
+        return StoreRequest("configure", data, results.decode_number, count=TURNS_MAX)
 
     def forget(self, kind: NameKind, name: str) -> StoreRequest[bool]:
         """Request to remove the settings of a name. Its result says whether there were any."""
-        return StoreRequest("forget", names.encode_forget(kind, name), results.decode_removed, is_exempt=True)
+        data = names.encode_forget(kind, name)
+        return StoreRequest("forget", data, results.decode_removed, is_exempt=True, count=TURNS_MAX)
 
     def names(self, kind: NameKind, prefix: str, start_after: str, limit: int) -> StoreRequest[list[Named]]:
         query = names.encode_names_query(kind, plain(prefix), start_after, limit)

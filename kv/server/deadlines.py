@@ -23,6 +23,10 @@ class Deadlines(Generic[K]):
     def next_due_ms(self) -> int | None:
         return self._heap[0][0] if self._heap else None
 
+    def first_due(self, now_ms: int) -> K | None:
+        """Returns the key that is longest overdue, if any."""
+        return self._heap[0][1] if self._heap and self._heap[0][0] <= now_ms else None
+
     def set(self, key: K, due_ms: int) -> None:
         self._due_ms[key] = due_ms
         heapq.heappush(self._heap, (due_ms, key))
@@ -35,9 +39,9 @@ class Deadlines(Generic[K]):
     def pop_due(self, now_ms: int, count_max: int) -> list[K]:
         """Removes and returns up to `count_max` keys that are due, the longest overdue first."""
         due: list[K] = []
-        while self._heap and self._heap[0][0] <= now_ms and len(due) < count_max:
-            due.append(self._heap[0][1])
-            self.discard(due[-1])
+        while len(due) < count_max and (key := self.first_due(now_ms)) is not None:
+            due.append(key)
+            self.discard(key)
         return due
 
     def _drop_stale(self) -> None:

@@ -14,13 +14,13 @@ of void leases go in bounded steps, like those of expired ones.
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raft_actors.kv.errors import GrantsPaused, LeaseEnded, LeaseFull, TooManyLeases
 from raft_actors.kv.protocol.encoded import ITEM
+from raft_actors.kv.server.deadlines import Deadlines
 
 GRACE_PERCENT: Final = 3
 LEASES_MAX: Final = 100_000
@@ -53,6 +53,16 @@ class _Lease:
     deadline_ms: int
     holder: bytes
     keys: set[bytes] = field(default_factory=set)
+    """The clients' keys."""
+    queue_keys: set[bytes] = field(default_factory=set)
+    """The keys of its claimed items, or of its waiter."""
+
+    @property
+    def key_count(self) -> int:
+        return len(self.keys) + len(self.queue_keys)
+
+    def keys_like(self, key: bytes) -> set[bytes]:
+        return self.queue_keys if key.startswith(ITEM) else self.keys
 
 
 class EndedLease(NamedTuple):
@@ -60,9 +70,15 @@ class EndedLease(NamedTuple):
 
     lease_id: int
     keys: list[bytes]
+    """The clients' keys, ascending."""
+    queue_keys: list[bytes]
     """Ascending."""
     is_void: bool = False
     """Whether it ended before this entry, for example by a restore, and only its keys were left."""
+
+    @classmethod
+    def of(cls, lease_id: int, lease: _Lease, *, is_void: bool = False) -> EndedLease:
+        return cls(lease_id, sorted(lease.keys), sorted(lease.queue_keys), is_void)
 
 
 class LeaseTable:
@@ -77,9 +93,7 @@ class LeaseTable:
         for row in rows:
             leases = self._leases if row.ttl_ms else self._void
             leases[row.lease_id] = _Lease(row.ttl_ms, row.deadline_ms, row.holder)
-        self._deadlines = [(lease.deadline_ms, lease_id) for lease_id, lease in self._leases.items()]
-        """A heap. Renewals leave stale deadlines in it, but the top entry is always current."""
-        heapq.heapify(self._deadlines)
+        self._deadlines = Deadlines((lease_id, lease.deadline_ms) for lease_id, lease in self._leases.items())
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -98,12 +112,13 @@ class LeaseTable:
         """Log time at which the pause ends, or the next lease if it is not renewed; None: there is neither."""
         if self._void:
             return 0
-        due_ms = [self.paused_until_ms] if self.is_paused else []
-        return min(due_ms + [deadline_ms for deadline_ms, _ in self._deadlines[:1]], default=None)
+        return min(filter(None, (self.paused_until_ms, self._deadlines.next_due_ms)), default=None)
 
     def require_room(self, ending: Iterable[int] = ()) -> None:
-        """Raises `TooManyLeases` unless there is room for one more, or one of the leases `ending` makes room."""
-        if len(self._leases) + len(self._void) >= LEASES_MAX and not any(each in self._leases for each in ending):
+        """Raises `TooManyLeases` unless there is room for one more, or one of the leases `ending` makes room. One
+        that has clients' keys makes none, for it may stay as a void lease."""
+        is_full = len(self._leases) + len(self._void) >= LEASES_MAX
+        if is_full and not any(each in self._leases and not self._leases[each].keys for each in ending):
             raise TooManyLeases.of(leases_max=LEASES_MAX)
 
     def grant(self, lease_id: int, ttl_ms: int, holder: bytes, now_ms: int) -> None:
@@ -121,23 +136,22 @@ class LeaseTable:
                 ended.append(lease_id)
             else:
                 self._count_from(lease_id, lease, now_ms)
-        self._drop_stale_deadlines()
         return ended
 
     def _count_from(self, lease_id: int, lease: _Lease, now_ms: int) -> None:
         lease.deadline_ms = now_ms + lease.ttl_ms * (100 + GRACE_PERCENT) // 100
-        heapq.heappush(self._deadlines, (lease.deadline_ms, lease_id))
+        self._deadlines.set(lease_id, lease.deadline_ms)
 
     def end(self, lease_id: int) -> EndedLease | None:
         """Forget the lease; None: it has ended already."""
         lease = self._leases.pop(lease_id, None)
-        self._drop_stale_deadlines()
-        return None if lease is None else EndedLease(lease_id, sorted(lease.keys))
+        self._deadlines.discard(lease_id)
+        return None if lease is None else EndedLease.of(lease_id, lease)
 
     def make_void(self, lease_id: int) -> None:
         """Ends the lease, and leaves its keys to `end_due`."""
         self._void[lease_id] = self._leases.pop(lease_id)
-        self._drop_stale_deadlines()
+        self._deadlines.discard(lease_id)
 
     def end_due(self, now_ms: int) -> Iterator[EndedLease]:
         """Yields the void leases, then ends the expired ones, the longest overdue first.
@@ -146,36 +160,23 @@ class LeaseTable:
         """
         room = LEASE_KEYS_MAX + 1
         for lease_id in sorted(self._void, reverse=True):
-            room -= 1 + len(self._void[lease_id].keys)
+            room -= 1 + self._void[lease_id].key_count
             if room < 0:
                 break
-            yield EndedLease(lease_id, sorted(self._void.pop(lease_id).keys), is_void=True)
-        while self._deadlines and self._deadlines[0][0] <= now_ms:
-            lease_id = self._deadlines[0][1]
-            room -= 1 + len(self._leases[lease_id].keys)
+            yield EndedLease.of(lease_id, self._void.pop(lease_id), is_void=True)
+        while (due_id := self._deadlines.first_due(now_ms)) is not None:
+            room -= 1 + self._leases[due_id].key_count
             if room < 0:
                 return
-            if (ended := self.end(lease_id)) is not None:
+            if (ended := self.end(due_id)) is not None:
                 yield ended
-
-    def _drop_stale_deadlines(self) -> None:
-        """Pops stale deadlines off the heap, and rebuilds the heap when it is mostly stale."""
-        while self._deadlines and not self._is_in_force(*self._deadlines[0]):
-            heapq.heappop(self._deadlines)
-        if len(self._deadlines) > 2 * len(self._leases) + 100:
-            self._deadlines = [(lease.deadline_ms, lease_id) for lease_id, lease in self._leases.items()]
-            heapq.heapify(self._deadlines)
-
-    def _is_in_force(self, deadline_ms: int, lease_id: int) -> bool:
-        lease = self._leases.get(lease_id)
-        return lease is not None and lease.deadline_ms == deadline_ms
 
     # -- another life of the store ------------------------------------------------------------------------------------
 
     def end_all(self, now_ms: int, pause_ms: int) -> None:
         """Makes all leases void, and begins the pause. `end_due` yields what they leave behind."""
         self._void.update(self._leases)
-        self._leases, self._deadlines = {}, []
+        self._leases, self._deadlines = {}, Deadlines[int]()
         self.paused_until_ms = now_ms + pause_ms if pause_ms else 0
 
     @property
@@ -204,22 +205,23 @@ class LeaseTable:
         lease = self._leases.get(lease_id)
         if lease is None:
             raise LeaseEnded.of()
-        if len(lease.keys) + sum(key not in lease.keys for key in keys) > LEASE_KEYS_MAX:
+        if lease.key_count + sum(key not in lease.keys for key in keys) > LEASE_KEYS_MAX:
             raise LeaseFull.of(keys_max=LEASE_KEYS_MAX)
 
-    def key_count(self, lease_id: int) -> int:
-        lease = self._leases.get(lease_id)
-        return 0 if lease is None else len(lease.keys)
+    def key_count(self, lease_id: int, *, with_queue_keys: bool) -> int:
+        if (lease := self._leases.get(lease_id)) is None:
+            return 0
+        return lease.key_count if with_queue_keys else len(lease.keys)
 
     def any_queue_key(self, lease_id: int) -> bytes | None:
         """Returns one of `queue_keys`, without sorting them."""
         lease = self._leases.get(lease_id)
-        return None if lease is None else next((key for key in lease.keys if key.startswith(ITEM)), None)
+        return None if lease is None else next(iter(lease.queue_keys), None)
 
     def queue_keys(self, lease_id: int) -> list[bytes]:
         """Returns the keys of the lease's claimed items, or of its waiter, ascending."""
         lease = self._leases.get(lease_id)
-        return [] if lease is None else sorted(key for key in lease.keys if key.startswith(ITEM))
+        return [] if lease is None else sorted(lease.queue_keys)
 
     def holder(self, lease_id: int, now_ms: int) -> tuple[int, bytes]:
         """Returns the lease's remaining milliseconds and its holder's description."""
@@ -229,6 +231,6 @@ class LeaseTable:
     def move(self, key: bytes, before: int, after: int) -> None:
         """Moves the key from the lease `before`, which may have ended, to the lease `after`; 0: no lease."""
         if (lease := self._leases.get(before) or self._void.get(before)) is not None:
-            lease.keys.discard(key)
+            lease.keys_like(key).discard(key)
         if after:
-            (self._leases.get(after) or self._void[after]).keys.add(key)
+            (self._leases.get(after) or self._void[after]).keys_like(key).add(key)

@@ -38,7 +38,6 @@ from raft_actors.kv.protocol.encoded import (
     INT64_MAX,
     INT64_MIN,
     INTERNAL,
-    ITEM,
     Rope,
     ValueKind,
     int_in,
@@ -176,7 +175,7 @@ class KVMachine:
         self._room, self._ended_key_count = DUE_WORK_MAX, 0
         self._expire()
         if self._leases.end_pause(stamp_ms):
-            self._resume()
+            self._waits.semaphores.resume()
         self._waits.semaphores.admit_backlog()
         self._room -= self._queues.advance(stamp_ms, self._room)
         self._rates.forget_full(stamp_ms)
@@ -361,9 +360,8 @@ class KVMachine:
 
     def _check_add(self, command: bytes) -> _Sum:
         key, amount = commands.decode_add(command)
+        self._limits.check_key(key)
         stored = self._keys.joined(key)
-        if stored is None:
-            self._limits.check_key(key)
         before = 0 if stored is None else int_in(stored.parts[0])
         if before is None:
             raise NotANumber.of(stored=_label(stored.kind_byte) if stored else "nothing")
@@ -402,7 +400,7 @@ class KVMachine:
     def _get(self, query: bytes) -> bytes:
         key = commands.decode_get(query)
         stored = self._keys.joined(key)
-        if stored is None:
+        if stored is None or key >= INTERNAL:
             self._limits.check_key(key)
         return results.encode_found(stored)
 
@@ -426,6 +424,8 @@ class KVMachine:
     def _scan(self, query: bytes, view: KeyView | None = None) -> bytes:
         view = view or self._keys
         prefix, after, limit = commands.decode_scan(query)
+        if prefix >= INTERNAL:
+            raise CommandMalformed.of()
         page: list[tuple[bytes, Rope]] = []
         size_bytes, more = 0, False
         for key in view.walk(prefix, after):
@@ -464,39 +464,35 @@ class KVMachine:
     def _grant(self, command: bytes) -> bytes:
         ttl_ms, holder = lease_commands.decode_grant(command)
         self._limits.check_ttl(ttl_ms)
-        self._leases.grant(self._keys.write_count + 1, ttl_ms, holder, self.now_ms)
-        return results.encode_number(self._keys.next_number())
+        return results.encode_number(self._new_lease(ttl_ms, holder))
 
     def _renew(self, command: bytes) -> bytes:
         return results.encode_fields(self._leases.renew(lease_commands.decode_renew(command), self.now_ms))
 
     def _end_lease(self, command: bytes) -> bytes:
-        """Ends a lease. The result is like a delete's: the write's number, or 0 if the lease had already ended.
-
-        No client knows how many keys a lease has, so entries are not cut by them. Beyond the entry's share, the lease
-        ends now and its keys go with a later entry (hazards.md#million-at-once)."""
-        lease_id = lease_commands.decode_for_lease(command)
-        key_count = self._leases.key_count(lease_id)
-        if key_count > 1 and self._ended_key_count + key_count > LEASE_KEYS_MAX:
-            self._leases.make_void(lease_id)
-            number = self._keys.next_number()
-            self._waits.leave(lease_id)
-            return results.encode_number(number)
-        self._ended_key_count += key_count
-        return results.encode_number(self._end(lease_id, REVOKED))
+        """Ends a lease. The result is like a delete's: the write's number, or 0 if the lease had already ended."""
+        return results.encode_number(self._end(lease_commands.decode_for_lease(command), REVOKED))
 
     def _end(self, lease_id: int, release: Release) -> int:
+        """Ends a lease for any command. Returns the write number of its end, or 0 if it had already ended.
+
+        No client knows how many keys a lease has, and only its consumer knows the items, so entries are not cut by
+        them. Beyond the entry's share, the lease ends now and these go with a later entry (hazards.md#million-at-once).
+        """
+        is_revoked = release is REVOKED
+        key_count = self._leases.key_count(lease_id, with_queue_keys=is_revoked)
+        if key_count > 1 and self._ended_key_count + key_count > LEASE_KEYS_MAX:
+            queue_keys = [] if is_revoked else self._leases.queue_keys(lease_id)
+            self._leases.make_void(lease_id)
+            return self._clear(EndedLease(lease_id, [], queue_keys), Kind.DELETED, release)
+        self._ended_key_count += key_count
         ended = self._leases.end(lease_id)
         return 0 if ended is None else self._clear(ended, Kind.DELETED, release)
 
     def _expire(self) -> None:
         for ended in self._leases.end_due(self.now_ms):
-            self._room -= 1 + len(ended.keys)
+            self._room -= 1 + len(ended.keys) + len(ended.queue_keys)
             self._clear(ended, Kind.EXPIRED, UNTRIED if ended.is_void else EXPIRED)
-
-    def _resume(self) -> None:
-        """Serves those who have waited through the pause after a restore."""
-        self._waits.semaphores.resume()
 
     def _clear(self, ended: EndedLease, kind: Kind, release: Release) -> int:
         """Takes an ended lease out of its wait queue, and removes its keys. Returns the write number of its end.
@@ -505,10 +501,9 @@ class KVMachine:
         number = self._keys.next_number()
         self._waits.leave(ended.lease_id)
         for key in ended.keys:
-            if not key.startswith(ITEM):
-                self._keys.remove(key, kind)
-        if ended.keys:
-            self._queues.release([key for key in ended.keys if key.startswith(ITEM)], release, self.now_ms)
+            self._keys.remove(key, kind)
+        if ended.queue_keys:
+            self._queues.release(ended.queue_keys, release, self.now_ms)
         return number
 
     # -- locks, semaphores and barriers -------------------------------------------------------------------------------
@@ -671,25 +666,18 @@ class KVMachine:
     def _configure(self, command: bytes) -> bytes:
         kind, name, changes = names.decode_configure(command)
         NameTable(self._keys, kind).require_room(name, changes)
-        self._table(kind).configure(name, changes, self.now_ms)
+        self._named[kind].configure(name, changes, self.now_ms)
         return results.encode_number(0)
 
     def _forget(self, command: bytes) -> bytes:
         kind, name = names.decode_forget(command)
-        return results.encode_number(self._table(kind).forget(name, self.now_ms))
+        return results.encode_number(self._named[kind].forget(name, self.now_ms))
 
     def _names(self, query: bytes) -> bytes:
         kind, prefix, start_after, limit = names.decode_names_query(query)
-        if kind not in self._named:
-            return names.encode_names(())
-        table = self._table(kind)
+        table = self._named[kind]
         page = NameTable(self._keys, kind).page(table.names_in_use(), prefix, start_after, limit)
         return names.encode_names((name, table.settings(name)) for name in page)
-
-    def _table(self, kind: NameKind) -> NamedTable:
-        if kind not in self._named:
-            raise CommandMalformed.of()
-        return self._named[kind]
 
     # -- snapshots --------------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ point that it has named is left in it.
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterator
 from itertools import groupby, takewhile
@@ -19,7 +20,7 @@ from raft_actors.kv.protocol.encoded import Rope
 
 BYTES_MAX: Final = 16 * 1024 * 1024
 """Limit on the memory of the replaced values, in bytes."""
-WRITE_BYTES: Final = 400
+WRITE_BYTES: Final = 500
 """Memory of one replaced value beyond the bytes of key and value."""
 
 
@@ -34,14 +35,16 @@ class KeyView(Protocol):
 
 
 class Past:
-    """What each write after `complete_from` has replaced. The writes of one key form a chain, newest first."""
+    """What each write after `complete_from` has replaced."""
 
     def __init__(self, complete_from: int) -> None:
         self.complete_from = complete_from
         self.newest_point = complete_from
         """The highest point that a reader has been given."""
-        self._before: dict[int, Rope | int] = {}
-        """By the number of a write: the key's value before it, or else the number of its removal (0: long ago)."""
+        self._before: dict[int, Rope | None] = {}
+        """By the number of a write: the key's value before it."""
+        self._numbers: dict[bytes, list[int]] = {}
+        """The numbers of each key's writes, ascending. The first half may be of writes that were dropped."""
         self._removed_at: dict[bytes, int] = {}
         """The number of each key's last removal."""
         self._removed = SortedKeys([])
@@ -51,7 +54,8 @@ class Past:
 
     def add(self, number: int, key: bytes, before: Rope | None, *, is_removal: bool) -> None:
         """Records a write, and drops the oldest ones beyond the limit."""
-        self._before[number] = self._removed_at.get(key, 0) if before is None else before
+        self._before[number] = before
+        self._numbers.setdefault(key, []).append(number)
         if is_removal:
             if key not in self._removed_at:
                 self._removed.add(key)
@@ -67,16 +71,20 @@ class Past:
         self._size_bytes -= size_bytes
         self.complete_from = number
         del self._before[number]
+        numbers = self._numbers[key]
+        if numbers[-1] == number:
+            del self._numbers[key]
+        elif numbers[middle := len(numbers) // 2] <= number:
+            del numbers[:middle]
         if self._removed_at.get(key) == number:
             del self._removed_at[key]
             self._removed.remove(key)
 
     def value(self, key: bytes, present: Rope | None, point: int) -> Rope | None:
         """Returns what the key held at the point, given what it holds now."""
-        held = self._removed_at.get(key, 0) if present is None else present
-        while (number := held if isinstance(held, int) else held.version) > point:
-            held = self._before[number]
-        return None if isinstance(held, int) else held
+        numbers = self._numbers.get(key, ())
+        after = bisect_right(numbers, point)
+        return self._before[numbers[after]] if after < len(numbers) else present
 
     def removed(self, prefix: bytes, after: bytes | None) -> Iterator[bytes]:
         """Yields the keys with this prefix after `after` that were removed lately, ascending."""

@@ -28,6 +28,7 @@ from raft_actors.kv.protocol.queues import (
     PURGED_MAX,
     TRIES,
     TRIES_MAX,
+    TURNS_MAX,
     UNTRIED,
     Enqueue,
     Granted,
@@ -46,8 +47,6 @@ from raft_actors.kv.server.queue_entries import ITEM_STATES, UNFINISHED, Entries
 
 TURN_MS: Final = 1_000
 """How long a turn is kept for its waiter."""
-TURNS_MAX: Final = 1_000
-"""The most turns that are out in one wait queue, so that no command gives more."""
 DUE_WORK: Final = 6
 """Moving an entry that is due costs as much as removing so many small keys."""
 SCANNED_PER_MOVE: Final = 32
@@ -151,8 +150,9 @@ class QueueTable:
         return added - removed + sum(self._settings_growth(*each) for each in plan.settings.items())
 
     def _settings_growth(self, name: bytes, settings: Settings) -> int:
-        """The settings of a queue that has entries count as no growth, so that any consumer can drain a full store."""
-        return 0 if any(self._entries.counts(name)) else self._names.growth_bytes(name, settings)
+        """The settings of a queue that has items count as no growth, so that any consumer can drain a full store."""
+        counts = self._entries.counts(name)
+        return 0 if any(counts[state] for state in ITEM_STATES) else self._names.growth_bytes(name, settings)
 
     def apply(self, plan: QueuePlan, now_ms: int) -> None:
         """Carries out a plan. No queue may have changed since `check`."""

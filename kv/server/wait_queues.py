@@ -164,8 +164,9 @@ class SemaphoreTable(WaitQueueTable):
                 self._append(row.lease_id, row.wait_queue, row.permits).holder_count += row.rank & IS_IN
                 if row.rank & IS_LOCK:
                     self._locks.add(row.lease_id)
-        self._backlog = {name for name, queue in self._queues.items() if self._may_admit(queue)}
-        """Includes every name whose first waiter could hold."""
+        self._backlog: set[bytes] = set()
+        """Exactly the names whose first waiter could hold, so that a snapshot need not list them."""
+        self.resume()
 
     def row(self, row: LeaseRow) -> LeaseRow:
         """Completes the snapshot row of a contender."""
@@ -224,6 +225,7 @@ class SemaphoreTable(WaitQueueTable):
         """Makes the first waiters holders, and notifies each under its own name, so that a release wakes no crowd. The
         answer to its entry notifies `newest`. Returns how many they are."""
         first = queue.holder_count
+        self._backlog.discard(name)
         while self._may_admit(queue):
             if queue.holder_count - first == count_max:
                 self._backlog.add(name)
@@ -243,8 +245,8 @@ class SemaphoreTable(WaitQueueTable):
         return 0 if self._backlog else None
 
     def resume(self) -> None:
-        """The pause after a restore has ended."""
-        self._backlog = set(self._queues)
+        """Finds the waiters that could hold: in a snapshot, and when the pause after a restore has ended."""
+        self._backlog = {name for name, queue in self._queues.items() if self._may_admit(queue)}
 
     def admit_backlog(self) -> None:
         """Admits waiters that earlier commands and entries had no time for."""
@@ -252,10 +254,8 @@ class SemaphoreTable(WaitQueueTable):
         for name in sorted(self._backlog):
             if not room:
                 return
-            self._backlog.remove(name)
-            if (queue := self._queues.get(name)) is not None and self._may_admit(queue):
-                self._keys.next_number()
-                room -= self._admit(name, queue, room)
+            self._keys.next_number()
+            room -= self._admit(name, self._queues[name], room)
 
 
 class _Passed(NamedTuple):

@@ -165,7 +165,7 @@ class TestBounds:
         for now_ms in range(0, 100_000, 100):
             store.pass_time(now_ms)
             store.renew(lease)
-        assert len(store.machine._leases._deadlines) < 200
+        assert len(store.machine._leases._deadlines._heap) < 200
 
     def test_a_lease_that_nobody_granted(self) -> None:
         with pytest.raises(LeaseEnded):

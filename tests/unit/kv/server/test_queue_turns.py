@@ -9,15 +9,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.kv.errors import ClaimLost, Full, SettingsDiffer, StoreRefusal, TooManyLeases
+from raft_actors.kv.config import Limits
+from raft_actors.kv.errors import ClaimLost, Full, SettingsDiffer, StoreFull, StoreRefusal, TooManyLeases
 from raft_actors.kv.protocol.encoded import ITEM
 from raft_actors.kv.protocol.names import NameKind, encode_configure
-from raft_actors.kv.protocol.queues import UNTRIED, PurgeMode, Release, Wait
+from raft_actors.kv.protocol.queues import TURNS_MAX, UNTRIED, PurgeMode, Release, Wait
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, turn_news
 from raft_actors.kv.server import leases
 from raft_actors.kv.server.machine import DUE_WORK_MAX
 from raft_actors.kv.server.queue_entries import EntryState
-from raft_actors.kv.server.queues import DUE_WORK, TURN_MS, TURNS_MAX
+from raft_actors.kv.server.queues import DUE_WORK, TURN_MS
 from tests.benchmarks.queues import log_bytes_per_item
 from tests.support.kv.queues import OVER_MS, QueueStore, enqueue_of, value_of
 
@@ -245,3 +246,10 @@ def test_no_waiter_is_passed_over_and_a_restored_member_goes_on_alike(steps: lis
     store.purge(PurgeMode.DROP_ALL)
     store.pass_time(store.machine.now_ms + 20_000)
     assert (list(store.machine._keys.walk(ITEM, None)), store.machine.next_due_ms) == ([], None)
+
+
+def test_a_waiter_lets_no_settings_into_a_full_store() -> None:
+    store = QueueStore(Limits(state_bytes_max=1))
+    store.wait()
+    with pytest.raises(StoreFull):
+        store.claim(tries=3)

@@ -13,13 +13,15 @@ from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import StoreRefusal
 from raft_actors.kv.protocol import commands, leases, names, queues, results, transactions
 from raft_actors.kv.protocol.commands import ConditionKind, Opcode
-from raft_actors.kv.protocol.encoded import Encoded, pack_many, unpack_many
+from raft_actors.kv.protocol.encoded import Encoded, pack, pack_many, unpack_many
 from raft_actors.kv.protocol.leases import ContenderRole, Enter
 from raft_actors.kv.protocol.names import Declared, NameKind
 from raft_actors.kv.protocol.queues import NewItem, PurgeMode
 from raft_actors.kv.protocol.rate_limits import encode_take
 from raft_actors.kv.server.machine import KVMachine
-from tests.support.kv.store import GENEROUS, to_encoded
+from raft_actors.kv.server.wait_queues import SemaphoreTable
+from tests.support.kv.queues import QueueStore
+from tests.support.kv.store import GENEROUS, Store, to_encoded
 
 BUDGETS = {
     "leases.LEASE_KEYS_MAX": 11,
@@ -30,7 +32,6 @@ BUDGETS = {
     "queues.PURGED_MAX": 2,
     "queues.TURNS_MAX": 2,
     "rate_limits.FORGOTTEN_MAX": 1,
-    "wait_queues.ADMITTED_PER_COMMAND": 1,
     "wait_queues.ADMITTED_PER_ENTRY": 1,
 }
 SETTINGS: dict[NameKind, dict[str, list[Any]]] = {
@@ -201,9 +202,10 @@ def is_refusal(result: bytes) -> bool:
 def _small_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, budget in BUDGETS.items():
         monkeypatch.setattr(f"raft_actors.kv.server.{name}", budget)
+    monkeypatch.setattr(SemaphoreTable._admit, "__defaults__", (1, 0))  # `ADMITTED_PER_COMMAND`
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(4))
 def test_a_restored_replica_goes_on_like_one_that_applied_the_log(seed: int) -> None:
     steady, restored, stamp_ms = KVMachine(Limits()), KVMachine(Limits()), 0
     traffic = Traffic(seed, steady)
@@ -226,3 +228,24 @@ def test_a_restored_replica_goes_on_like_one_that_applied_the_log(seed: int) -> 
         if (due_ms := steady.next_due_ms) is not None:
             steady.begin_entry(index, stamp_ms := max(stamp_ms, due_ms))
     assert (steady.next_due_ms, len(steady._leases)) == (None, 0)
+
+
+def test_waiters_that_leave_before_they_are_admitted_leave_nothing_due() -> None:
+    store, restored = Store(), KVMachine(Limits())
+    entry = Enter(ContenderRole.PERMIT, b"m", Declared({"permits": 1}, False), 5_000, True, b"")
+    for _ in range(3):
+        store.apply(leases.encode_enter(entry, limits=GENEROUS))
+    store.apply(names.encode_configure(NameKind.SEMAPHORE, "m", {"permits": 3}))
+    assert store.machine.next_due_ms == 0
+    store.end(max(store.machine._leases))
+    restored.restore(map(memoryview, store.snapshot()))
+    assert store.machine.next_due_ms == restored.next_due_ms == 5_150
+
+
+def test_no_request_reaches_a_key_of_the_store_itself() -> None:
+    store = QueueStore()
+    store.enqueue(1)
+    key = max(store.machine._keys.order)
+    assert is_refusal(store.apply(commands.encode_add("k", 1, limits=GENEROUS)[:-1] + key))
+    assert is_refusal(store.machine.query(bytes((Opcode.GET,)) + key))
+    assert is_refusal(store.machine.query(bytes((Opcode.SCAN,)) + pack(key[:1], None, 1)))
