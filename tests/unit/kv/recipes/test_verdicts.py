@@ -102,7 +102,7 @@ class TestATry:
         monkeypatch.setattr(handle._waiter, "sleep", sleep)
         monkeypatch.setattr("raft_actors.kv.recipes.lock.time", SimpleNamespace(monotonic=lambda: 0.0))
         Context().run(asyncio.run if api is store.aio else store._calls.run, poll())
-        assert pauses == [0.01, 0.02, 0.04, 0.08, 0.1, 0.1]
+        assert pauses == [0.05, 0.1, 0.2, 0.4, 0.5, 0.5]
 
 
 class TestADeadline:
