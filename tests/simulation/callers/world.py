@@ -29,8 +29,9 @@ DELAYS_MS: Final = ((1, 1, 2, 3), (1, 2, 5, 40), (1, 2, 2, 2, 300, 1_200))
 CALM_PROMPT_MS: Final = 100
 PROMPT_MS: Final = 12_000
 """A caller learns of its grant within this time after the last fault."""
-OVERRUN_S: Final = 12.5
-"""After its deadline a call may wait for two answers, 5 s each, and 2 s for a barrier's confirmations."""
+OVERRUN_S: Final = 24.5
+"""After its deadline a call may wait for two answers, 5 s each, and 2 s for a barrier's confirmations. It does that
+twice if its lease is lost meanwhile, for it then enters again with a try (docs/internals/adr/0026)."""
 WAITED_OUT: Final = (kv.Timeout, kv.NoQuorum, kv.Overloaded, kv.Full, kv.Empty)
 """Errors that a call raises only at its deadline."""
 FAULTS: Final = ("outage", "cut", "mute", "lossy", "restart", "recover")
