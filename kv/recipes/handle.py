@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any, ClassVar, Protocol
 
-from raft_actors.kv.calls import Calls, ThreadWaiter, Waiter
+from raft_actors.client.sender import TIMEOUT_S_MAX
+from raft_actors.kv.calls import Calls, ThreadWaiter, Waiter, left_s
 from raft_actors.kv.errors import ArgumentInvalid
 from raft_actors.kv.protocol.commands import encode_name
 from raft_actors.kv.protocol.names import Declared, NameKind, Settings, check_settings
@@ -57,6 +58,11 @@ class NamedHandle(Handle):
         }
         check_settings(self._kind, settings)
         return settings
+
+    def _answer_s(self, until_s: float) -> float:
+        """Returns the seconds that the store has for one answer: the rest of the wait, or the client's timeout if that
+        is longer."""
+        return min(max(self._calls.timeout_s, left_s(until_s)), TIMEOUT_S_MAX)
 
     def _declared(self) -> Declared:
         if self._is_compared:

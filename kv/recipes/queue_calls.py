@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
-from raft_actors.client.sender import TIMEOUT_S_MAX
 from raft_actors.errors import Outcome, Timeout
 from raft_actors.kv.calls import POLL_S, Late, left_s, note_release
 from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, Full, GrantsPaused, KVError, LeaseEnded
@@ -99,10 +98,6 @@ class QueueCalls(NamedHandle):
     def _deadline(self, timeout_s: float | None) -> float:
         """Like Ray's queue, waits for ever with None, and not at all with 0."""
         return NO_WAIT if timeout_s == 0 else self._calls.until_s(math.inf if timeout_s is None else timeout_s)
-
-    def _answer_s(self, until_s: float) -> float:
-        """Returns the seconds that the store has for one answer."""
-        return min(max(self._calls.timeout_s, left_s(until_s)), TIMEOUT_S_MAX)
 
     # -- waiting in a wait queue --------------------------------------------------------------------------------------
 

@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from raft_actors.client.sender import TIMEOUT_S_MAX
 from raft_actors.kv.calls import POLL_S, Asked, Late, LoopWaiter, Mailbox, awaited, blocking, left_s
 from raft_actors.kv.errors import KVError, RateExceeded
 from raft_actors.kv.protocol.names import NameKind
@@ -153,10 +152,6 @@ class _RateLimiter(NamedHandle):
             raise
         taker.asking = None
         return tokens_left
-
-    def _answer_s(self, until_s: float) -> float:
-        """Seconds that the store has to answer: what is left of the wait, but at least the client's timeout."""
-        return min(max(self._calls.timeout_s, left_s(until_s)), TIMEOUT_S_MAX)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._store, self._name), self._pickled_state()

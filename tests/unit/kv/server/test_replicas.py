@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raft_actors.kv.config import Limits
-from raft_actors.kv.errors import StoreRefusal
+from raft_actors.kv.errors import HistoryGone, StoreRefusal
 from raft_actors.kv.protocol import commands, leases, names, queues, results, transactions
 from raft_actors.kv.protocol.commands import ConditionKind, Opcode
 from raft_actors.kv.protocol.encoded import Encoded, pack, pack_many, unpack_many
@@ -228,6 +228,30 @@ def test_a_restored_replica_goes_on_like_one_that_applied_the_log(seed: int) -> 
         if (due_ms := steady.next_due_ms) is not None:
             steady.begin_entry(index, stamp_ms := max(stamp_ms, due_ms))
     assert (steady.next_due_ms, len(steady._leases)) == (None, 0)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_an_earlier_point_reads_as_it_did_until_it_is_gone(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raft_actors.kv.server.past.BYTES_MAX", 20_000)
+    machine, compared_count = KVMachine(Limits()), 0
+    traffic, pages = Traffic(seed, machine), dict[int, bytes]()
+    scan, compare = commands.encode_scan(limits=GENEROUS), commands.encode_commit([], {}, {}, limits=GENEROUS)
+
+    def read(point: int | None) -> transactions.PointRead[bytes]:
+        query = transactions.encode_read_at(transactions.PointQuery(point, scan, compare))
+        return transactions.decode_point_read(machine.query(query))
+
+    for index in range(1, 1_000):
+        machine.begin_entry(index, index * 100)
+        machine.apply(index, traffic.request())
+        pages[read(None).point] = machine.query(scan)
+        for point in (min(pages), traffic.pick(list(pages))):
+            try:
+                assert read(point).found == pages[point]
+                compared_count += 1
+            except HistoryGone:
+                pages = {later: page for later, page in pages.items() if later > point}
+    assert compared_count > 1_000
 
 
 def test_waiters_that_leave_before_they_are_admitted_leave_nothing_due() -> None:
