@@ -30,6 +30,10 @@ class Client(Store):
         page = self.page(key, limit=1).items
         return decode(page[key].value, allow_pickle=False) if key in page else default
 
+    def put(self, key: str, value: Any, *, ttl_s: float | None = None, **options: Any) -> int:
+        assert ttl_s is None, "no key of these tests expires"
+        return super().put(key, value, **options)
+
     def scan_iter(
         self, prefix: str, *, start_after: str | None, limit: int, consistency: str
     ) -> Iterator[tuple[str, Any]]:
