@@ -14,11 +14,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-import time
 from collections.abc import Callable
-from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 from weakref import ReferenceType, ref
 
 from raft_actors.kv.calls import Asked, LoopWaiter, awaited, blocking
@@ -28,17 +26,11 @@ from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.results import WaitPosition
 from raft_actors.kv.recipes.handle import Store
 from raft_actors.kv.recipes.lease import AsyncLease, BaseLease, HeldLease, Lease
+from raft_actors.kv.recipes.shared_tries import try_together
 from raft_actors.kv.recipes.wait_queue import WaitQueue
 
 P = TypeVar("P", bound=BaseLease)
 T = TypeVar("T")
-
-TIGHT_LOOP_S: Final = 0.002
-"""A thread or task that repeats a refused try within this many seconds polls in a tight loop."""
-POLL_PAUSE_S: Final = (0.05, 0.5)
-"""Seconds that it then pauses before each try: at first, and at most."""
-_refused: Final[ContextVar[tuple[str, float, float]]] = ContextVar("refused", default=("", 0.0, 0.0))
-"""The name of this thread's or task's last refused try, when it was refused, and the pause that had preceded it."""
 
 
 # -- what a user holds ------------------------------------------------------------------------------------------------
@@ -80,19 +72,11 @@ class _Permits(WaitQueue):
         """The permits that `acquire` has returned."""
 
     async def _attempt(self, seconds: float, hand_over: Callable[[HeldLease, WaitPosition], T]) -> T | None:
-        """Slows down a caller that tries in a tight loop. Each try is a command, and a crowd of such callers would keep
-        the holder's release waiting behind their refusals."""
-        if seconds:
-            return await super()._attempt(seconds, hand_over)
-        name, refused_s, pause_s = _refused.get()
-        if name == self._name and time.monotonic() < refused_s + TIGHT_LOOP_S:
-            pause_s = min(2 * pause_s or POLL_PAUSE_S[0], POLL_PAUSE_S[1])
-            await self._waiter.sleep(pause_s)
-        else:
-            pause_s = 0.0
-        if (permit := await super()._attempt(0, hand_over)) is None:
-            _refused.set((self._name, time.monotonic(), pause_s))
-        return permit
+        own = partial(super()._attempt, seconds, hand_over)
+        if seconds or self._role is not ContenderRole.LOCK:  # a semaphore may have a permit for each try
+            return await own()
+        self._requests.enter(self._entry(waits=False))  # bad input is refused, whoever sends the command
+        return await try_together(self._waiter, self._name, own)
 
     def _remember(self, owner: object, kind: Callable[[HeldLease], P], lease: HeldLease, position: WaitPosition) -> P:
         self._acquired.prune(owner, position.permits)
@@ -128,8 +112,6 @@ class _BlockingPermits(_Permits):
 
     def try_acquire(self) -> Permit | None:
         """Takes a permit if one is free and no caller waits for it. Otherwise it changes nothing.
-
-        A thread or task that repeats a refused try at once is slowed down, by at most 0.5 s a try.
 
         Returns:
             The permit, or None.

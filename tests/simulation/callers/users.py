@@ -26,6 +26,15 @@ def _check_giving_up(world: World, call: Call, timeout_s: float, *verdicts: str)
     world.require(set(last) & set(verdicts), "a refusal has a cause", call, world.events(call.tag))
 
 
+def _has_met_another_try(world: World, call: Call) -> bool:
+    """Whether the call has sent nothing, and the lock was taken or found taken while it lasted."""
+    events = (event for each in world.model.shared.events.values() for event in each)
+    return not world.events(call.tag) and any(
+        event.case in ("try refused", "permit granted") and call.began_ms <= event.at_ms <= call.ended_ms
+        for event in events
+    )
+
+
 def _is_verdict(call: Call) -> bool:
     """Whether the call blames other callers, not the store."""
     return call.outcome == "not_done" and "`raft-kv locks`" in str(call.failure)
@@ -45,7 +54,8 @@ async def use_a_permit(world: World, store: kv.AsyncClient) -> None:
     acquire = partial(handle.acquire, timeout_s=timeout_s) if timeout_s or rng.random() < 0.5 else handle.try_acquire
     call = await world.call(acquire, kv.Timeout, timeout_s=timeout_s)
     if (permit := call.result) is None:
-        if call.failure is None or _is_verdict(call):
+        is_shared = isinstance(handle, kv.AsyncLock) and not timeout_s and _has_met_another_try(world, call)
+        if (call.failure is None or _is_verdict(call)) and not is_shared:
             _check_giving_up(world, call, timeout_s, "try refused", "withdrawn")
         return
     granted = world.events(call.tag, "permit granted")

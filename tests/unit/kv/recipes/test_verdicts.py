@@ -9,15 +9,15 @@ import pickle
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import Context
-from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from raft_actors import kv
+from raft_actors.kv.calls import LoopWaiter
 from raft_actors.kv.protocol.commands import PAUSE_MS
-from raft_actors.kv.recipes import renewal, wait_queue
+from raft_actors.kv.recipes import renewal, shared_tries, wait_queue
 from raft_actors.kv.recipes.watch_hub import Hub
 from raft_actors.protocol.application_messages import LogFull
 from tests.support.kv.clocks import Clocks
@@ -86,23 +86,53 @@ class TestATry:
                 assert standing(store) == 1
                 done(held.release())
 
-    def test_in_a_tight_loop_backs_off(
-        self, store: kv.Client, api: Any, make: Any, monkeypatch: pytest.MonkeyPatch
+
+class TestTriesAtTheSameTime:
+    @pytest.fixture(autouse=True)
+    def unhurried(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(shared_tries, "SHARED_S", LONG_S)
+
+    def test_share_a_command(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        """The first caller sends one at once, and the others share the next."""
+        submit = Mock(wraps=store._calls.submit)
+        monkeypatch.setattr(store._calls, "submit", submit)
+
+        async def main() -> None:
+            permits = await asyncio.gather(*(store.aio.lock("x").try_acquire() for _ in range(32)))
+            assert len(list(filter(None, permits))) == 1
+
+        asyncio.run(main())
+        assert submit.call_count == 2
+        assert shared_tries._forming == shared_tries._in_flight == {}
+
+    @pytest.mark.parametrize("first_ends", ["refused", "cancelled"])
+    def test_one_that_began_after_a_command_was_sent_does_not_take_its_answer(
+        self, store: kv.Client, first_ends: str
     ) -> None:
-        handle, pauses = make(api), []
+        """The lock may have been released between that command and this call."""
 
-        async def sleep(seconds: float) -> None:
-            pauses.append(round(seconds, 3))
+        async def main() -> None:
+            waiter, answer = LoopWaiter(store._calls), asyncio.get_running_loop().create_future()
+            first = asyncio.create_task(shared_tries.try_together(waiter, "x", lambda: answer))
+            await asyncio.sleep(0)
+            late = asyncio.create_task(store.aio.lock("x").try_acquire())
+            await asyncio.sleep(0)
+            answer.set_result(None) if first_ends == "refused" else first.cancel()
+            assert await late is not None
 
-        async def poll() -> None:
-            for _ in range(7):
-                assert await handle._attempt(0, print) is None
+        asyncio.run(main())
 
-        enter(store, "x")
-        monkeypatch.setattr(handle._waiter, "sleep", sleep)
-        monkeypatch.setattr("raft_actors.kv.recipes.lock.time", SimpleNamespace(monotonic=lambda: 0.0))
-        Context().run(asyncio.run if api is store.aio else store._calls.run, poll())
-        assert pauses == [0.05, 0.1, 0.2, 0.4, 0.5, 0.5]
+    def test_a_caller_that_is_cancelled_decides_nothing_for_the_others(self, store: kv.Client) -> None:
+        async def main() -> None:
+            waiter, answer = LoopWaiter(store._calls), asyncio.get_running_loop().create_future()
+            in_flight = asyncio.create_task(shared_tries.try_together(waiter, "x", lambda: answer))
+            first, second = (asyncio.create_task(store.aio.lock("x").try_acquire()) for _ in range(2))
+            await asyncio.sleep(0)
+            first.cancel()
+            assert await second is not None
+            in_flight.cancel()
+
+        asyncio.run(main())
 
 
 class TestADeadline:

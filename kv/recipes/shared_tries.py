@@ -1,0 +1,56 @@
+"""Callers of one client that try one lock at the same time share a command.
+
+Each try is a log entry's worth of work for all members, and a crowd of pollers would keep the holder's release waiting
+behind their refusals. So they try in *rounds*, one in flight at a time, and a round's first caller sends its command.
+
+Whatever the store answers, the lock has a holder or a waiter right after that command. The round's other callers began
+before it was sent, so that moment lies within their calls, and they are refused with a cause. Without an answer, each
+sends a command of its own.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from typing import Final, TypeAlias, TypeVar
+
+from raft_actors.kv.calls import Calls, Late, Waiter
+
+T = TypeVar("T")
+
+SHARED_S: Final = 0.1
+"""Seconds that a caller waits for another's answer. After that it asks the store itself."""
+
+_Round: TypeAlias = Future[bool]
+"""Ends with whether the store has answered."""
+_forming: Final[dict[tuple[Calls, str], _Round]] = {}
+_in_flight: Final[dict[tuple[Calls, str], _Round]] = {}
+
+
+async def try_together(waiter: Waiter, name: str, own_try: Callable[[], Awaitable[T | None]]) -> T | None:
+    """Returns the result of `own_try`, or None if another caller's command has decided."""
+    key, ours, is_answered = (waiter.calls, name), _Round(), False
+    ours.set_running_or_notify_cancel()  # a waiting coroutine cannot cancel it for the others
+    try:
+        if (forming := _forming.setdefault(key, ours)) is not ours:
+            return None if await _is_answered(waiter, forming) else await own_try()
+        if (earlier := _in_flight.get(key)) is not None:
+            await _is_answered(waiter, earlier)
+        del _forming[key]  # before the command is sent: a caller that comes later needs a later answer
+        _in_flight[key] = ours
+        permit = await own_try()
+        is_answered = True
+        return permit
+    finally:
+        for rounds in (_forming, _in_flight):
+            if rounds.get(key) is ours:
+                rounds.pop(key, None)
+        ours.set_result(is_answered)
+
+
+async def _is_answered(waiter: Waiter, other: _Round) -> bool:
+    try:
+        return await waiter.result(other, time.monotonic() + SHARED_S)
+    except Late:
+        return False
