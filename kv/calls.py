@@ -50,7 +50,7 @@ KEEP_CPU_IN_CALL_S: Final = 0.5
 """Seconds that a task keeps its CPU while it waits for an answer, which takes that long only in an outage."""
 
 GIVEN_BACK: Final = (
-    "the call was cancelled but may go on in the store: a place or an item that it gets there is given back, or is "
+    "the call was cancelled but may go on in the store: a permit or an item that it gets there is given back, or is "
     "free again once its ttl_s is over"
 )
 

@@ -118,7 +118,7 @@ class LeaseFull(StoreRefusal):
 
 
 class NotHeld(StoreRefusal):
-    """The `fence=` of a write holds no permit: its lease has ended, or is still waiting in line."""
+    """The `fence=` of a write holds no permit: its lease has ended, or is still waiting for one."""
 
     sentence = "the fence is not in force, and nothing was written: take the lock again before you write"
 

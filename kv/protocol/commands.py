@@ -70,7 +70,7 @@ class Opcode(IntEnum):
     GET_MANY = 18
     STANDING = 19
     """A query or a command. The command also confirms that a process waiting at a barrier is present."""
-    PLACES = 20
+    CONTENDERS = 20
     ACKNOWLEDGE = 21
     PURGE = 22
     QUEUE = 23

@@ -95,7 +95,7 @@ def encode_contenders_query(wait_queue: str) -> bytes:
     """Query for the contenders of the names with this prefix. An empty prefix includes the leases that are in no wait
     queue.
     Raises `ArgumentInvalid`."""
-    return bytes((Opcode.PLACES,)) + (b"" if wait_queue == "" else encode_name(wait_queue))
+    return bytes((Opcode.CONTENDERS,)) + (b"" if wait_queue == "" else encode_name(wait_queue))
 
 
 def encode_renew(lease_ids: Iterable[int]) -> bytes:

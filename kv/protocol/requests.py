@@ -424,16 +424,16 @@ class Requests:
             raise ArgumentInvalid(f"limit={limit!r:.80} must be a whole number from 1 to {CONTENDERS_MAX}, or None")
 
         def listed(result: bytes) -> list[Contender]:
-            places = results.decode_contenders(result)
-            if limit is None and len(places) > CONTENDERS_MAX:
+            contenders = results.decode_contenders(result)
+            if limit is None and len(contenders) > CONTENDERS_MAX:
                 raise ResultTooLarge(
                     f"more than {CONTENDERS_MAX:,} holders and waiters have this prefix: give a longer prefix, "
                     "or a limit"
                 )
-            return places[:limit]
+            return contenders[:limit]
 
         return StoreRequest(
-            "places",
+            "contenders",
             lease_commands.encode_contenders_query(plain(prefix)),
             listed,
             "linearizable",

@@ -204,7 +204,7 @@ def encode_position(position: WaitPosition | None) -> bytes:
 
 
 def encode_fields(fields: Iterable[Field]) -> bytes:
-    """Result of renew (the leases that have ended), and of the places and queue queries."""
+    """Result of renew (the leases that have ended), and of the queries for contenders and queues."""
     return _OK + pack_many(fields)
 
 

@@ -17,7 +17,7 @@ HOLD_MS: Final = 2_000
 """Milliseconds that a server waits for a change before it answers that there was none."""
 
 WAIT_QUEUE: Final = b"\xff"
-"""Prefix that marks a change as one to a line. It is invalid UTF-8, so no client's key starts with it."""
+"""Prefix that marks a change as one to a wait queue. It is invalid UTF-8, so no client's key starts with it."""
 DRAINED_NEWS: Final = b"\xfd"
 """Prefix of a queue's name in the notice that it has no unfinished item."""
 

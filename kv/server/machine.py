@@ -751,7 +751,7 @@ _DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
     Opcode.ENTER: (KVMachine._enter, KVMachine._wait_queue),
     Opcode.WITHDRAW: (KVMachine._withdraw, _refuse),
     Opcode.STANDING: (KVMachine._confirm, KVMachine._position),
-    Opcode.PLACES: (_refuse, KVMachine._contenders),
+    Opcode.CONTENDERS: (_refuse, KVMachine._contenders),
     Opcode.FENCED: (KVMachine._fenced, KVMachine._fenced_query),
     Opcode.ENQUEUE: (KVMachine._enqueue, _refuse),
     Opcode.CLAIM: (KVMachine._claim, _refuse),

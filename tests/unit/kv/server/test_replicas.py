@@ -127,7 +127,7 @@ class Traffic:
                 declared = self._declared(NameKind.BARRIER if role is ContenderRole.PARTY else NameKind.SEMAPHORE)
                 entry = Enter(role, name.encode(), declared, ttl_ms, wait.goes_on, b"me")
                 return leases.encode_enter(entry, limits=limits)
-            case Opcode.PLACES:
+            case Opcode.CONTENDERS:
                 return leases.encode_contenders_query(pick(("", name)))
             case Opcode.FENCED:
                 return leases.encode_fenced(lease_id, self._well_formed(pick(OPCODES)))

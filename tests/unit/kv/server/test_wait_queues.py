@@ -28,7 +28,7 @@ def enter(store: Store, wanted: Enter) -> Any:
 
 
 def holders(store: Store) -> list[int]:
-    return [each.lease_id for each in decode_contenders(store.machine.query(bytes((Opcode.PLACES,)))) if each.holds]
+    return [each.lease_id for each in decode_contenders(store.machine.query(bytes((Opcode.CONTENDERS,)))) if each.holds]
 
 
 class Replicas(Store):
