@@ -702,6 +702,8 @@ class Client:
     submit_scan = submitted(scan)
     submit_contains = submitted(contains)
     submit_count = submitted(count)
+    submit_quota = submitted(quota)
+    submit_set_quota = submitted(set_quota)
 
     # -- the client itself ----------------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ from typing import Any
 from raft_actors.client.sender import TIMEOUT_S_MAX
 from raft_actors.errors import LogFull, Outcome, Overloaded, TooManyCallbacks
 from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
+from raft_actors.kv.config import FRAMING_BYTES
 from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, KVError, LeaseEnded, StoreFull
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.names import Declared
@@ -299,14 +300,26 @@ class HeldClaim(HeldLease):
         def enqueue(acknowledged: Future[int]) -> None:
             failure = acknowledged.exception()
             if not isinstance(failure, KVError) or failure.outcome == "unknown":
-                for item in self.items:  # one by one: together they may exceed the size of a command
-                    again = NewItem(item.value, item.key, tries=item.tries - 1)
-                    command = Enqueue(self._queue, Declared({}, False), [again], is_forced=True)
+                for again in self._in_commands():
+                    command = Enqueue(self._queue, Declared({}, False), again, is_forced=True)
                     self.leases.calls.submit(self.leases.requests.enqueue(command), TIMEOUT_S_MAX)
 
         if self._ack is not None:
             with contextlib.suppress(TooManyCallbacks):
                 self._ack.add_done_callback(enqueue)
+
+    def _in_commands(self) -> Iterator[list[NewItem]]:
+        """Yields the items in groups that fit in a command. One command for each would overload the client."""
+        group: list[NewItem] = []
+        size_bytes = 0
+        for item in self.items:
+            item_bytes = len(item.value) + len(item.key) + FRAMING_BYTES
+            if group and size_bytes + item_bytes > self.leases.requests.limits.value_bytes_max:
+                yield group
+                group, size_bytes = [], 0
+            group.append(NewItem(item.value, item.key, tries=item.tries - 1))
+            size_bytes += item_bytes
+        yield group
 
     @contextlib.contextmanager
     def acknowledging(self, *, is_alone: bool = True) -> Iterator[None]:

@@ -78,7 +78,7 @@ def test_each_call_is_there_three_times_with_the_same_arguments() -> None:
         expected = inspect.signature(call).parameters
         assert inspect.signature(awaited[name]).parameters == expected
         assert awaited[name].__doc__ == call.__doc__
-        if name != "scan_iter":
+        if name not in ("scan_iter", "delete_prefix"):  # these take several requests
             assert inspect.signature(getattr(Client, f"submit_{name}")).parameters == expected
 
 

@@ -20,6 +20,7 @@ from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.commands import encode_append, encode_get, encode_put
 from raft_actors.kv.protocol.requests import Requests
 from raft_actors.kv.protocol.values import encode
+from raft_actors.kv.server import change_log
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.protocol.batches import Batch, ClientId
 from raft_actors.protocol.codec import join_pieces
@@ -80,6 +81,22 @@ def kept_bytes(play: Callable[[Replica], None]) -> int:
         tracemalloc.stop()
 
 
+@pytest.fixture
+def short_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The labs' server has no watchers. Ours keeps old values for them, up to a bound that a test below checks."""
+    monkeypatch.setattr(change_log, "BYTES_MAX", VALUE_BYTES // 20)
+
+
+def test_replaced_values_take_no_more_than_the_history() -> None:
+    def play(replica: Replica) -> None:
+        for sequence in range(5):
+            replica.apply(put("x" * VALUE_BYTES), sequence=sequence)
+        replica.apply(put(""), sequence=5)
+
+    assert kept_bytes(play) < change_log.BYTES_MAX
+
+
+@pytest.mark.usefixtures("short_history")
 def test_a_large_value_that_was_replaced_is_gone() -> None:
     def play(replica: Replica) -> None:
         replica.apply(put("x" * VALUE_BYTES))
@@ -88,6 +105,7 @@ def test_a_large_value_that_was_replaced_is_gone() -> None:
     assert kept_bytes(play) < VALUE_BYTES / 10
 
 
+@pytest.mark.usefixtures("short_history")
 def test_a_large_value_that_was_read_and_replaced_is_gone() -> None:
     def play(replica: Replica) -> None:
         replica.apply(put("x" * VALUE_BYTES))

@@ -444,8 +444,9 @@ class TestRaysCalls:
         servers.release()
         until(lambda: items.state()[:3] == (1, 0, 0))
 
+    @pytest.mark.parametrize("count", [1, 10_000])
     def test_a_cancelled_get_loses_no_item(
-        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch, count: int
     ) -> None:
         """As `asyncio.wait_for(items.get(), 1)` does, when the item is taken out and its answer is on its way."""
 
@@ -458,18 +459,18 @@ class TestRaysCalls:
                 return acknowledge(lease_id, count)
 
             monkeypatch.setattr(type(store._requests), "acknowledge", hold)
-            getting = asyncio.create_task(items.get())
+            getting = asyncio.create_task(items.get() if count == 1 else items.get_nowait_batch(count))
             while servers._held.empty():
                 await asyncio.sleep(0.001)
             getting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await getting
 
-        store.queue("x").put("a")
+        store.queue("x").put_nowait_batch(["a"] * count)
         asyncio.run(main())
         servers.holding = False
         servers.release()
-        until(lambda: store.queue("x").state()[:3] == (1, 0, 0))
+        until(lambda: store.queue("x").state()[:3] == (count, 0, 0))
         assert store.queue("x").get(timeout=0) == "a"
 
     def test_a_cancelled_claim_takes_no_item_with_it(self, store: kv.Client) -> None:
