@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from raft_actors.errors import LogDamaged
-from raft_actors.storage import records, recovery, snapshots, wal
+from raft_actors.storage import directory, records, recovery, snapshots, wal
 from raft_actors.storage.files import Files
 from raft_actors.storage.records import RecordFrame
 from raft_actors.storage.wal import FileStorage
@@ -255,14 +255,14 @@ class TestFailures:
         def write_once(files: Files, descriptor: int, data: bytes, offset: int) -> None:
             files.write(descriptor, data, offset)
 
-        monkeypatch.setattr(wal, "write_all", write_once)
+        monkeypatch.setattr(directory, "write_all", write_once)
         assert rules(failures.run_unit(3))
 
     def test_half_a_snapshot_that_is_taken_for_a_whole_one_is_found(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        def write_once(files: Files, descriptor: int, data: bytes, offset: int) -> None:
-            files.write(descriptor, data, offset)
+        def write_once(writer: snapshots.SnapshotWriter, descriptor: int, part: bytes) -> None:
+            writer._files.write(descriptor, part, writer._at)
 
-        monkeypatch.setattr(snapshots, "write_all", write_once)
+        monkeypatch.setattr(snapshots.SnapshotWriter, "_write", write_once)
         assert rules(failures.run_unit(3))
 
     def test_a_storage_that_goes_on_after_a_failure_is_found(self, monkeypatch: pytest.MonkeyPatch) -> None:

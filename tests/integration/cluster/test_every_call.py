@@ -192,6 +192,7 @@ async def futures(store: Noted) -> None:
     assert await store.submit_put_many({"f/b": 1})
     assert await store.submit_delete("f/a")
     assert (await store.submit_contains("f/a"), await store.submit_count("f/")) == (False, 1)
+    await store.submit_set_quota((await store.submit_quota())[1])
     assert (await store.submit_commit(then={"f/c": 2})).held
     assert await store.submit_get_many(["f/b", "f/c"]) == await store.submit_scan("f/") == {"f/b": 1, "f/c": 2}
 

@@ -78,7 +78,7 @@ def operations(store: kv.Client, key: str) -> Calls:
         "aio.put": lambda: asyncio.run(store.aio.put(key, 3, **within)),
         "transact": lambda: store.transact(lambda transaction: transaction.get(key), **within),
         "lock": lambda: store.lock(key).acquire(**within),
-        "queue.put": lambda: store.queue(key).put(1),
+        "queue.put": lambda: store.queue(key).put(1, timeout=TIMEOUT_S),
         "queue.claim": lambda: store.queue(key).claim(**within),
         "wait_for": lambda: store.wait_for("before", **within),
     }
