@@ -389,7 +389,8 @@ class TestDirectoriesThatCannotBeUsed:
         assert "is not a directory; move it away" in said[2]
         assert f"{segment} is damaged at byte" in said[3]
         assert "bring this one back by replacing it" in said[3]
-        assert "take the data out with `raft-kv dump` of the version that wrote it" in said[4]
+        assert "was written by raft-actors" in said[4]
+        assert "`raft-kv dump --backup BACKUP FILE`" in said[4]
 
         def named() -> bool:
             with pytest.raises(StartTimeout) as refusal:
