@@ -23,6 +23,8 @@ SWITCH_INTERVAL_S: Final = 0.0001
 
 FREEZE_AFTER: Final = 4
 """Middle-generation collections (about 7,000 objects each) before a freeze; at 10 Python begins a full collection."""
+YOUNG_MAX: Final = 10_000
+"""Objects that no collection has seen yet; with more, one is run."""
 
 GIVE_BACK_S: Final = 60.0
 
@@ -92,7 +94,12 @@ def freeze_what_lasts() -> None:
     survive two generations here are the log and the state, which have hardly any cycles. So they are frozen before a
     full collection is due. Reference counting still frees them; code that needs frozen cycles freed as well calls
     `collect_all`.
+
+    Young collections need help too. Python counts new objects minus freed ones, so it collects nothing while a state is
+    overwritten, and later scans all of it at once: 0.6 s for 500,000 queue items.
     """
+    if len(gc.get_objects(generation=0)) > YOUNG_MAX:
+        gc.collect(1)
     if gc.get_count()[2] >= FREEZE_AFTER:
         gc.collect(1)  # young garbage must not be frozen with the rest
         gc.freeze()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import threading
 
 import psutil
 import pytest
 
+from raft_actors import process
 from raft_actors.process import GIVE_BACK_BYTES, FreedMemory, give_memory_back
 from tests.support.peer.running import LONG_S, wait_for
 
@@ -57,3 +59,14 @@ class TestAStateThatShrank:
         assert self.due(GIVE_BACK_BYTES - 1, 0, 0) == []
         assert self.due(20 * self.MUCH, 18 * self.MUCH, 18 * self.MUCH) == []
         assert self.due(20 * self.MUCH, 15 * self.MUCH, 15 * self.MUCH) == [2]
+
+
+def test_a_state_that_is_overwritten_does_not_stay_in_the_young_generation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each new value frees an old one, so Python sees no reason to collect, and its next collection would be long."""
+    monkeypatch.setattr(gc, "freeze", lambda: None)  # of all that pytest holds
+    state = [[number] for number in range(10 * process.YOUNG_MAX)]
+    for number in range(len(state)):
+        state[number] = [number]
+        if number % 1_000 == 0:
+            process.freeze_what_lasts()
+    assert len(gc.get_objects(generation=0)) < 2 * process.YOUNG_MAX
