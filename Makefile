@@ -193,8 +193,8 @@ bench-full: $(STAMP) ## TURNS=5: the same with more callers, reads beside writes
 quick-bench: $(STAMP) ## puts against one plain Ray actor, in turns
 	$(BIN)/python -m tests.benchmarks quick
 
-bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5: puts of another commit and of the present files, in turns
-	$(BIN)/python -m tests.benchmarks against $(BASE) --turns $(TURNS)
+bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5 SHAPE=: another commit and the present files, in turns; about 10 minutes
+	$(BIN)/python -m tests.benchmarks against $(BASE) --turns $(TURNS) $(addprefix --shape=,$(SHAPE))
 
 bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what they are compared with
 	$(BIN)/python -m tests.benchmarks coordination

@@ -25,7 +25,7 @@ from raft_actors.errors import RaftActorsError
 from raft_actors.exit_codes import Question, Questions
 from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
 from raft_actors.kv.cli.render import rows_text
-from tests.benchmarks.against import COLUMNS, run_against
+from tests.benchmarks.against import cpu_rows, gain_rows, run_against
 from tests.benchmarks.coordination import run_coordination
 from tests.benchmarks.costs import COLUMNS as COLUMNS_OF_COSTS
 from tests.benchmarks.costs import draw as draw_costs
@@ -43,6 +43,8 @@ from tests.benchmarks.rivals.results import COLUMNS as COLUMNS_OF_RIVALS
 from tests.benchmarks.rivals.results import markdown, read_rows
 from tests.benchmarks.rivals.results import table as table_of_rivals
 from tests.benchmarks.rivals.rounds import FULL, SHORT, run_rounds
+from tests.benchmarks.shapes.table import SHAPES, TARGETS_BASE
+from tests.benchmarks.shapes.turns import Size
 from tests.benchmarks.snapshot import CONFIG as PAUSE_CONFIG
 from tests.benchmarks.snapshot import growth, missing_memory, run_pause
 from tests.benchmarks.soak import CONFIG as SOAK_CONFIG
@@ -54,6 +56,7 @@ from tests.benchmarks.transfer import missing as missing_for_transfer
 from tests.benchmarks.transfer import run_restart, run_transfer
 
 QUICK: Final = QuickSize()
+SIZE: Final = Size()
 FAULTS_SHOWN: Final = 20
 RESULTS: Final = Path("build/bench")
 
@@ -123,11 +126,18 @@ def coordination(record: Path | None) -> None:
 
 @main.command(cls=Question)
 @click.argument("base", metavar="COMMIT")
-@click.option("--turns", default=5, show_default=True, type=click.IntRange(1))
-@click.option("--seconds", default=3.0, show_default=True, type=click.FloatRange(min=0, min_open=True), help="Of each.")
-def against(base: str, turns: int, seconds: float) -> None:
-    """The present files against another COMMIT, in turns: puts per second, latency, CPU time."""
-    click.echo(rows_text(run_against(base, turns, seconds, _say), "table", COLUMNS))
+@click.option("--shape", "shapes", multiple=True, type=click.Choice(list(SHAPES)), help="Only this one; repeatable.")
+@click.option("--turns", default=SIZE.turns, show_default=True, type=click.IntRange(1))
+@click.option("--seconds", default=SIZE.seconds, show_default=True, type=click.FloatRange(0.1), help="Of a turn.")
+@click.option("--keys", default=SIZE.keys, show_default=True, type=click.IntRange(1), help="Of the restart.")
+def against(base: str, shapes: Sequence[str], turns: int, seconds: float, keys: int) -> None:
+    """The present files against another COMMIT, or a folder with a checkout, in turns; about 10 minutes."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
+    chosen = [name for name in SHAPES if name in shapes or not shapes]
+    results = run_against(base, chosen, Size(turns=turns, seconds=seconds, keys=keys), _say)
+    click.echo(f"\nMust and aim refer to {TARGETS_BASE}.\n{_text(gain_rows(results))}")
+    if rows := cpu_rows(results):
+        click.echo(f"\nMicroseconds of CPU time for one operation:\n{_text(rows)}")
 
 
 @main.command(cls=Question)
@@ -294,6 +304,10 @@ def _report(what: str, figures: Sequence[Figure], record: Path | None) -> None:
             if file.tell() == 0:
                 file.write(MARKDOWN_HEAD)
             file.write(markdown_row(what, figures, facts) + "\n")
+
+
+def _text(rows: Sequence[dict[str, str]]) -> str:
+    return rows_text(rows, "table", list(rows[0]))
 
 
 def _say(sentence: str) -> None:

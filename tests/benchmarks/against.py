@@ -1,64 +1,93 @@
-"""What a change costs: another commit of this repository and the present files, in turns, on the same machine.
+"""What a change brings: another commit of this repository and the present files, in turns (shapes/).
 
-Here:   `run_against`, and the rows that it makes of its turns.
-Never:  measuring (turn.py).
-
-A shared machine changes its speed from one minute to the next. So the two take turns, and ratios are compared turn by
-turn. CPU time for a put, summed over all processes, is steadier than rates, and single turns still differ: five are the
-least that tell something.
+A plain actor is called on both sides as a control. Its ratio shows the noise: on a quiet machine it is 1.
 """
 
 from __future__ import annotations
 
-import json
-import os
 import shutil
 import subprocess
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from statistics import median
-from typing import Any, Final, TypeAlias
+from typing import Final
 
 import click
 
 from raft_actors.kv.cli.demo_setup import fresh_directory
-from tests.benchmarks.figures import median_ratio
+from tests.benchmarks.figures import short
+from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE, Turn
+from tests.benchmarks.shapes.table import SHAPES, Load, Target, gain
+from tests.benchmarks.shapes.turns import REPOSITORY, Contender, Results, Size, measure, running_side
 
-TURN: Final = Path(__file__).with_name("turn.py")
-COLUMNS: Final = ("at a time", "measure", "base", "here", "here/base", "lowest", "highest")
-TURN_TIMEOUT_S: Final = 300.0
-
-Turn: TypeAlias = Mapping[str, Mapping[str, float]]
-"""What turn.py printed: measures by name, by how many puts were under way at a time, and who kept them so."""
+CONTROL_SHARE: Final = 0.3
 
 
-def run_against(base: str, turns: int, seconds: float, say: Callable[[str], object]) -> list[dict[str, Any]]:
-    """Measure both, `turns` times each; one row for each measure. Raises `ClickException` for an unknown commit."""
-    of_base: list[Turn] = []
-    of_here: list[Turn] = []
-    here = Path(__file__).resolve().parents[2]
-    with checkout(here, base) as there:
-        for turn in range(turns):
-            pairs = [(there, of_base), (here, of_here)]
-            for tree, measured in pairs if turn % 2 == 0 else reversed(pairs):
-                measured.append(_turn(tree, seconds))
-            say(f"turn {turn + 1} of {turns}")
-    return rows(of_base, of_here)
+def run_against(base: str, shapes: Sequence[str], size: Size, say: Callable[[str], object]) -> Results:
+    """Measure both. `base` is a commit, or a folder with a checkout. Raises `ClickException`."""
+    results = {}
+    with (
+        nullcontext(Path(base)) if Path(base, "raft_actors").is_dir() else checkout(REPOSITORY, base) as tree,
+        running_side("base", tree) as there,
+        running_side("here", REPOSITORY) as here,
+    ):
+        for name in shapes:
+            contenders = {side.name: Contender(side, STORE) for side in (there, here)}
+            if isinstance(SHAPES[name].work, Load):
+                contenders |= {f"{side.name} control": Contender(side, PLAIN, CONTROL_SHARE) for side in (there, here)}
+            results[name] = measure(name, contenders, size, say)
+            for row in gain_rows({name: results[name]}):
+                say(f"{name}, {row['measure']}: {row['times better']} times better")
+    return results
 
 
-def rows(of_base: Sequence[Turn], of_here: Sequence[Turn]) -> list[dict[str, Any]]:
-    """Medians of both, and the ratio turn by turn: its median, lowest and highest."""
-    found = []
-    for load, measures in of_here[0].items():
-        for measure in measures:
-            base, here = ([turn[load][measure] for turn in turns] for turns in (of_base, of_here))
-            ratios = [ours / theirs for ours, theirs in zip(here, base, strict=True)]
-            numbers = (median(base), median(here), median_ratio(here, base), min(ratios), max(ratios))
-            row = (load, measure, *(float(f"{number:.3g}") for number in numbers))
-            found.append(dict(zip(COLUMNS, row, strict=True)))
-    return found
+def gain_rows(results: Results) -> list[dict[str, str]]:
+    """One row for each target: the medians of both sides, and the median of the ratios within each turn."""
+    rows = []
+    for name, turns in results.items():
+        for target in SHAPES[name].targets:
+            gains = _gains(target.measure, turns["here"], turns["base"])
+            control = _gains(target.measure, turns.get("here control", []), turns.get("base control", []))
+            rows.append(
+                {
+                    "shape": name,
+                    "measure": target.measure,
+                    **{side: short(median(turn[target.measure] for turn in turns[side])) for side in ("base", "here")},
+                    "times better": f"{median(gains):.2f}",
+                    "range": f"{min(gains):.2f} to {max(gains):.2f}" if len(gains) > 1 else "-",
+                    "control": f"{median(control):.2f}" if control else "-",
+                    "must": "-" if target.must is None else f"{target.must:g}",
+                    "aim": "-" if target.aim is None else f"{target.aim:g}",
+                    "reached": _reached(target, median(gains)),
+                }
+            )
+    return rows
+
+
+def cpu_rows(results: Results, sides: Sequence[str] = ("base", "here")) -> list[dict[str, str]]:
+    """Microseconds of CPU time for one operation, by kind of process: one row for each load and side."""
+    return [
+        {
+            "shape": name,
+            "side": side,
+            **{kind: short(median(turn[kind] for turn in turns[side])) for kind in KINDS},
+            "all": short(median(turn["cpu_us"] for turn in turns[side])),
+        }
+        for name, turns in results.items()
+        if isinstance(SHAPES[name].work, Load)
+        for side in sides
+    ]
+
+
+def _gains(name: str, here: Sequence[Turn], base: Sequence[Turn]) -> list[float]:
+    return [gain(name, ours[name], theirs[name]) for ours, theirs in zip(here, base, strict=True)]
+
+
+def _reached(target: Target, times: float) -> str:
+    if target.must is None:
+        return "-"
+    return "aim" if target.aim is not None and times >= target.aim else "must" if times >= target.must else "MISSED"
 
 
 @contextmanager
@@ -78,24 +107,3 @@ def _git(repository: Path, *words: str) -> None:
     done = subprocess.run(["git", "-C", str(repository), *words], capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise click.ClickException(f"git {words[0]} {words[1]}: {done.stderr.strip().splitlines()[-1]}")
-
-
-def _turn(tree: Path, seconds: float) -> Turn:
-    data = fresh_directory("bench")
-    try:
-        done = subprocess.run(
-            # -P: this folder holds modules of our own, which would come before those of the tree
-            [sys.executable, "-P", str(TURN), str(data), str(seconds)],
-            env={**os.environ, "PYTHONPATH": str(tree)},
-            cwd=data,
-            capture_output=True,
-            text=True,
-            timeout=TURN_TIMEOUT_S,
-            check=False,
-        )
-    finally:
-        shutil.rmtree(data)
-    if done.returncode != 0:
-        raise click.ClickException(f"the bench failed with the files in {tree}:\n{done.stderr.strip()}")
-    measured: Turn = json.loads(done.stdout.splitlines()[-1])
-    return measured

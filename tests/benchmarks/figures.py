@@ -50,8 +50,12 @@ class Figure:
         return "" if self.at_least is None else f"at least {self.at_least:g}"
 
     def __str__(self) -> str:
-        number = "-" if self.value is None else f"{self.value:,.0f}" if self.value >= 100 else f"{self.value:.3g}"
-        return f"{number} {self.unit}".rstrip()
+        return f"{'-' if self.value is None else short(self.value)} {self.unit}".rstrip()
+
+
+def short(number: float) -> str:
+    """Three digits, or all before the point."""
+    return f"{number:,.0f}" if number >= 100 else f"{number:.3g}"
 
 
 def table(figures: Sequence[Figure]) -> str:

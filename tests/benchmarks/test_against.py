@@ -3,56 +3,30 @@
 from __future__ import annotations
 
 import subprocess
-from concurrent.futures import Future
-from contextlib import nullcontext
 from pathlib import Path
 
 import click
 import pytest
 
 from tests.benchmarks import against
-from tests.benchmarks import turn as one_turn
-from tests.benchmarks.against import Turn, rows
+from tests.benchmarks.shapes.side import Turn
 
 
-def turn(value: float) -> Turn:
-    """A turn in which all measures are the same."""
-    return {load: dict.fromkeys(("puts_per_s", "p50_ms"), value) for load in ("1", "256 awaited")}
+def turns(*values: float) -> list[Turn]:
+    return [{"per_s": value, "p50_ms": value} for value in values]
 
 
 def test_a_slow_turn_slows_both_and_changes_no_ratio() -> None:
-    found = rows([turn(10), turn(100), turn(20)], [turn(5), turn(50), turn(20)])
-    assert [(row["at a time"], row["measure"]) for row in found] == [
-        ("1", "puts_per_s"),
-        ("1", "p50_ms"),
-        ("256 awaited", "puts_per_s"),
-        ("256 awaited", "p50_ms"),
-    ]
-    assert {tuple(list(row.values())[2:]) for row in found} == {(20.0, 20.0, 0.5, 0.5, 1.0)}
+    measured = {"base": turns(10, 100, 20), "here": turns(30, 300, 20)}
+    controls = {"base control": turns(5, 50, 10), "here control": turns(5, 50, 20)}
+    (row,) = against.gain_rows({"far-16-put": measured | controls})
+    assert list(row.values()) == ["far-16-put", "per_s", "20", "30", "3.00", "1.00 to 3.00", "1.00", "1.7", "4", "must"]
 
 
-class Store:
-    """One that answers at once."""
-
-    def get(self, key: str, *, timeout_s: float) -> None:
-        pass
-
-    def submit_put(self, key: str, value: str, *, timeout_s: float) -> Future[int]:
-        done: Future[int] = Future()
-        done.set_result(1)
-        return done
-
-
-def test_a_turn_measures_the_same_under_every_load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(one_turn, "start_ray", lambda: None)
-    monkeypatch.setattr(one_turn, "WARM_UP_S", 0.01)
-    monkeypatch.setattr(one_turn.kv, "start", lambda name, data_dir: nullcontext(Store()))
-    monkeypatch.setattr(one_turn.kv, "shutdown", lambda name: None)
-    measured = one_turn.main(str(tmp_path), 0.05)
-    assert measured.pop("1 get")["p50_ms"] > 0
-    assert list(measured) == ["1", "256", "1024", "256 awaited"]
-    names = {"puts_per_s", "p50_ms", "cpu_us_per_put", "driver_cpu_us_per_put"}
-    assert all(set(measures) == names and measures["puts_per_s"] > 0 for measures in measured.values())
+@pytest.mark.parametrize(("here_ms", "reached"), [(5, "aim"), (8, "must"), (9, "MISSED"), (20, "MISSED")])
+def test_a_shorter_time_is_a_gain(here_ms: float, reached: str) -> None:
+    (row,) = against.gain_rows({"near-put": {"base": turns(10), "here": turns(here_ms)}})
+    assert row["reached"] == reached
 
 
 @pytest.fixture

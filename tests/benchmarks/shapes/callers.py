@@ -1,0 +1,93 @@
+"""The processes that call: Ray actors with a closed loop each, and the task of a first contact."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import time
+from typing import Any, Final
+
+from tests.benchmarks.shapes.candidates import TIMEOUT_S, AsyncCall, Call, Candidate
+from tests.benchmarks.shapes.table import Load
+
+KEYS: Final = 1000
+
+
+def key_of(number: int) -> str:
+    """The key of the call with this number."""
+    return f"bench/{number % KEYS}"
+
+
+class Caller:
+    """One process of a Ray program. It stays connected to every candidate that it has called."""
+
+    def __init__(self, number: int) -> None:
+        self._first = number * 61
+        self._loop = asyncio.new_event_loop()
+        self._calls: dict[tuple[Candidate, Load], Any] = {}
+
+    def pid(self) -> int:
+        """Its process."""
+        return os.getpid()
+
+    def connect(self, candidate: Candidate, load: Load) -> None:
+        """Get ready to `run`."""
+        if load.coroutines:
+            self._calls[candidate, load] = self._loop.run_until_complete(candidate.awaited_put())
+        else:
+            self._calls[candidate, load] = candidate.blocking(load.operation)
+
+    def run(self, candidate: Candidate, load: Load, from_s: float, until_s: float) -> tuple[list[float], float]:
+        """Call between these monotonic times. Returns the seconds of each call, and when the last ended."""
+        call, value = self._calls[candidate, load], "x" * load.value_bytes
+        time.sleep(max(0.0, from_s - time.monotonic()))
+        if load.coroutines:
+            latencies_s = self._loop.run_until_complete(awaited_loop(call, load.coroutines, value, until_s))
+        else:
+            latencies_s = blocking_loop(call, self._first, value, until_s)
+        return latencies_s, time.monotonic()
+
+
+def blocking_loop(call: Call, first: int, value: str, until_s: float) -> list[float]:
+    """One call after the other, at least one. Returns the seconds of each."""
+    latencies_s: list[float] = []
+    while (began_s := time.monotonic()) < until_s or not latencies_s:
+        call(key_of(first + len(latencies_s)), value)
+        latencies_s.append(time.monotonic() - began_s)
+    return latencies_s
+
+
+async def awaited_loop(call: AsyncCall, coroutines: int, value: str, until_s: float) -> list[float]:
+    """The same in each of so many coroutines."""
+    latencies_s: list[float] = []
+
+    async def work(number: int) -> None:
+        while (began_s := time.monotonic()) < until_s or not latencies_s:
+            await call(key_of(number), value)
+            latencies_s.append(time.monotonic() - began_s)
+            number += coroutines
+
+    await asyncio.gather(*map(work, range(coroutines)))
+    return latencies_s
+
+
+def first_contact(name: str) -> dict[str, float] | None:
+    """Milliseconds of what a task does before its first put returns; None in a worker that has seen the package."""
+    if "raft_actors" in sys.modules:
+        return None
+    began_s = time.monotonic()
+    from raft_actors import kv
+
+    connect = kv.connect
+    imported_s = time.monotonic()
+    store = connect(name, connect_timeout_s=TIMEOUT_S, timeout_s=TIMEOUT_S)
+    connected_s = time.monotonic()
+    store.put(key_of(0), "x" * 100)
+    done_s = time.monotonic()
+    return {
+        "total_ms": (done_s - began_s) * 1000,
+        "import_ms": (imported_s - began_s) * 1000,
+        "connect_ms": (connected_s - imported_s) * 1000,
+        "put_ms": (done_s - connected_s) * 1000,
+    }

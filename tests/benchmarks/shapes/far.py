@@ -1,0 +1,32 @@
+"""Puts the servers of the store `far` out of reach of sockets. Every process of a side loads it as `sitecustomize`.
+
+Nodes on one machine share the names of Unix sockets, so a second Ray node is not far. Here a server binds another name
+than the one that it hands out, and a connection to it is refused, as on another machine. All other sockets work.
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+from typing import Any, Final
+
+FAR_SERVER: Final = "raft:far:server:"
+
+
+def is_far_server() -> bool:
+    """Whether this process is a server of the store `far`."""
+    ray = sys.modules.get("ray")
+    if ray is None or not ray.is_initialized():
+        return False
+    context = ray.get_runtime_context()
+    return context.get_actor_id() is not None and (context.get_actor_name() or "").startswith(FAR_SERVER)
+
+
+def bind(self: socket.socket, address: Any) -> None:
+    """Replaces `socket.socket.bind`."""
+    is_moved = isinstance(address, str) and address.startswith("\0") and is_far_server()
+    super(socket.socket, self).bind(f"{address}-far" if is_moved else address)
+
+
+if __name__ == "sitecustomize":
+    socket.socket.bind = bind  # type: ignore[method-assign,assignment]

@@ -1,0 +1,265 @@
+"""One side: a Ray of its own with a store, a plain actor and callers, which measures one turn whenever it is asked.
+
+It runs as `python -m tests.benchmarks.shapes.side DESCRIPTOR`, in a folder of its own (turns.py).
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+import os
+import random
+import signal
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from importlib import import_module
+from multiprocessing.connection import Connection
+from pathlib import Path
+from statistics import median
+from typing import Any, Final, TypeAlias
+
+import psutil
+import ray
+
+from raft_actors import kv
+from tests.benchmarks.shapes.callers import KEYS, Caller, first_contact, key_of
+from tests.benchmarks.shapes.candidates import TIMEOUT_S, Candidate, PlainActor, PlainDict, Store
+from tests.benchmarks.shapes.table import Load, Shape, StoreName
+
+Turn: TypeAlias = dict[str, float]
+"""Measures by name. `cpu_us` is the CPU time of one operation; under each of `KINDS` stands that kind's part of it."""
+
+STORE: Final = "raft-actors"
+PLAIN: Final = "Ray actor"
+KINDS: Final = ("callers", "leader's server", "leader's peer", "other servers", "other peers", "other actors", "rest")
+MEMBERS: Final = 3
+DELAY_MS: Final = 5
+LEAD_S: Final = 0.05
+"""Time for all callers to get their order, so that they begin together."""
+POLL_S: Final = 0.1
+START_TIMEOUT_S: Final = 300.0
+FILL_KEYS: Final = 5000
+"""Keys in one `put_many`."""
+OBJECT_STORE_BYTES: Final = 500_000_000
+
+
+class Side:
+    """Holds what the present shape needs, and no more: idle processes take CPU time from both sides."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._candidates: dict[str, Candidate] = {PLAIN: PlainActor(ray.remote(num_cpus=0)(PlainDict).remote())}
+        self._callers: list[Any] = []
+        self._name: StoreName | None = None
+        self._with_store = ExitStack()
+        self._work: Any = None
+
+    def prepare(self, shape: Shape, candidates: Sequence[str], keys: int) -> str | None:
+        """Start what the shape needs; the store `large` gets `keys` keys. Returns a remark for the reader, if any."""
+        self._work, remark = shape.work, None
+        self._keep_callers(shape.work.processes if isinstance(shape.work, Load) else 0)
+        if shape.store != self._name:
+            self._change_store(shape.store, keys if shape.store == "large" else KEYS)
+        if isinstance(shape.work, Load):
+            if shape.work.operation == "lease get" and not self._has_lease_reads():
+                self._work, remark = replace(shape.work, operation="get"), "no lease reads, so ordinary gets"
+            for name in candidates:
+                ray.get([caller.connect.remote(self._candidates[name], self._work) for caller in self._callers])
+        return remark
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        """Measure the prepared shape once."""
+        match self._work:
+            case "first contact":
+                return self._first_contact()
+            case "idle":
+                return self._idle(seconds)
+            case "failover":
+                return self._failover()
+            case "restart":
+                return self._restart()
+        return self._load(self._candidates[candidate], seconds)
+
+    # -- what a shape needs -------------------------------------------------------------------------------------------
+
+    def _keep_callers(self, count: int) -> None:
+        while len(self._callers) > count:
+            ray.kill(self._callers.pop())
+        self._callers += [ray.remote(num_cpus=0)(Caller).remote(number) for number in range(len(self._callers), count)]
+
+    def _change_store(self, name: StoreName, keys: int) -> None:
+        if self._name is not None:
+            self._with_store.close()
+            kv.shutdown(self._name, delete_data=True)
+        self._name, self._candidates[STORE] = name, Store(name)
+        numbers = random.Random(0).sample(range(keys), keys)
+        with self._start() as store:
+            for first in range(0, keys, FILL_KEYS):
+                values = {f"bench/{number}": "x" * 100 for number in numbers[first : first + FILL_KEYS]}
+                store.put_many(values, timeout_s=TIMEOUT_S)
+        if name == "slow":
+            faults = self._with_store.enter_context(import_module("raft_actors.faults").connect(name))
+            for source, destination in itertools.permutations(range(MEMBERS), 2):
+                faults.delay((DELAY_MS, DELAY_MS), src=source, dst=destination)
+        self._whole()
+
+    def _start(self) -> kv.Client:
+        name = str(self._name)
+        return kv.start(name, data_dir=str(self._directory), faults=name == "slow", start_timeout_s=START_TIMEOUT_S)
+
+    def _has_lease_reads(self) -> bool:
+        try:
+            self._candidates[STORE].blocking("lease get")(key_of(0), "")
+        except kv.ArgumentInvalid:
+            return False
+        return True
+
+    def _whole(self) -> kv.Status:
+        """The status, once all members run and have applied the same entries."""
+        until_s = time.monotonic() + START_TIMEOUT_S
+        while time.monotonic() < until_s:
+            status = kv.status(str(self._name))
+            seen = {(each.state, each.leader, bool(each.server_pid), each.last_applied) for each in status.members}
+            if status.leader is not None and len(seen) == 1:
+                return status
+            time.sleep(POLL_S)
+        raise TimeoutError(f"the members are not in step after {START_TIMEOUT_S:.0f} s")
+
+    # -- turns --------------------------------------------------------------------------------------------------------
+
+    def _load(self, candidate: Candidate, seconds: float) -> Turn:
+        kinds = self._kinds()
+        before_s = cpu_s(kinds)
+        from_s = time.monotonic() + LEAD_S
+        runs = ray.get([each.run.remote(candidate, self._work, from_s, from_s + seconds) for each in self._callers])
+        used_s = by_kind(kinds, before_s, cpu_s(kinds))
+        latencies_s = [latency_s for of_caller, _ in runs for latency_s in of_caller]
+        return summary(latencies_s, max(ended_s for _, ended_s in runs) - from_s, used_s)
+
+    def _first_contact(self) -> Turn:
+        task = ray.remote(max_calls=1)(first_contact)
+        turn: Turn | None = None
+        while turn is None:  # each try ends the worker that it ran in
+            turn = ray.get(task.remote(str(self._name)))
+        wait_until_calm()
+        return turn
+
+    def _idle(self, seconds: float) -> Turn:
+        members = member_kinds(self._whole())
+        before_s = cpu_s(members)
+        time.sleep(seconds)
+        return {"core_percent": sum(by_kind(members, before_s, cpu_s(members)).values()) / seconds * 100}
+
+    def _failover(self) -> Turn:
+        with kv.connect(str(self._name), timeout_s=TIMEOUT_S) as store:
+            for number in range(20):
+                store.put(key_of(number), "before")
+            status = self._whole()
+            os.kill(next(each.pid or 0 for each in status.members if each.id == status.leader), signal.SIGKILL)
+            killed_s = time.monotonic()
+            store.put(key_of(0), "after")
+            gap_s = time.monotonic() - killed_s
+        self._whole()
+        wait_until_calm()
+        return {"gap_ms": gap_s * 1000}
+
+    def _restart(self) -> Turn:
+        own_bytes = [
+            sum(psutil.Process(pid).memory_full_info().uss for pid in (member.pid, member.server_pid))
+            for member in self._whole().members
+        ]
+        began_s = time.monotonic()
+        kv.shutdown(str(self._name))
+        stopped_s = time.monotonic()
+        with self._start() as store:
+            assert store.get(key_of(0), timeout_s=START_TIMEOUT_S) is not None
+            restart_s = time.monotonic() - stopped_s
+        self._whole()
+        return {"restart_s": restart_s, "member_mb": median(own_bytes) / 1e6, "shutdown_s": stopped_s - began_s}
+
+    def _kinds(self) -> dict[int, str]:
+        """The kind of each process of this side, by its pid."""
+        kinds = {}
+        for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
+            with suppress(psutil.NoSuchProcess):
+                is_actor = process.name().startswith("ray::") and not process.name().startswith("ray::IDLE")
+                kinds[process.pid] = "other actors" if is_actor else "rest"
+        callers = ray.get([caller.pid.remote() for caller in self._callers])
+        return kinds | member_kinds(kv.status(str(self._name))) | dict.fromkeys(callers, "callers")
+
+
+def member_kinds(status: kv.Status) -> dict[int, str]:
+    """The kind of each member's two processes, by pid."""
+    return {
+        pid: f"leader's {what}" if member.id == status.leader else f"other {what}s"
+        for member in status.members
+        for pid, what in ((member.server_pid, "server"), (member.pid, "peer"))
+        if pid is not None
+    }
+
+
+def cpu_s(pids: Mapping[int, object]) -> dict[int, float]:
+    """The CPU time of these processes so far, by the kernel's clock of each: /proc counts in steps of 10 ms."""
+    used_s = {}
+    for pid in pids:
+        with suppress(OSError):  # it has ended
+            used_s[pid] = time.clock_gettime(~pid << 3 | 2)  # what clock_getcpuclockid(3) returns
+    return used_s
+
+
+def by_kind(kinds: Mapping[int, str], before_s: Mapping[int, float], after_s: Mapping[int, float]) -> dict[str, float]:
+    """The CPU seconds between two readings, by kind of process."""
+    used_s = dict.fromkeys(KINDS, 0.0)
+    for pid, total_s in after_s.items():
+        used_s[kinds[pid]] += total_s - before_s[pid]
+    return used_s
+
+
+def summary(latencies_s: Sequence[float], took_s: float, used_s: Mapping[str, float]) -> Turn:
+    """A turn of calls that took so long each, `took_s` together, and so much CPU time by kind of process."""
+    in_order = sorted(latencies_s)
+    return {
+        "per_s": len(in_order) / took_s,
+        "p50_ms": median(in_order) * 1000,
+        "p99_ms": in_order[math.ceil(len(in_order) * 0.99) - 1] * 1000,
+        "cpu_us": sum(used_s.values()) / len(in_order) * 1e6,
+        **{kind: seconds / len(in_order) * 1e6 for kind, seconds in used_s.items()},
+    }
+
+
+def wait_until_calm() -> None:
+    """Wait, for five seconds at most, until this side starts no more workers, which would slow the next turn."""
+    for _ in range(25):
+        pids = dict.fromkeys(child.pid for child in psutil.Process().children(recursive=True))
+        before_s = cpu_s(pids)
+        time.sleep(2 * POLL_S)
+        if all(total_s - before_s[pid] < POLL_S / 4 for pid, total_s in cpu_s(pids).items()):
+            return
+
+
+def main(connection: Connection) -> None:
+    """Call the methods of a `Side` that arrive, until the connection ends."""
+    ray.init(
+        address="local",
+        num_cpus=1,
+        include_dashboard=False,
+        object_store_memory=OBJECT_STORE_BYTES,
+        log_to_driver=False,
+        logging_level=logging.ERROR,
+    )
+    try:
+        side = Side(Path("data").resolve())
+        with suppress(EOFError):
+            while True:
+                method, arguments = connection.recv()
+                connection.send(getattr(side, method)(*arguments))
+    finally:
+        ray.shutdown()
+
+
+if __name__ == "__main__":
+    main(Connection(int(sys.argv[1])))

@@ -1,0 +1,77 @@
+"""What is measured: each shape of load, and the gain that it has to show."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, Literal, TypeAlias
+
+Operation: TypeAlias = Literal["put", "get", "lease get", "lock"]
+Event: TypeAlias = Literal["first contact", "idle", "failover", "restart"]
+StoreName: TypeAlias = Literal["near", "far", "slow", "quiet", "large"]
+"""A shape's store. No caller reaches a server of `far` by its socket (far.py). Messages between the members of `slow`
+take 5 ms. `quiet` gets no lease reads, and `large` is filled first."""
+
+TARGETS_BASE: Final = "be293369"
+"""The commit that the targets refer to."""
+NO_WORSE: Final = 0.9
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """How many times better than `TARGETS_BASE` a measure must be, and should be."""
+
+    measure: str
+    must: float | None = None
+    aim: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """Processes that make one call after the other: blocking, or in each of so many coroutines."""
+
+    operation: Operation
+    processes: int = 1
+    coroutines: int = 0
+    value_bytes: int = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Shape:
+    """One row of the benchmark."""
+
+    store: StoreName
+    work: Load | Event
+    targets: tuple[Target, ...]
+
+
+SHAPES: Final = {
+    # Neighbours share their store and their callers, which take long to start.
+    "far-put": Shape("far", Load("put"), (Target("p50_ms"),)),
+    "far-get": Shape("far", Load("get"), (Target("p50_ms"),)),
+    "far-lease-get": Shape("far", Load("lease get"), (Target("p50_ms", 2.2, 4),)),
+    "first-contact": Shape(
+        "far", "first contact", (Target("total_ms", 1.5, 2.5), *map(Target, ("import_ms", "connect_ms", "put_ms")))
+    ),
+    "far-16-put": Shape("far", Load("put", 16), (Target("per_s", 1.7, 4),)),
+    "far-16-lock": Shape("far", Load("lock", 16), (Target("per_s", 1.5, 4),)),
+    "far-16-get": Shape("far", Load("get", 16), (Target("per_s"),)),
+    "far-16-lease-get": Shape("far", Load("lease get", 16), (Target("per_s", 2, 10),)),
+    "near-16-put": Shape("near", Load("put", 16), (Target("per_s", 2.5, 4.5),)),
+    "near-put": Shape("near", Load("put"), (Target("p50_ms", 1.25, 2),)),
+    "near-get": Shape("near", Load("get"), (Target("p50_ms"),)),
+    "near-lease-get": Shape("near", Load("lease get"), (Target("p50_ms", 8, 20),)),
+    "aio-256": Shape("near", Load("put", coroutines=256), (Target("per_s", 1.25, 2),)),
+    "aio-1024": Shape("near", Load("put", coroutines=1024), (Target("per_s", 1.4, 2.2),)),
+    "100-kb": Shape("near", Load("put", coroutines=64, value_bytes=100_000), (Target("per_s", 1.3, 2.2),)),
+    "slow-link": Shape("slow", Load("put"), (Target("p50_ms", NO_WORSE),)),
+    "idle": Shape("quiet", "idle", (Target("core_percent", NO_WORSE),)),
+    "failover": Shape("quiet", "failover", (Target("gap_ms", NO_WORSE),)),
+    "restart": Shape(
+        "large", "restart", (Target("restart_s", 2, 4), Target("member_mb", 1.2, 1.6), Target("shutdown_s"))
+    ),
+}
+
+
+def gain(measure: str, ours: float, theirs: float) -> float:
+    """How many times better `ours` is: a rate is better if higher, all else if lower."""
+    return ours / theirs if measure == "per_s" else theirs / ours

@@ -1,0 +1,141 @@
+"""Sides in turns: their processes, the order of the turns, and the medians of what they measured."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import click
+import psutil
+
+from raft_actors.kv.cli.demo_setup import fresh_directory
+from tests.benchmarks.shapes.side import Turn
+from tests.benchmarks.shapes.table import SHAPES, Load
+
+REPOSITORY: Final = Path(__file__).resolve().parents[3]
+ANSWER_TIMEOUT_S: Final = 600.0
+END_TIMEOUT_S: Final = 5.0
+LINES_SHOWN: Final = 15
+
+Results: TypeAlias = dict[str, dict[str, list[Turn]]]
+"""The turns of each shape, by contender."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Size:
+    """How much is measured."""
+
+    turns: int = 5
+    seconds: float = 1.0
+    keys: int = 1_000_000
+    """Of the store that is restarted."""
+
+
+class SideProcess:
+    """The process of a `Side`. Its methods raise `ClickException` if that process has failed."""
+
+    def __init__(self, name: str, connection: Connection, log: Path) -> None:
+        self.name: Final = name
+        self._connection = connection
+        self._log = log
+
+    def send(self, method: str, *arguments: object) -> None:
+        """Begin a call."""
+        with suppress(OSError):  # `receive` says why
+            self._connection.send((method, arguments))
+
+    def receive(self) -> Any:
+        """The result of the call."""
+        with suppress(EOFError, OSError):
+            if self._connection.poll(ANSWER_TIMEOUT_S):
+                return self._connection.recv()
+        last = "\n".join(self._log.read_text().splitlines()[-LINES_SHOWN:])
+        raise click.ClickException(f"the side '{self.name}' does not answer. Its last lines:\n{last}")
+
+
+@dataclass(frozen=True, slots=True)
+class Contender:
+    """A candidate of one side, whose turns last `share` of the usual time."""
+
+    side: SideProcess
+    candidate: str
+    share: float = 1.0
+
+    def turn(self, seconds: float) -> Turn:
+        """Measure the prepared shape once."""
+        self.side.send("turn", self.candidate, seconds * self.share)
+        turn: Turn = self.side.receive()
+        return turn
+
+
+@contextmanager
+def running_side(name: str, tree: Path) -> Iterator[SideProcess]:
+    """A side with the package of `tree` and the benchmarks of this repository. None of its processes remains."""
+    folder = fresh_directory("side")
+    (folder / "raft_actors").symlink_to(tree.resolve() / "raft_actors")
+    (folder / "tests").symlink_to(REPOSITORY / "tests")
+    (folder / "sitecustomize.py").symlink_to(Path(__file__).resolve().with_name("far.py"))
+    ours, theirs = Pipe()
+    with theirs, (folder / "log").open("w") as log:
+        process = psutil.Popen(
+            [sys.executable, "-m", "tests.benchmarks.shapes.side", str(theirs.fileno())],
+            env={**os.environ, "PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": ""},
+            cwd=folder,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            pass_fds=[theirs.fileno()],
+        )
+    try:
+        yield SideProcess(name, ours, folder / "log")
+    finally:
+        _end(process, ours)
+        shutil.rmtree(folder)
+
+
+def _end(process: psutil.Popen, connection: Connection) -> None:
+    started = [process]
+    with suppress(psutil.NoSuchProcess, psutil.TimeoutExpired):
+        started += process.children(recursive=True)
+        connection.close()
+        process.wait(END_TIMEOUT_S)
+    for each in started:
+        with suppress(psutil.NoSuchProcess):
+            each.kill()
+    psutil.wait_procs(started, END_TIMEOUT_S)
+
+
+def measure(
+    name: str, contenders: Mapping[str, Contender], size: Size, say: Callable[[str], object]
+) -> dict[str, list[Turn]]:
+    """The turns of one shape, by contender. A first turn of each warms it up, and does not count."""
+    shape = SHAPES[name]
+    sides = list(dict.fromkeys(contender.side for contender in contenders.values()))
+    for side in sides:
+        side.send("prepare", shape, [each.candidate for each in contenders.values() if each.side is side], size.keys)
+    for side in sides:
+        if (remark := side.receive()) is not None:
+            say(f"{name}, {side.name}: {remark}")
+    if isinstance(shape.work, Load) or shape.work == "first contact":
+        for contender in contenders.values():
+            contender.turn(size.seconds)
+    measured: dict[str, list[Turn]] = {label: [] for label in contenders}
+    # A second restart would find the snapshot that the first has made.
+    for number in range(1 if shape.work == "restart" else size.turns):
+        for label in in_turn(list(contenders), number):
+            measured[label].append(contenders[label].turn(size.seconds))
+    return measured
+
+
+def in_turn(labels: Sequence[str], number: int) -> Sequence[str]:
+    """Every other turn goes backwards, so that a machine that gets slower or faster favours none."""
+    return labels[::-1] if number % 2 else labels
