@@ -295,18 +295,20 @@ class HeldClaim(HeldLease):
 
     def put_again(self) -> None:
         """Enqueues the items again unless their acknowledgement is refused, for no consumer received them. That goes on
-        through an outage, and at worst they are delivered twice. Does not wait."""
+        through an outage, and at worst they are delivered twice. Does not wait, but a closing client does."""
 
         def enqueue(acknowledged: Future[int]) -> None:
             failure = acknowledged.exception()
             if not isinstance(failure, KVError) or failure.outcome == "unknown":
                 for again in self._in_commands():
                     command = Enqueue(self._queue, Declared({}, False), again, is_forced=True)
-                    self.leases.calls.submit(self.leases.requests.enqueue(command), TIMEOUT_S_MAX)
+                    putting = self.leases.calls.submit(self.leases.requests.enqueue(command), TIMEOUT_S_MAX)
+                    with contextlib.suppress(TooManyCallbacks):
+                        self.leases.finish_before_closing(putting)
 
         if self._ack is not None:
             with contextlib.suppress(TooManyCallbacks):
-                self._ack.add_done_callback(enqueue)
+                self.leases.finish_before_closing(self._ack, enqueue)
 
     def _in_commands(self) -> Iterator[list[NewItem]]:
         """Yields the items in groups that fit in a command. One command for each would overload the client."""

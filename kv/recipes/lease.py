@@ -66,6 +66,8 @@ EXIT_S: Final = 1.0
 _unsettled: Final[set[ReferenceType[HeldLease]]] = set()
 """The leases that the store may have: those that are renewed, and those whose grant or release is in flight. It has no
 lock, because a signal handler may be waiting for the sender thread that changes it."""
+_background: Final[dict[Future[Any], Leases]] = {}
+"""The operations that no caller waits for, but a closing client does. It has no lock, for the same reason."""
 
 
 # -- what a user holds ------------------------------------------------------------------------------------------------
@@ -535,15 +537,33 @@ class Leases:
     def end_all(self) -> None:
         """Ends all leases of this client, and releases those that are not in use. Waits at most `EXIT_S`."""
         self.is_ending = True
-        _end([lease for lease in _unsettled_leases() if lease.leases is self])
+        _end([lease for lease in _unsettled_leases() if lease.leases is self], lambda: self in [*_background.values()])
+
+    def finish_before_closing(self, operation: Future[T], then: Callable[[Future[T]], None] | None = None) -> None:
+        """Makes a closing client wait for the operation, and for the callback `then`. Raises `TooManyCallbacks`."""
+
+        def finish(_: Future[T]) -> None:
+            try:
+                if then is not None:
+                    then(operation)
+            finally:
+                _background.pop(operation, None)
+
+        _background[operation] = self
+        try:
+            operation.add_done_callback(finish)
+        except BaseException:
+            _background.pop(operation, None)
+            raise
 
 
 def _unsettled_leases() -> list[HeldLease]:
     return [lease for reference in list(_unsettled) if (lease := reference()) is not None]
 
 
-def _end(leases: list[HeldLease]) -> None:
-    """Ends these leases, and releases those not in use, each as soon as it is granted. Waits at most `EXIT_S`.
+def _end(leases: list[HeldLease], is_busy: Callable[[], bool]) -> None:
+    """Ends these leases, and releases those not in use, each as soon as it is granted. Waits for that, and while
+    background operations are in flight (`is_busy`), but at most `EXIT_S`.
 
     It polls, because this call may block the thread or the loop of a caller, or the thread of the callbacks.
     """
@@ -560,7 +580,7 @@ def _end(leases: list[HeldLease]) -> None:
             lease.end_in_background()
         else:
             requested.append(lease)
-    while any(ref(lease) in _unsettled for lease in leases) and time.monotonic() < until_s:
+    while (is_busy() or any(ref(lease) in _unsettled for lease in leases)) and time.monotonic() < until_s:
         time.sleep(POLL_S)
         for lease in list(requested):
             if (granting := lease.granting) is not None and granting.done():
@@ -570,8 +590,9 @@ def _end(leases: list[HeldLease]) -> None:
 
 def _end_all() -> None:
     leave_ray()
-    _end(_unsettled_leases())
+    _end(_unsettled_leases(), lambda: bool(_background))
 
 
 atexit.register(_end_all)  # registered after shared_client.py's hook, so it runs before the clients close
 os.register_at_fork(after_in_child=_unsettled.clear)  # a child must not end its parent's leases
+os.register_at_fork(after_in_child=_background.clear)

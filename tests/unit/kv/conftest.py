@@ -28,6 +28,7 @@ def clocks(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
         monkeypatch.setattr(f"raft_actors.kv.recipes.{module}.clock_s", lambda: clocks.now_s)
     monkeypatch.setattr(renewal, "_renewer", ByHand())
     lease._unsettled.clear()
+    lease._background.clear()
     return clocks
 
 

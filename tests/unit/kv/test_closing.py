@@ -167,3 +167,35 @@ def test_a_grant_that_never_comes_does_not_hold_it_up(
         store.close()
         with pytest.raises(kv.ClientClosed):
             waiting.result(LONG_S)
+
+
+@pytest.mark.parametrize("ending", ["close", "exit"])
+def test_a_cancelled_get_puts_its_item_back_first(
+    store: kv.Client, servers: SlowServers, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    """The store has removed the item, and the answer to the acknowledgement is on its way."""
+    acknowledge = store._requests.acknowledge
+
+    def slow_down(_: object, lease_id: int, count: int) -> Any:
+        servers.is_slow = True
+        return acknowledge(lease_id, count)
+
+    async def main() -> None:
+        getting = asyncio.create_task(store.aio.queue("jobs").get())
+        assert await asyncio.to_thread(servers.was_asked.wait, LONG_S)
+        getting.cancel()
+        await asyncio.wait([getting])
+
+    store.queue("jobs").put("job")
+    with monkeypatch.context() as patched:
+        patched.setattr(type(store._requests), "acknowledge", slow_down)
+        patched.setattr(leases, "leave_ray", lambda: None)
+        patched.setattr(leases.HeldLease, "_send_end", lambda lease, _: lease.mark_settled())  # no other wait helps
+        asyncio.run(main())
+        if ending == "exit":
+            leases._end_all()
+            store._calls.close()
+        else:
+            store.close()
+    with another(servers) as other:
+        assert other.queue("jobs").get_nowait() == "job"
