@@ -196,18 +196,15 @@ def slow_member(scene: Scene) -> Begun:
 
 def fail_disk(scene: Scene) -> Begun:
     """Every write of a peer fails: the first one ends its process, and Ray starts another."""
-    member, had_effect = scene.target(), False
-    process = scene.peer_pid(member)
-    if process is None:
-        raise NotNow("nobody could say which process came behind it")
+    member = scene.target()
     scene.faults.fail_disk(member)
+    fault_id = scene.faults.faults()[-1]["fault_id"]
 
-    def end() -> None:
-        nonlocal had_effect
-        had_effect = scene.peer_pid(member) not in (None, process)
-        scene.faults.repair_disk(member)
+    def took_effect() -> bool:
+        """The injector saw the process gone. Its successor may take longer to answer than the fault lasts."""
+        return any(row["fault_id"] == fault_id and row["params"]["took_effect"] for row in scene.faults.faults())
 
-    return Begun(took_effect=lambda: had_effect, end=end, hits=frozenset({member}))
+    return Begun(took_effect=took_effect, end=lambda: scene.faults.repair_disk(member), hits=frozenset({member}))
 
 
 def wipe(scene: Scene) -> Begun:

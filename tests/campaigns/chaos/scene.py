@@ -61,10 +61,6 @@ class Scene(Members):
         """Whose place it is."""
         return frozenset(member for member in self.members if rack_of(member) == rack)
 
-    def peer_pid(self, member: int) -> int | None:
-        """Of the process that is its peer now; None: it does not say."""
-        return {row.id: row.pid for row in self._statuses()}.get(member)
-
     def snapshot_index(self, member: int) -> int | None:
         """Of its newest snapshot; None: it does not say."""
         return {row.id: row.snapshot_index for row in self._statuses()}.get(member)

@@ -116,19 +116,18 @@ def test_a_cut_waits_for_the_end_of_another_one(kind: Kind[Scene]) -> None:
     kind(scene)
 
 
-@pytest.mark.parametrize(
-    ("afterwards", "took_effect"),
-    [(10, False), (None, False), (99, True)],
-    ids=["never wrote", "does not say", "ended"],
-)
-def test_a_failing_disk_bit_when_the_peer_is_another_process(afterwards: int | None, took_effect: bool) -> None:
+@pytest.mark.parametrize("is_gone", [None, True], ids=["never wrote", "ended"])
+def test_a_failing_disk_bit_when_the_peer_ended_although_no_successor_answers_yet(
+    is_gone: bool | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     scene = Calm()
+    rows = [{"fault_id": f"f{at}", "params": {"took_effect": effect}} for at, effect in enumerate([True, is_gone])]
+    monkeypatch.setattr(scene.injector, "faults", lambda: rows)
     begun = kinds.fail_disk(scene)
-    (member,) = begun.hits
-    scene.pids = [10 + member if afterwards == 10 else afterwards] * 3
+    scene.pids = [None] * 3
     assert begun.end is not None
     begun.end()
-    assert begun.took_effect() is took_effect
+    assert begun.took_effect() is bool(is_gone)
 
 
 @pytest.mark.parametrize(

@@ -70,7 +70,8 @@ class Rest:
             self._until(self._lacking_members)
         self.come()
         self._until(self._lacking_calm)
-        self._until(self._lacking_small_logs)
+        # A leader may have gone for a good reason while the logs shrank; its successor's term is no disturbance.
+        self._until(lambda: self._lacking_small_logs() or self._lacking_leader())
         led, reasons = self._world.checks.newest_led, self._reasons_to_go()
         self._demand_snapshots()
         self._demand("get", [*self._world.keys.in_use, *self._world.keys.given_up])
