@@ -31,7 +31,7 @@ class RandomCommands:
 
     def __init__(self, rng: random.Random, model: Model) -> None:
         self._rng = rng
-        self._model = model
+        self.model = model
         self.tag_count = 0
         """Rises with each command that has a tag of its own, so that no other command has the same bytes."""
         self._kinds = rng.sample(list(NameKind), rng.choice((1, 1, 2, 4)))
@@ -78,15 +78,15 @@ class RandomCommands:
     def _one_of(self, lease_ids: Sequence[int]) -> int:
         """Mostly one of these; else a lease of any kind, or one that has ended."""
         if not lease_ids or self._rng.random() < 0.1:
-            lease_ids = [1, *self._model.shared.leases]
+            lease_ids = [1, *self.model.shared.leases]
         return self._rng.choice(lease_ids)
 
     def _contender(self, *kinds: NameKind) -> int:
-        return self._one_of([each.lease.id for kind in kinds for each in self._model.named(kind, NAME).contenders])
+        return self._one_of([each.lease.id for kind in kinds for each in self.model.named(kind, NAME).contenders])
 
     @property
     def _queue(self) -> Any:
-        return self._model.named(NameKind.QUEUE, NAME)
+        return self.model.named(NameKind.QUEUE, NAME)
 
     def _claim_id(self) -> int:
         return self._one_of([item.claim for item in self._queue.having("claimed")])
@@ -133,7 +133,7 @@ class RandomCommands:
         return leases.encode_for_lease(Opcode.END_LEASE, self._contender(NameKind.SEMAPHORE))
 
     def _renew(self) -> bytes:
-        return leases.encode_renew([each for each in (1, *self._model.shared.leases) if self._rng.random() < 0.5])
+        return leases.encode_renew([each for each in (1, *self.model.shared.leases) if self._rng.random() < 0.5])
 
     def _configure(self) -> bytes:
         kind = self._rng.choice(self._kinds)

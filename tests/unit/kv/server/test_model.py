@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import random
 from collections import Counter
 
@@ -9,6 +10,7 @@ import pytest
 
 from raft_actors.kv.errors import StoreFull
 from raft_actors.kv.protocol.commands import Opcode, encode_quota, encode_skip
+from raft_actors.kv.protocol.leases import encode_renew
 from raft_actors.kv.protocol.queues import decode_enqueue
 from raft_actors.kv.protocol.results import REFUSAL_CODES
 from raft_actors.kv.server.machine import KVMachine
@@ -43,15 +45,34 @@ def must_obey_the_quota(command: bytes, model: Model) -> bool:
     return is_growth and not has_waiters
 
 
+def go_back(backup: tuple[KVMachine, Model], machine: KVMachine, model: Model) -> tuple[KVMachine, Model]:
+    """Begins another life from an older state. The callers still have the ids of the leases that they got since."""
+    older, older_model = backup
+    older_model.shared.counts = model.shared.counts
+    older_model.shared.record("restore of an older state")
+    clock_us = machine.write_count + 1
+    for command in (encode_skip(clock_us, from_a_state=True, pause_ms=300), encode_renew([1, *model.shared.leases])):
+        older_model.judge(command, older.apply(0, command))
+    return older, older_model
+
+
 def play(seed: int) -> Counter[str]:
-    """Compares the states after each command. Now and then the machine goes on from its snapshot."""
+    """Compares the states after each command. Now and then the machine goes on from its snapshot, and once from a
+    backup."""
     rng, machine, model, now_ms = random.Random(seed), KVMachine(LIMITS), Model(), 0
     commands = RandomCommands(rng, model)
     steps_ms = rng.choice(((0, 10, 50, 100), (0, 1, 10, 50, 100, 100, 250, 1_000)))
     machine.apply(0, encode_skip(1_000, from_a_state=False))
     quota_bytes = rng.choice((1_500, 3_000, 2**30, 2**30))
     machine.apply(0, encode_quota(quota_bytes))
+    backup_at, restore_at = sorted(rng.sample(range(1, ENTRIES), 2))
+    backup = machine, model
     for index in range(1, ENTRIES):
+        if index == backup_at:
+            backup = restored(machine), copy.deepcopy(model)
+        elif index == restore_at:
+            machine, model = go_back(backup, machine, model)
+            commands.model, now_ms = model, machine.now_ms
         now_ms += rng.choice(steps_ms)
         machine.begin_entry(index, now_ms)
         model.begin_entry(now_ms)
@@ -76,4 +97,4 @@ def play(seed: int) -> Counter[str]:
 @pytest.mark.slow
 def test_the_machine_does_what_the_models_do_in_every_case() -> None:
     counts = sum(map(play, range(40)), Counter[str]())
-    assert [case for case in (*CASES, "refused: StoreFull") if not counts[case]] == []
+    assert [case for case in (*CASES, "refused: StoreFull", "restore of an older state") if not counts[case]] == []
