@@ -16,7 +16,7 @@ class Trainer:
     def join(self) -> tuple[int, str]:
         """Its rank in the group that forms now, and where the group meets."""
         rank = self.store.barrier("trainers", parties=3, timeout_s=60).wait()
-        key = f"meeting point/{rank.number}"  # each group has another number, so nobody finds that of an earlier one
+        key = f"meeting point/{rank.number}"  # a key for each round, so that no trainer reads an old address
         if rank == 0:
             self.store.put(key, f"{ray.util.get_node_ip_address()}:29500")
         return int(rank), self.store.wait_for(key, timeout_s=60)
