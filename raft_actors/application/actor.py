@@ -576,8 +576,9 @@ class ApplicationActor:
     def _go_on(self) -> None:
         """Propose as much as there is room for, then deliver answers."""
         host, link = self._host, self._link
-        while host is not None and link is not None and (proposal := host.next_proposal(self.preface())) is not None:
-            link.propose(proposal)
+        if host is not None and link is not None:
+            while (proposal := host.next_proposal(self.preface(), now_ms=monotonic_ms())) is not None:
+                link.propose(proposal)
         self._deliver()
 
     def _spawn(self, coroutine: Any) -> asyncio.Task[Any]:

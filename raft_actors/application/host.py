@@ -279,12 +279,13 @@ class ApplicationHost:
         self._raise_if_stopped()
         self._proposals.submit(ticket, attempt, deadline_ms)
 
-    def next_proposal(self, preface: bytes | None = None) -> Proposal | None:
+    def next_proposal(self, preface: bytes | None = None, *, now_ms: int = 0) -> Proposal | None:
         """Returns the next proposal for the peer, or None. Call it again whenever a proposal may have ended.
 
-        `preface`: a command for the machine that has to be applied right before those of the callers.
+        `preface`: a command for the machine that has to be applied right before those of the callers. `now_ms`
+        times the rounds; without it they count as fast.
         """
-        return self._proposals.next_proposal(preface)
+        return self._proposals.next_proposal(preface, now_ms)
 
     def proposal_refused(self, number: int, refusal: ProposeRefusal) -> None:
         self._proposals.refused(number, refusal)

@@ -1,7 +1,7 @@
 """Attempts that wait for their batch, from their arrival to their one answer.
 
-Never:  what an entry does (host.py, sessions.py), queries (reads.py), clocks. `now_ms` and deadlines are one monotonic
-        clock of the caller.
+Never:  what an entry does (host.py, sessions.py), how many are in flight (pipeline.py), queries (reads.py), clocks.
+        `now_ms` and deadlines are one monotonic clock of the caller.
 
 An attempt is queued, until `next_proposal` puts it into a numbered proposal with others. The peer answers a proposal
 only to refuse it. Otherwise the number comes back when the entry is applied here, and the attempt ends with the outcome
@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, TypeAlias
 
+from raft_actors.application.pipeline import Pipeline
 from raft_actors.application.settings import HostLimits, Ticket
 from raft_actors.core.types import LogIndex, Term, WriteClass
 from raft_actors.protocol.application_messages import NotLeader, Overloaded, ProposeRefusal
@@ -103,11 +104,14 @@ class Proposals:
         self._queue: OrderedDict[AttemptKey, _Waiting] = OrderedDict()
         self._handed: dict[int, _Entry] = {}
         """Proposals in flight, by number. An entry stays even if all its callers give up: the peer still holds it."""
+        self._pipeline = Pipeline(limits.proposals_in_flight_max)
         self._proposal_count = 0
         self.waiting_count = 0
         """Tickets without an answer."""
         self._waiting_commands = 0
         self._waiting_bytes = 0
+        self._queued_commands = 0
+        self._queued_bytes = 0
         self._earliest_deadline_ms: int | None = None
         self._attached = False
 
@@ -142,6 +146,8 @@ class Proposals:
                     self._queue.move_to_end(attempt.key, last=False)
                 self._waiting_commands += attempt.command_count
                 self._waiting_bytes += attempt.size_bytes
+                self._queued_commands += attempt.command_count
+                self._queued_bytes += attempt.size_bytes
                 self._wait(ticket, waiting, deadline_ms)
             else:
                 self._ended.add(attempt.key)
@@ -178,21 +184,20 @@ class Proposals:
 
     # -- towards the peer ---------------------------------------------------------------------------------------------
 
-    def next_proposal(self, preface: bytes | None) -> Proposal | None:
-        """Returns the next log entry, oldest attempts first; None if nothing is queued or too many are in flight.
+    def next_proposal(self, preface: bytes | None, now_ms: int) -> Proposal | None:
+        """Returns the next log entry, oldest attempts first; None if nothing is queued or the pipeline is full.
 
         Urgent attempts go first, the newest in front. An entry holds one class, by which the peer accepts or refuses
         it. `preface`: a command without a session, applied right before the clients' commands.
         """
-        if not self._queue or len(self._handed) >= self._limits.proposals_in_flight_max:
+        self._pipeline.measure(now_ms)
+        if not self._queue or not self._pipeline.has_room(self._first_class, self._queued_commands, self._queued_bytes):
             return None
         before = [] if preface is None else [raw_batch([preface])]
         entry: list[_Waiting] = []
         command_count, size_bytes = 0, sum(FRAME_BYTES + len(batch) for batch in before)
-        if before:
-            self._refuse_above(self._limits.proposal_bytes_max - size_bytes)
-            if not self._queue:
-                return None
+        if before and self._refuse_above(self._limits.proposal_bytes_max - size_bytes):
+            return self.next_proposal(preface, now_ms)
         key_count = 0
         for waiting in self._of_first_class():
             command_count += waiting.attempt.command_count
@@ -205,9 +210,10 @@ class Proposals:
             ):
                 break
             entry.append(waiting)
-        for waiting in entry:
-            del self._queue[waiting.attempt.key]
         self._proposal_count += 1
+        self._pipeline.begin(self._proposal_count, self._first_class, now_ms)
+        for waiting in entry:
+            self._dequeue(waiting)
         self._handed[self._proposal_count] = tuple(entry)
         return Proposal(
             number=self._proposal_count,
@@ -215,9 +221,13 @@ class Proposals:
             data=join_batches([*before, *(waiting.attempt.batch for waiting in entry)]),
         )
 
+    @property
+    def _first_class(self) -> WriteClass:
+        return next(iter(self._queue.values())).attempt.write_class
+
     def _of_first_class(self) -> Iterator[_Waiting]:
         """Yields the queued attempts of the first attempt's class. None overtakes an attempt of its own client."""
-        write_class = next(iter(self._queue.values())).attempt.write_class
+        write_class = self._first_class
         passed: set[ClientId] = set()
         for (client_id, _, _), waiting in islice(self._queue.items(), self._limits.proposal_commands_max):
             if waiting.attempt.write_class is write_class and client_id not in passed:
@@ -225,11 +235,19 @@ class Proposals:
             else:
                 passed.add(client_id)
 
-    def _refuse_above(self, room_bytes: int) -> None:
-        """Refuse the queued attempts that need more room. The peer would say `Overloaded`, which clients retry."""
-        for waiting in [waiting for waiting in self._queue.values() if waiting.attempt.size_bytes > room_bytes]:
-            del self._queue[waiting.attempt.key]
+    def _refuse_above(self, room_bytes: int) -> bool:
+        """Refuse the queued attempts that need more room, and return whether there were any. The peer would say
+        `Overloaded`, which clients retry."""
+        too_large = [waiting for waiting in self._queue.values() if waiting.attempt.size_bytes > room_bytes]
+        for waiting in too_large:
+            self._dequeue(waiting)
             self._end(waiting, TooLarge(bytes_max=room_bytes - FRAME_BYTES))
+        return bool(too_large)
+
+    def _dequeue(self, waiting: _Waiting) -> None:
+        del self._queue[waiting.attempt.key]
+        self._queued_commands -= waiting.attempt.command_count
+        self._queued_bytes -= waiting.attempt.size_bytes
 
     def refused(self, number: int, refusal: ProposeRefusal) -> None:
         """The peer did not append this proposal."""
@@ -242,6 +260,7 @@ class Proposals:
         entry = self._handed.pop(number, None)
         if entry is None:
             return  # it was given up before
+        self._pipeline.end(number, is_applied=True)
         surplus = len(outcomes) - len(entry)
         assert surplus in (0, 1), f"entry {index}: {len(outcomes)} outcomes for {len(entry)} batches and a preface"
         for waiting, outcome in zip(entry, outcomes[surplus:], strict=True):
@@ -264,9 +283,9 @@ class Proposals:
     def detach(self, answer: Unknown) -> None:
         """The peer is gone: proposals in flight end with `answer`; queued and future attempts get `NotLeader`."""
         self._end_handed_over(answer)
-        for waiting in self._queue.values():
+        for waiting in list(self._queue.values()):
+            self._dequeue(waiting)
             self._end(waiting, NotLeader(leader=None))
-        self._queue.clear()
         self._attached = False
 
     def _end_handed_over(self, answer: Unknown) -> None:
@@ -283,7 +302,7 @@ class Proposals:
                 del waiting.tickets[ticket]
                 self._end_ticket(ticket, answer)
         for waiting in [waiting for waiting in self._queue.values() if not waiting.tickets]:
-            del self._queue[waiting.attempt.key]
+            self._dequeue(waiting)
             self._end(waiting, DEADLINE)
         deadlines = [deadline for waiting in self._waiting.values() for deadline in waiting.tickets.values()]
         self._earliest_deadline_ms = min(deadlines, default=None)
@@ -291,6 +310,8 @@ class Proposals:
     # -- the end ------------------------------------------------------------------------------------------------------
 
     def _end_proposal(self, number: int, answer: Answer) -> None:
+        if number in self._handed:
+            self._pipeline.end(number, is_applied=False)
         for waiting in self._handed.pop(number, ()):
             self._end(waiting, answer)
 

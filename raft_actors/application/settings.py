@@ -82,7 +82,8 @@ class HostLimits:
     proposal_keys_max: int = 10_000
     """Keys or items that the commands of one log entry may touch, for the same reason and with the same exception."""
     proposals_in_flight_max: int = 4
-    """Proposals that are neither applied nor refused. Batches that arrive meanwhile share the next one."""
+    """Proposals of one write class that are neither applied nor refused; fewer while they are small and rounds are fast
+    (pipeline.py). Batches that arrive meanwhile share the next one."""
     attempts_waiting_max: int = 20_000
     """Attempts at a batch and their duplicates that wait at a time; then `Overloaded`."""
     attempts_waiting_commands_max: int = 262_144

@@ -245,8 +245,9 @@ class ServerProcess(Process):
 
     def _pump_proposals(self) -> None:
         host, link = self.host, self._link
-        while host is not None and link is not None and (proposal := host.next_proposal(self._preface())) is not None:
-            link.to_peer(link.peer.application_proposes, link, proposal)
+        if host is not None and link is not None:
+            while (proposal := host.next_proposal(self._preface(), now_ms=self.member.clock.now_ms())) is not None:
+                link.to_peer(link.peer.application_proposes, link, proposal)
 
     def _preface(self) -> bytes | None:
         """As of the store's server (kv/server/actor.py), where the world has a store."""

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from raft_actors.application.host import PEER_GONE, ApplicationHost
+from raft_actors.application.pipeline import LARGE_BYTES
 from raft_actors.application.proposals import (
     DEADLINE,
     DUPLICATE,
@@ -308,7 +309,7 @@ class TestBatchesAndBounds:
     def test_an_end_frees_its_own_place_alone(self, end: str) -> None:
         host = attached_host(limits=HostLimits(proposals_in_flight_max=2, proposal_commands_max=1))
         for sequence in (1, 2, 3, 4):
-            submit(host, sequence, attempt(sequence))
+            submit(host, sequence, attempt(sequence, bytes(LARGE_BYTES)))
         first, _ = propose(host), propose(host)
         assert host.next_proposal() is None
         if end == "applied":

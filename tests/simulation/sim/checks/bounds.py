@@ -8,18 +8,21 @@ Looked at now and then, not after every event: what leaks stays.
 
 from __future__ import annotations
 
+from collections import Counter
+
 from raft_actors.application.host import ApplicationHost
 from raft_actors.application.settings import HostLimits
 from raft_actors.core.effects import SendReply
 from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES
 from raft_actors.core.replication import URGENT_BYTES_MAX, unsettled_bytes
+from raft_actors.core.types import WriteClass
 from raft_actors.peer.engine import PENDING_CALLS_MAX, PeerEngine
 from raft_actors.peer.feed import CALLS_MAX
 from raft_actors.peer.snapshots import SLICES_AHEAD_MAX
 from raft_actors.peer.window import CallKind
 from tests.simulation.sim.checks.violation import Violation
 
-OWN_PROPOSALS_MAX = (CALLS_MAX + 1) * HostLimits().proposals_in_flight_max
+OWN_PROPOSALS_MAX = (CALLS_MAX + 1) * len(WriteClass) * HostLimits().proposals_in_flight_max
 """Of answered calls too, until the answer is here."""
 
 
@@ -60,7 +63,8 @@ def check_host(host: ApplicationHost, name: str) -> None:
     _require(name, "commands of waiting attempts", commands_waiting, limits.attempts_waiting_commands_max)
     bytes_waiting = sum(each.attempt.size_bytes for each in waiting)
     _require(name, "bytes of waiting attempts", bytes_waiting, limits.attempts_waiting_bytes_max)
-    _require(name, "open proposals", len(proposals._handed), limits.proposals_in_flight_max)
+    classes = Counter(entry[0].attempt.write_class for entry in proposals._handed.values())
+    _require(name, "open proposals of a class", max(classes.values(), default=0), limits.proposals_in_flight_max)
     _require(name, "remembered attempts", len(proposals._ended), limits.attempts_remembered_max)
     _require(name, "checkpoints", len(host._chain._checkpoints), host._chain._checkpoints_max)
     _require(name, "waiting reads", reads.waiting_count, limits.reads_waiting_max)

@@ -1,0 +1,64 @@
+"""How many proposals a server keeps in flight (docs/internals/adr/0032).
+
+Never:  what a proposal holds (proposals.py), clocks.
+
+A round of replication costs the members milliseconds of CPU time, whatever it carries. So small batches wait for the
+round in flight, and share the next one. That is wrong where a round mostly waits for a link or a disk. The fastest of
+the recent rounds shows how long that wait is: a busy CPU slows down most rounds, a slow link all of them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final, NamedTuple
+
+from raft_actors.core.types import WriteClass
+
+ROUNDS_REMEMBERED: Final = 64
+ROUND_MS_PER_SLOT: Final = 8
+"""One more proposal may be in flight for each such time that the fastest recent round took."""
+LARGE_COMMANDS: Final = 128
+LARGE_BYTES: Final = 128 * 1024
+"""So much work costs more than its round does, and gains little by waiting for more."""
+
+
+class _Round(NamedTuple):
+    write_class: WriteClass
+    began_ms: int
+
+
+class Pipeline:
+    """The proposals in flight. Each write class has its own slots, so a renewal never waits for the round of a put."""
+
+    def __init__(self, depth_max: int) -> None:
+        self._depth_max = depth_max
+        self._depth = depth_max
+        """Slots for small proposals."""
+        self._rounds: dict[int, _Round] = {}
+        self._applied: list[_Round] = []
+        """Rounds that have ended since the last `measure`."""
+        self._took_ms: deque[int] = deque(maxlen=ROUNDS_REMEMBERED)
+
+    def in_flight(self, write_class: WriteClass) -> int:
+        return sum(each.write_class is write_class for each in self._rounds.values())
+
+    def has_room(self, write_class: WriteClass, command_count: int, size_bytes: int) -> bool:
+        """Whether a proposal of this class may leave now, with so much work queued."""
+        is_large = command_count >= LARGE_COMMANDS or size_bytes >= LARGE_BYTES
+        return self.in_flight(write_class) < (self._depth_max if is_large else self._depth)
+
+    def begin(self, number: int, write_class: WriteClass, now_ms: int) -> None:
+        self._rounds[number] = _Round(write_class, now_ms)
+
+    def end(self, number: int, *, is_applied: bool) -> None:
+        """Free a slot. Only an applied proposal has made a whole round: a refusal comes at once, on any link."""
+        ended = self._rounds.pop(number)
+        if is_applied:
+            self._applied.append(ended)
+
+    def measure(self, now_ms: int) -> None:
+        """Take `now_ms` as the end of the rounds that have just ended, and adapt the depth."""
+        if self._applied:
+            self._took_ms.extend(now_ms - each.began_ms for each in self._applied)
+            self._applied.clear()
+            self._depth = min(self._depth_max, 1 + min(self._took_ms) // ROUND_MS_PER_SLOT)

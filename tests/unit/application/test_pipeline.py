@@ -1,0 +1,92 @@
+"""Small batches of many clients share a round; a slow link keeps its pipeline; renewals do not wait for a load."""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from dataclasses import replace
+
+import pytest
+
+from raft_actors.application.pipeline import LARGE_BYTES, LARGE_COMMANDS, ROUNDS_REMEMBERED
+from raft_actors.application.proposals import Proposal
+from raft_actors.core.types import WriteClass
+from raft_actors.protocol.application_messages import Overloaded
+from tests.support.application.builders import apply, attached_host, attempt, entry_of, sequences_in, submit
+
+FAST_MS, SLOW_MS = 2, 40
+
+
+class Server:
+    """A host whose clock the test moves. Each batch is another client's."""
+
+    def __init__(self, *rounds_ms: int) -> None:
+        self.host = attached_host()
+        self.now_ms = 0
+        self.in_flight: deque[Proposal] = deque()
+        self._numbers = itertools.count(1)
+        for round_ms in rounds_ms:
+            self.arrive()
+            self.commit(after_ms=round_ms)
+
+    def arrive(self, *commands: bytes, count: int = 1, write_class: WriteClass = WriteClass.ORDINARY) -> None:
+        for number in itertools.islice(self._numbers, count):
+            submit(self.host, number, replace(attempt(1, *commands, by=str(number)), write_class=write_class))
+            self.propose()
+
+    def commit(self, after_ms: int = FAST_MS) -> None:
+        self.now_ms += after_ms
+        apply(self.host, self.host.applied_index + 1, entry_of(self.in_flight.popleft()))
+        self.propose()
+
+    def propose(self) -> None:
+        while (proposal := self.host.next_proposal(now_ms=self.now_ms)) is not None:
+            self.in_flight.append(proposal)
+
+    def batches_in_flight(self) -> list[int]:
+        return [len(sequences_in(proposal)) for proposal in self.in_flight]
+
+
+def test_sixteen_clients_need_two_rounds() -> None:
+    server = Server(FAST_MS)
+    server.arrive(count=16)
+    assert server.batches_in_flight() == [1], "a lone batch leaves at once"
+    server.commit()
+    assert server.batches_in_flight() == [15]
+
+
+@pytest.mark.parametrize(
+    ("rounds_ms", "depth"),
+    [
+        pytest.param([SLOW_MS], 4, id="a slow link"),
+        pytest.param([10], 2, id="5 ms each way"),
+        pytest.param([SLOW_MS, FAST_MS, SLOW_MS], 1, id="a busy CPU"),
+        pytest.param([FAST_MS, *[SLOW_MS] * ROUNDS_REMEMBERED], 4, id="a link that became slow"),
+    ],
+)
+def test_the_fastest_recent_round_sets_the_depth(rounds_ms: list[int], depth: int) -> None:
+    server = Server(*rounds_ms)
+    server.arrive(count=16)
+    assert len(server.in_flight) == depth
+
+
+def test_a_refusal_is_no_fast_round() -> None:
+    server = Server(SLOW_MS)
+    server.arrive()
+    server.host.proposal_refused(server.in_flight.pop().number, Overloaded())
+    server.arrive(count=16)
+    assert len(server.in_flight) == 4
+
+
+@pytest.mark.parametrize("half", [[b""] * (LARGE_COMMANDS // 2), [bytes(LARGE_BYTES // 2)]], ids=["commands", "bytes"])
+def test_much_work_does_not_wait_for_more(half: list[bytes]) -> None:
+    server = Server(FAST_MS)
+    server.arrive(*half, count=16)
+    assert server.batches_in_flight() == [1, 2, 2, 2]
+
+
+def test_a_renewal_does_not_wait_for_the_rounds_of_a_load() -> None:
+    server = Server(FAST_MS)
+    server.arrive(bytes(LARGE_BYTES), count=16)
+    server.arrive(write_class=WriteClass.URGENT)
+    assert [each.write_class for each in server.in_flight] == [*[WriteClass.ORDINARY] * 4, WriteClass.URGENT]
