@@ -11,13 +11,11 @@ import os
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Any, Final, TypeVar
 
 from raft_actors.application import settings as application_settings
 from raft_actors.application.actor import CALLS_MAX, ApplicationActor
-from raft_actors.application.client_listener import Method
-from raft_actors.application.reads import settle
+from raft_actors.application.client_listener import Method, Reply
 from raft_actors.application.settings import HostLimits
 from raft_actors.client.operation import ClientSession, Request
 from raft_actors.clock import monotonic_ms
@@ -105,7 +103,7 @@ class KVServer(ApplicationActor):
         return None if self._store.write_count else commands.encode_skip(_now_us(), from_a_state=False)
 
     def client_methods(self) -> Mapping[IpcKind, Method]:
-        return {**super().client_methods(), IpcKind.WATCH: self.watch}
+        return {**super().client_methods(), IpcKind.WATCH: self._watch}
 
     def gauges(self) -> dict[str, int]:
         return {**self._store.gauges(), "watchers": len(self._watchers)}
@@ -118,12 +116,16 @@ class KVServer(ApplicationActor):
 
     async def watch(self, *data: bytes) -> bytes:
         """Returns the changes since the caller's position (change_log.py). Waits a few seconds at most for one."""
-        loop = asyncio.get_running_loop()
-        answer: asyncio.Future[bytes] = loop.create_future()
-        self._watchers.watch(b"".join(data), monotonic_ms(), partial(settle, answer))
-        if not answer.done():
-            loop.call_later(HOLD_MS / 1000, lambda: self._watchers.expire(monotonic_ms()))
-        return await answer
+        return await self._await_reply(self._watch, b"".join(data))
+
+    def _watch(self, data: bytes, reply: Reply) -> None:
+        def answer(news: bytes) -> None:
+            hold.cancel()
+            reply(news)
+
+        now_ms = monotonic_ms()
+        hold = asyncio.get_running_loop().call_later(HOLD_MS / 1000, self._watchers.expire, now_ms + HOLD_MS)
+        self._watchers.watch(data, now_ms, answer)
 
     def _watched(self) -> Watched:
         return self._store.watched()

@@ -126,7 +126,7 @@ class _Remembered(NamedTuple):
 class _Waiting:
     topics: Topics
     positions: tuple[int, ...]
-    reply: Callable[[bytes], None]
+    reply: Callable[[bytes], object]
     until_ms: int
 
 
@@ -152,7 +152,7 @@ class Watchers:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def watch(self, data: bytes, now_ms: int, reply: Callable[[bytes], None]) -> None:
+    def watch(self, data: bytes, now_ms: int, reply: Callable[[bytes], object]) -> None:
         """Accepts a call. Replies once there are changes, or at the first `expire` after `HOLD_MS`."""
         try:
             call = decode_call(data)

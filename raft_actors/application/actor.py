@@ -14,20 +14,21 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Final, TypedDict
+from typing import Any, Final, TypedDict, TypeVar
 
 import ray
 
-from raft_actors.application.client_listener import ClientListener, Method
+from raft_actors.application.client_listener import ClientListener, Method, Reply
 from raft_actors.application.host import ApplicationHost, ApplicationStopped
 from raft_actors.application.machine import MachineSource, create_machine
 from raft_actors.application.peer_link import PeerEnd, PeerLink
 from raft_actors.application.proposals import EndedAttempts
-from raft_actors.application.reads import ReadRounds, settle
+from raft_actors.application.reads import Known, ReadRounds, settle
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
 from raft_actors.clock import monotonic_ms
 from raft_actors.core.types import LogIndex, MemberId, WriteClass
+from raft_actors.errors import OperationError
 from raft_actors.failures import FORGET_S, SUCCESSOR_S, Failures, describe
 from raft_actors.network.actors import detached
 from raft_actors.network.pending import Waits
@@ -50,17 +51,18 @@ from raft_actors.protocol.batches import Unreadable, raw_batch
 from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
-    Answer,
     QueryAnswer,
     Unknown,
     decode_query,
     decode_submit,
     encode_submit,
 )
-from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.codec import Codec, Malformed
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.protocol.slices import Slice
 from raft_actors.retry import Backoff
+
+T = TypeVar("T")
 
 LOG: Final = logging.getLogger("raft_actors.application")
 
@@ -96,6 +98,7 @@ IN_THE_LOOP: Final = "a task of its server fails"
 """The server's activities, as `status` names them when they keep failing."""
 
 NO_STATE: Final = Unknown(why="this member has no state yet; ask another member")
+NO_READ_INDEX: Final = Unknown(why="the peer did not answer")
 
 
 class ServerRow(TypedDict):
@@ -152,7 +155,7 @@ class ApplicationActor:
         self._peer_end = PeerEnd(group, member_id)
         self._attach_answer: asyncio.Future[application_messages.AttachAnswer] | None = None
         self._epoch: Epoch | None = None
-        self._waits: Waits[Answer | QueryAnswer] = Waits()
+        self._waits: Waits[Any] = Waits()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._reads = ReadRounds(self._ask_read_index)
         self._error: str | None = None
@@ -171,7 +174,9 @@ class ApplicationActor:
         self._restore_backoff = Backoff(*RESTORE_RETRY_S)
         self._stalls = StallGauge()
         self._times = {"submit": RequestTimes(), "query": RequestTimes()}
-        self._clients = ClientListener(self.client_methods())
+        self._clients = ClientListener(
+            {kind: partial(self._call, each) for kind, each in self.client_methods().items()}
+        )
         context = ray.get_runtime_context()
         self._listener_address = listener_address(context.get_session_name(), group, member_id)
         me = context.current_actor  # Ray sometimes loses an actor's call to itself during a restart
@@ -203,7 +208,7 @@ class ApplicationActor:
 
     def client_methods(self) -> Mapping[IpcKind, Method]:
         """The methods that clients on this node call by socket. Other clients call the same methods through Ray."""
-        return {IpcKind.SUBMIT: self.submit, IpcKind.QUERY: self.query}
+        return {IpcKind.SUBMIT: self._submit, IpcKind.QUERY: self._query}
 
     def gauges(self) -> dict[str, int]:
         """Metrics of the state, by name. They should be few and cheap to compute."""
@@ -228,7 +233,7 @@ class ApplicationActor:
         knows log time only from the log (core/log_time.py)."""
         if self._host is not None and self._host.next_due_ms() is not None:
             attempt = time.monotonic_ns()  # all batches without a session have one key, apart from this number
-            await self._submit(
+            await self.submit(
                 encode_submit(raw_batch([]), timeout_ms=timeout_ms, attempt=attempt, write_class=WriteClass.URGENT)
             )
 
@@ -329,11 +334,12 @@ class ApplicationActor:
     def _check(self, due_s: float) -> None:
         """Run the periodic checks, above all for callers' deadlines."""
         self._check_timer = None
-        self._schedule_check(EXPIRE_S if self._waits else IDLE_S)
+        self._schedule_check(EXPIRE_S if self._waits or self._reads else IDLE_S)
         self._stalls.check(due_s)
         freeze_what_lasts()
         self._snapshots.expire()
         self._backups.expire()
+        self._reads.expire(monotonic_ms())
         if self._host is not None:
             self._host.expire(monotonic_ms())
             self._deliver()
@@ -349,9 +355,9 @@ class ApplicationActor:
                 trim_memory()
 
     async def _leads(self) -> bool:
-        known = self._reads.ask()
-        await asyncio.wait([known], timeout=PEER_TIMEOUT_S)
-        return known.done() and isinstance(known.result(), application_messages.ReadAt)
+        known = asyncio.get_running_loop().create_future()
+        self._reads.ask(partial(settle, known), monotonic_ms() + int(PEER_TIMEOUT_S * 1000))
+        return isinstance(await known, application_messages.ReadAt)
 
     # -- the peer (peer_link.Application) -----------------------------------------------------------------------------
 
@@ -451,34 +457,40 @@ class ApplicationActor:
 
         A malformed batch is answered `Unreadable`: at once for a wrong head or length, otherwise by `apply`.
         """
-        return await self._answer(self._submit(b"".join(data)))
+        return await self._await_reply(self._submit, b"".join(data))
 
     async def query(self, *data: bytes) -> bytes:
         """Answer a `client_protocol.Query`, linearizable or stale, with one answer for all its requests."""
-        return await self._answer(self._query(b"".join(data)))
+        return await self._await_reply(self._query, b"".join(data))
 
     async def read_state(self, asked: application_messages.AskSlice) -> tuple[Slice, bytes] | None:
         """Returns a slice of the state in memory, for a backup of a member that cannot write a snapshot (ADR 30)."""
         is_sound = not (self._peer_has_failed or self._apply_failed)
         return await self._backups.export(self._host if is_sound else None, asked)
 
-    async def _answer(self, answer: Awaitable[bytes]) -> bytes:
+    async def _await_reply(self, method: Method, data: bytes) -> bytes:
+        """Serve a call that came through Ray."""
+        replied: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
+        self._call(method, data, partial(settle, replied))
+        if (answer := await replied) is None:
+            raise OperationError(f"member {self._member_id}: {ANSWERING}; see its status", outcome="unknown")
+        return answer
+
+    def _call(self, method: Method, data: bytes, reply: Reply) -> None:
         try:
-            data = await answer
+            method(data, reply)
         except Exception as bug:  # a client takes it for a lost call, and tries again
             self._failures.record(ANSWERING, bug)
             raise
-        self._failures.clear(ANSWERING)
-        return data
 
-    async def _submit(self, data: bytes) -> bytes:
+    def _submit(self, data: bytes, reply: Reply) -> None:
         try:
             attempt, timeout_ms = decode_submit(data)
         except Malformed as malformed:
             self._count_malformed(malformed)
-            return ANSWER.encode(Unreadable())
-        began_s = time.perf_counter()
-        ticket, future = self._ticket()
+            reply(ANSWER.encode(Unreadable()))
+            return
+        ticket = self._ticket(self._answerer(reply, ANSWER, self._times["submit"], attempt.command_count))
         try:
             if self._host is None:
                 self._ended.add(attempt.key)
@@ -488,37 +500,58 @@ class ApplicationActor:
         except ApplicationStopped:  # this process proposes nothing any more
             self._waits.end(ticket, application_messages.NotLeader(leader=None))
         self._go_on()
-        answer: Answer = await future
-        self._times["submit"].add(time.perf_counter() - began_s, attempt.command_count)
-        return ANSWER.encode(answer)
 
-    async def _query(self, data: bytes) -> bytes:
+    def _query(self, data: bytes, reply: Reply) -> None:
         try:
             request = decode_query(data)
         except Malformed as malformed:
             self._count_malformed(malformed)
-            return QUERY_ANSWER.encode(Unknown(why=str(malformed)))
-        began_s, deadline_ms = time.perf_counter(), monotonic_ms() + request.timeout_ms
-        index = LogIndex(0)
+            reply(QUERY_ANSWER.encode(Unknown(why=str(malformed))))
+            return
+        deadline_ms = monotonic_ms() + request.timeout_ms
+        answer = self._answerer(reply, QUERY_ANSWER, self._times["query"], len(request.requests))
+
+        def known(verdict: application_messages.ReadAnswer | None) -> None:
+            if isinstance(verdict, application_messages.ReadAt):
+                self._read(request.requests, verdict.index, deadline_ms, answer)
+            else:
+                reply(QUERY_ANSWER.encode(verdict or NO_READ_INDEX))
+
         if request.linearizable:
-            known = self._reads.ask()
-            await asyncio.wait([known], timeout=request.timeout_ms / 1000)
-            verdict = known.result() if known.done() else None
-            if not isinstance(verdict, application_messages.ReadAt):
-                return QUERY_ANSWER.encode(verdict or Unknown(why="the peer did not answer"))
-            index = verdict.index
-        ticket, future = self._ticket()
+            self._schedule_check(EXPIRE_S)
+            self._reads.ask(known, deadline_ms)
+        else:
+            self._read(request.requests, LogIndex(0), deadline_ms, answer)
+
+    def _read(
+        self, requests: list[bytes], index: LogIndex, deadline_ms: int, answer: Callable[[QueryAnswer], None]
+    ) -> None:
+        """Answer from a state that has applied `index`."""
+        ticket = self._ticket(answer)
         try:
             if self._host is None or self._peer_has_failed or self._apply_failed:
                 self._waits.end(ticket, NO_STATE)
             else:
-                self._host.read(ticket, request.requests, index, deadline_ms)
+                self._host.read(ticket, requests, index, deadline_ms)
         except ApplicationStopped:
             self._waits.end(ticket, NO_STATE)
         self._deliver()
-        answer: QueryAnswer = await future
-        self._times["query"].add(time.perf_counter() - began_s, len(request.requests))
-        return QUERY_ANSWER.encode(answer)
+
+    def _answerer(self, reply: Reply, codec: Codec[T], times: RequestTimes, count: int) -> Callable[[T], None]:
+        """Returns the callback that ends a call of `count` operations, which begins now."""
+        began_s = time.perf_counter()
+
+        def answer(outcome: T) -> None:
+            times.add(time.perf_counter() - began_s, count)
+            try:
+                reply(codec.encode(outcome))
+            except Exception as bug:  # the callers that are answered after this one must not suffer from it
+                self._failures.record(ANSWERING, bug)
+                reply(None)
+            else:
+                self._failures.clear(ANSWERING)
+
+        return answer
 
     def _count_malformed(self, malformed: Malformed) -> None:
         """Count a malformed call for `status`. Only the first is logged."""
@@ -526,13 +559,11 @@ class ApplicationActor:
         if self._malformed_count == 1:
             LOG.warning("group=%s member=%s a malformed call: %s", self._group, self._member_id, malformed)
 
-    def _ask_read_index(self) -> asyncio.Future[application_messages.ReadAnswer | None]:
-        future: asyncio.Future[application_messages.ReadAnswer | None] = asyncio.get_running_loop().create_future()
+    def _ask_read_index(self, known: Known) -> None:
         if self._link is None or self._host is None or self._host.epoch is None:
-            future.set_result(application_messages.NotLeader(leader=None))  # not attached: no peer would answer
+            known(application_messages.NotLeader(leader=None))  # not attached: no peer would answer
         else:
-            self._link.read(partial(settle, future))
-        return future
+            self._link.read(known)
 
     async def status(self) -> ServerRow:
         """Returns this application's progress, for `kv.status` and `doctor`."""
@@ -559,11 +590,9 @@ class ApplicationActor:
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
-    def _ticket(self) -> tuple[Ticket, asyncio.Future[Any]]:
-        future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        ticket = Ticket(self._waits.begin(partial(settle, future)))
+    def _ticket(self, answer: Callable[[Any], None]) -> Ticket:
         self._schedule_check(EXPIRE_S)
-        return ticket, future
+        return Ticket(self._waits.begin(answer))
 
     def _deliver(self) -> None:
         """Deliver the host's collected answers to the waiting callers."""

@@ -13,16 +13,21 @@ import contextlib
 import logging
 import secrets
 import socket
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final, TypeAlias, cast
 
+from raft_actors.network.pending import Waits
 from raft_actors.process import keep_from_forks, same_user
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 
 LOG: Final = logging.getLogger("raft_actors.application")
 
-Method: TypeAlias = Callable[[bytes], Awaitable[bytes]]
+Reply: TypeAlias = Callable[[bytes | None], object]
+"""Takes the answer to one call. None: the method failed, and may have done something."""
+Method: TypeAlias = Callable[[bytes, Reply], None]
+"""Begins a call, and replies now or later. A task for each call would cost three more turns of the event loop."""
 
 CONNECTIONS_MAX: Final = 1024
 """Client processes served by socket; any further clients call through Ray."""
@@ -83,14 +88,14 @@ class ClientListener:
 
 
 class ClientConnection(asyncio.Protocol):
-    """The connection of one client process. Each call runs as a task, and its answer carries its number."""
+    """The connection of one client process. Its calls run concurrently, and each answer carries its call's number."""
 
     def __init__(self, methods: Mapping[IpcKind, Method], connections: set[ClientConnection]) -> None:
         """`connections` holds this connection while it is open."""
         self._methods = methods
         self._connections = connections
         self._reader = FrameReader()
-        self._calls: set[asyncio.Task[None]] = set()
+        self._calls: Waits[bytes] = Waits()
         self._takes_answers = True
         self._transport: asyncio.Transport
 
@@ -129,22 +134,20 @@ class ClientConnection(asyncio.Protocol):
         method = self._methods.get(frame.kind)
         if method is None:
             raise Malformed(f"a client does not send {frame.kind.name}")
-        call = asyncio.get_running_loop().create_task(self._answer(method, frame))
-        self._calls.add(call)
-        call.add_done_callback(self._ended)
-
-    async def _answer(self, method: Method, frame: IpcFrame) -> None:
-        answer = encode_frame(IpcKind.NO_ANSWER, frame.number)
+        reply = partial(self._calls.end, self._calls.begin(partial(self._answer, frame.number)))
         try:
-            answer = encode_frame(IpcKind.ANSWER, frame.number, await method(frame.payload))
+            method(frame.payload, reply)
         except Exception:
             LOG.exception("%s of a client failed", frame.kind.name)
-        finally:  # answer even if the method was cancelled
-            if not self._transport.is_closing():
-                self._transport.write(answer)
+            reply(None)
 
-    def _ended(self, call: asyncio.Task[None]) -> None:
-        self._calls.discard(call)
+    def _answer(self, number: int, answer: bytes | None) -> None:
+        if self._transport.is_closing():
+            return
+        if answer is None:
+            self._transport.write(encode_frame(IpcKind.NO_ANSWER, number))
+        else:
+            self._transport.write(encode_frame(IpcKind.ANSWER, number, answer))
         if len(self._calls) == CALLS_MAX - 1:
             self._read_or_pause()
 

@@ -3,8 +3,10 @@
 Never:  what a proposal holds (proposals.py), clocks.
 
 A round of replication costs the members milliseconds of CPU time, whatever it carries. So small batches wait for the
-round in flight, and share the next one. That is wrong where a round mostly waits for a link or a disk. The fastest of
-the recent rounds shows how long that wait is: a busy CPU slows down most rounds, a slow link all of them.
+round in flight, and share the next one. That is wrong where a round mostly waits for a link or a disk. Such a wait
+delays every round alike, while a busy CPU delays some much more than others. So the fastest recent round stands for the
+wait, and what the median round takes beyond it for the work. As many rounds may overlap as their work fits into the
+wait.
 """
 
 from __future__ import annotations
@@ -15,8 +17,8 @@ from typing import Final, NamedTuple
 from raft_actors.core.types import WriteClass
 
 ROUNDS_REMEMBERED: Final = 64
-ROUND_MS_PER_SLOT: Final = 8
-"""One more proposal may be in flight for each such time that the fastest recent round took."""
+WORK_MS_MIN: Final = 5
+"""The work of a round on members that are not busy."""
 LARGE_COMMANDS: Final = 128
 LARGE_BYTES: Final = 128 * 1024
 """So much work costs more than its round does, and gains little by waiting for more."""
@@ -61,4 +63,7 @@ class Pipeline:
         if self._applied:
             self._took_ms.extend(now_ms - each.began_ms for each in self._applied)
             self._applied.clear()
-            self._depth = min(self._depth_max, 1 + min(self._took_ms) // ROUND_MS_PER_SLOT)
+            took_ms = sorted(self._took_ms)
+            wait_ms = took_ms[0]
+            work_ms = max(WORK_MS_MIN, took_ms[len(took_ms) // 2] - wait_ms)
+            self._depth = max(1, min(self._depth_max, wait_ms // work_ms))

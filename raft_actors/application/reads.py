@@ -94,37 +94,48 @@ class Reads:
 # -- questions to the peer --------------------------------------------------------------------------------------------
 
 
-Known: TypeAlias = "asyncio.Future[ReadAnswer | None]"
+Known: TypeAlias = Callable[[ReadAnswer | None], None]
+"""Takes the peer's answer to a request for the read index; None if there is none in time."""
 
 
 class ReadRounds:
     """Shares read index requests among reads. A read may only use a request that was sent after the read arrived
     (dissertation §6.4)."""
 
-    def __init__(self, question: Callable[[], Known]) -> None:
-        self._question = question
-        self._under_way: Known | None = None
-        self._next: Known | None = None
+    def __init__(self, request: Callable[[Known], None]) -> None:
+        self._request = request
+        self._under_way: list[tuple[int, Known]] | None = None
+        """The deadline and the callback of each read that the request in flight serves; None without a request."""
+        self._next: list[tuple[int, Known]] = []
 
-    def ask(self) -> Known:
-        """Returns the future of a read index request that is sent now or later."""
+    def __len__(self) -> int:
+        return len(self._under_way or ()) + len(self._next)
+
+    def ask(self, known: Known, deadline_ms: int) -> None:
+        """Calls `known` once, with the answer to a request that is sent now or later."""
+        self._next.append((deadline_ms, known))
         if self._under_way is None:
-            return self._begin()
-        if self._next is None:
-            self._next = asyncio.get_running_loop().create_future()
-        return self._next
+            self._begin()
 
-    def _begin(self) -> Known:
-        self._under_way = known = self._question()
-        known.add_done_callback(self._ended)
-        return known
+    def expire(self, now_ms: int) -> None:
+        late: list[Known] = []
+        for reads in (self._under_way or [], self._next):
+            late += [known for deadline_ms, known in reads if deadline_ms <= now_ms]
+            reads[:] = [(deadline_ms, known) for deadline_ms, known in reads if deadline_ms > now_ms]
+        for known in late:
+            known(None)
 
-    def _ended(self, _: Known) -> None:
-        """Send the next request, if reads arrived while the previous request was in flight."""
-        self._under_way = None
-        waiting, self._next = self._next, None
-        if waiting is not None:
-            self._begin().add_done_callback(lambda known: settle(waiting, known.result()))
+    def _begin(self) -> None:
+        self._under_way, self._next = self._next, []
+        self._request(self._ended)
+
+    def _ended(self, answer: ReadAnswer | None) -> None:
+        """Send the next request first, if reads arrived meanwhile: the peer works on it while these are served."""
+        served, self._under_way = self._under_way or [], None
+        if self._next:
+            self._begin()
+        for _, known in served:
+            known(answer)
 
 
 def settle(future: asyncio.Future[Any], answer: Any) -> None:

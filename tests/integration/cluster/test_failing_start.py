@@ -45,7 +45,7 @@ class CannotBeCreated(ApplicationActor):
 
 
 class CannotAnswer(ApplicationActor):
-    async def _submit(self, data: bytes) -> bytes:
+    def _submit(self, data: bytes, reply: object) -> None:
         raise ValueError("planted")
 
 

@@ -214,15 +214,13 @@ class TestALongApplyCall:
             peer, request = await pair.attached()
             host = pair.actor._host
             assert host is not None
-            futures = []
+            answers: list[object] = []
             for _ in range(5):
-                ticket, future = pair.actor._ticket()
-                host.read(ticket, [b"q"], LogIndex(1), 2**62)
-                futures.append(future)
+                host.read(pair.actor._ticket(answers.append), [b"q"], LogIndex(1), 2**62)
             await peer.send((IpcKind.APPLY, 1, encoded(apply_request(1, noop(), epoch=request.epoch))))
             seen = {0}
             while max(seen) < 5:
-                seen.add(sum(future.done() for future in futures))
+                seen.add(len(answers))
                 await asyncio.sleep(0)
             assert seen == set(range(6))
             await peer.take(IpcKind.APPLY_ANSWER)

@@ -60,11 +60,12 @@ def test_sixteen_clients_need_two_rounds() -> None:
     [
         pytest.param([SLOW_MS], 4, id="a slow link"),
         pytest.param([10], 2, id="5 ms each way"),
-        pytest.param([SLOW_MS, FAST_MS, SLOW_MS], 1, id="a busy CPU"),
+        pytest.param([SLOW_MS, 10 * SLOW_MS, SLOW_MS], 4, id="a slow link and a stall"),
+        pytest.param([SLOW_MS, SLOW_MS // 2, SLOW_MS], 1, id="a busy CPU"),
         pytest.param([FAST_MS, *[SLOW_MS] * ROUNDS_REMEMBERED], 4, id="a link that became slow"),
     ],
 )
-def test_the_fastest_recent_round_sets_the_depth(rounds_ms: list[int], depth: int) -> None:
+def test_rounds_overlap_only_if_they_are_steadily_slow(rounds_ms: list[int], depth: int) -> None:
     server = Server(*rounds_ms)
     server.arrive(count=16)
     assert len(server.in_flight) == depth

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from raft_actors.application import client_listener
-from raft_actors.application.client_listener import CALLS_MAX, ClientListener
+from raft_actors.application.client_listener import CALLS_MAX, ClientListener, Reply
 from raft_actors.client import server_link
 from raft_actors.client.server_link import LinkEnded, NoAnswer, ServerLink, is_link_thread
 from raft_actors.protocol.frames import FrameReader, IpcKind, encode_frame
@@ -64,16 +64,15 @@ class Server:
             connection._transport.abort()
         await asyncio.sleep(0)
 
-    async def _echo(self, data: bytes) -> bytes:
+    def _echo(self, data: bytes, reply: Reply) -> None:
         self.begun.append(data)
-        return data[::-1]
+        reply(data[::-1])
 
-    async def _wait(self, data: bytes) -> bytes:
+    def _wait(self, data: bytes, reply: Reply) -> None:
         self.begun.append(data)
-        await self.gate.wait()
-        return data
+        self.loop.create_task(self.gate.wait()).add_done_callback(lambda _: reply(data))
 
-    async def _fail(self, data: bytes) -> bytes:
+    def _fail(self, data: bytes, reply: Reply) -> None:
         raise ValueError(data)
 
 
@@ -220,6 +219,12 @@ class TestListener:
             link.call(IpcKind.SUBMIT, b"").result(LONG_S)
             with closing(ServerLink(address)) as second:
                 second.ended.result(LONG_S)
+            assert link.call(IpcKind.SUBMIT, b"ab").result(LONG_S) == b"ba"
+
+    def test_a_call_costs_no_task(self, server: Server, link: ServerLink, monkeypatch: pytest.MonkeyPatch) -> None:
+        link.call(IpcKind.SUBMIT, b"").result(LONG_S)  # the connection is accepted
+        with monkeypatch.context() as patch:
+            patch.setattr(server.loop, "create_task", None)
             assert link.call(IpcKind.SUBMIT, b"ab").result(LONG_S) == b"ba"
 
     def test_calls_beyond_a_number_wait_in_the_socket(self, server: Server, link: ServerLink) -> None:
