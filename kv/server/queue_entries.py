@@ -190,9 +190,20 @@ class Entries:
         return value
 
     def move(self, entry: QueueEntry, changed: QueueEntry, lease_id: int = 0) -> bytes:
-        """Replaces the entry, and returns the value that they share."""
-        value = self.remove(entry)
-        self.add(changed, value, lease_id)
+        """Replaces the entry, and returns the value that they share. An index key that both have stays."""
+        key, before, after = entry.key(), entry.index_keys(), changed.index_keys()
+        value = self._keys.values[key].parts[0]
+        self._keys.remove(key)
+        self._keys.write(changed.key(), value, lease_id)
+        if before != after:
+            for key in before:
+                if key not in after:
+                    self._keys.remove(key)
+            for key in after:
+                if key not in before:
+                    self._keys.write(key, NO_VALUE)
+        self._count(changed, 1)
+        self._count(entry, -1)
         return value
 
     def _count(self, entry: QueueEntry, change: int) -> None:

@@ -21,7 +21,8 @@ from typing import Any, Final, NamedTuple
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.protocol.encoded import int_value
-from raft_actors.kv.protocol.queues import NewItem
+from raft_actors.kv.protocol.names import Declared
+from raft_actors.kv.protocol.queues import ClaimItems, NewItem, encode_claim
 from raft_actors.kv.protocol.requests import Requests, StoreRequest
 from raft_actors.kv.server import change_log
 from raft_actors.kv.server.machine import KVMachine
@@ -97,6 +98,23 @@ class _Server:
             step = results.decode_prefix_deleted(*self.apply(REQUESTS.delete_prefix("key/", step).data))
 
 
+def heaviest_entry_s() -> float:
+    """Returns the CPU time of an entry in which the largest claim expires, and the costliest command runs: as many new
+    items, each with a `key=` and a delay."""
+    server, count = _Server(), commands.CALL_KEYS_MAX
+
+    def enqueue(first: int, delay_ms: int) -> bytes:
+        keys = (key for at in range(first, first + count, BATCH_COUNT) for key in _keys(at, None))
+        items = [NewItem(int_value(0), key.encode(), delay_ms) for key in keys]
+        return REQUESTS.enqueue(enqueue_of(name="jobs")._replace(items=items)).data
+
+    server.apply(enqueue(0, 0))
+    server.apply(encode_claim(ClaimItems(b"jobs", Declared({}, False), TTL_S * 1000, count, count), limits=LIMITS))
+    server.stamp_ms += 2 * TTL_S * 1000
+    server.apply(enqueue(count, TTL_S * 1000))
+    return server.entry_s_max
+
+
 def measure(name: str, key_count: int, *, is_timed: bool) -> dict[str, Any]:
     """Builds one kind of state in this process. `is_timed`: whether to count and remove its keys, too."""
     history_bytes_max, change_log.BYTES_MAX = change_log.BYTES_MAX, 0  # the history is a reserve beside the quota
@@ -145,6 +163,7 @@ def main() -> int:
             f"{row['kind']:16}{row['count']:10,}{row['counted_bytes'] / 2**20:13.1f}{row['grown_bytes'] / 2**20:11.1f}"
             f"{row['factor']:8.2f}{row['count_s'] * 1000:13.2f}{row['entry_s_max'] * 1000:23.0f}"
         )
+    print(f"the heaviest entry of a queue: {heaviest_entry_s() * 1000:.0f} ms of CPU time")
     return int(not all(1 / FACTOR_MAX <= factor <= FACTOR_MAX for factor in factors))
 
 
