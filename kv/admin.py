@@ -11,14 +11,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raft_actors.application import settings as application_settings
 from raft_actors.cluster.group import MemberStatus, group_status, recorder_of, start_and_write
 from raft_actors.cluster.lifecycle import Progress, group_options, ignore_progress, may_have_faults
 from raft_actors.cluster.membership import Members
 from raft_actors.cluster.options import MEMBERS_DEFAULT, GroupOptions, data_root, run_root
 from raft_actors.cluster.shutdown import stop_group
 from raft_actors.kv.client import Client
-from raft_actors.kv.config import Config, Limits, decode_settings, without_quota
+from raft_actors.kv.config import Config, Limits, decode_genesis_settings, without_quota
 from raft_actors.kv.errors import KVError
 from raft_actors.kv.server.actor import KVServer
 from raft_actors.kv.server.machine import KVMachine
@@ -200,7 +199,7 @@ def connect(
             timeout_s=timeout_s,
             connect_timeout_s=connect_timeout_s,
             allow_pickle=allow_pickle,
-            limits=decode_settings(application_settings.decode_settings(settings).machine) if settings else None,
+            limits=decode_genesis_settings(settings)[0] if settings else None,
             label=label,
             faults=may_have_faults(name, running),
             record=recorder_of(name, running, connect_timeout_s),

@@ -12,7 +12,6 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import Any, Final, Self
 
-from raft_actors.application import settings as application_settings
 from raft_actors.application.host import STATE_FORMAT, ApplicationHost
 from raft_actors.application.settings import SessionLimits
 from raft_actors.cluster.backup import Backup, OnCount, restore_group, save_group
@@ -34,7 +33,7 @@ from raft_actors.errors import (
 )
 from raft_actors.kv.admin import A_STORE, connect, store_options, warn_of_other_quota
 from raft_actors.kv.client import Client
-from raft_actors.kv.config import Config, Limits, decode_settings, without_quota
+from raft_actors.kv.config import Config, Limits, decode_genesis_settings, without_quota
 from raft_actors.kv.protocol.encoded import INTERNAL, ITEM, SETTINGS, Encoded, Versioned
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.queues import ItemDetails, text_of
@@ -308,8 +307,7 @@ def _options_of_running(name: str, running: RunningOptions) -> GroupOptions:
 def settings_of(reader: BackupReader) -> tuple[Limits, SessionLimits]:
     """Limits that the store in the file was created with. Raises `BackupRefused` for other files."""
     try:
-        settings = application_settings.decode_settings(reader.snapshot_header.genesis.settings)
-        limits = decode_settings(settings.machine)
+        limits, sessions = decode_genesis_settings(reader.snapshot_header.genesis.settings)
         state_format = FieldReader(map(memoryview, reader.chunks())).read(str)
     except VersionDiffers as other:
         kind = BackupOlder if other.group_version < other.own_version else BackupNewer
@@ -324,7 +322,7 @@ def settings_of(reader: BackupReader) -> tuple[Limits, SessionLimits]:
             f"{STATE_FORMAT!r}; upgrade raft-actors",
             path=reader.path,
         )
-    return limits, settings.sessions
+    return limits, sessions
 
 
 class _Unread(KVMachine):

@@ -24,11 +24,12 @@ from raft_actors.protocol.codec import require_whole
 # -- what a store allows ----------------------------------------------------------------------------------------------
 
 
-MACHINE_VERSION: Final = 6
+MACHINE_VERSION: Final = 7
 """Version of commands, results and `apply`. Another meaning of the same bytes needs another number.
 
 2: a delete says its number. 3: commands and results begin with one byte that says what follows. 4: commits.
-5: leases, queues, counters and rate limiters. 6: settings, wait queues and expiry in the store; a quota."""
+5: leases, queues, counters and rate limiters. 6: settings, wait queues and expiry in the store; a quota.
+7: the quota counts less for each key."""
 
 CREATED_BY: Final = "created_by"
 """The field of a genesis's settings that names the release which created the store. Every later version keeps it, and
@@ -197,6 +198,15 @@ def decode_settings(settings: bytes) -> Limits:
     if any(type(knob) is not int for knob in knobs.values()):
         raise ConfigError(f"the settings of the group must be whole numbers: {sorted(known)}")
     return Limits(**knobs)
+
+
+def decode_genesis_settings(settings: bytes) -> tuple[Limits, SessionLimits]:
+    """The reverse of `Config.settings`. Raises `VersionDiffers`, `ConfigError` and `Malformed`.
+
+    The store's part comes first, because only it names the release that created the store.
+    """
+    limits = decode_settings(application_settings.machine_settings(settings))
+    return limits, application_settings.decode_settings(settings).sessions
 
 
 def check_machine_version(version: int, created_by: object = None) -> None:

@@ -23,7 +23,7 @@ from raft_actors.client.operation import ClientSession, Request
 from raft_actors.clock import monotonic_ms
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, DiskFull, LogFull, OperationError, VersionDiffers
-from raft_actors.kv.config import Limits, decode_settings, encode_settings, without_quota
+from raft_actors.kv.config import Limits, decode_genesis_settings, decode_settings, encode_settings, without_quota
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.protocol.encoded import Versioned
 from raft_actors.kv.protocol.requests import Requests
@@ -98,7 +98,7 @@ class KVServer(ApplicationActor):
     @staticmethod
     def check_settings(settings: bytes) -> None:
         with contextlib.suppress(ConfigError, Malformed):  # not a store at all, which its members will say
-            decode_settings(application_settings.decode_settings(settings).machine)
+            decode_genesis_settings(settings)
 
     def preface(self) -> bytes | None:
         """Returns the command that starts a new store's versions above a deleted store's; None once it has begun."""

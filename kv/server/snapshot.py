@@ -22,7 +22,7 @@ from raft_actors.kv.server.queue_entries import is_well_formed
 from raft_actors.kv.server.rate_limits import LIMITERS_MAX, Bucket
 from raft_actors.protocol.codec import FieldReader, Malformed
 
-SNAPSHOT_FORMAT: Final = "raft-actors kv 3"
+SNAPSHOT_FORMAT: Final = "raft-actors kv 4"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,6 +9,7 @@ constructor without a loop, also after a restart, so the actor calls itself to b
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import time
@@ -28,6 +29,7 @@ from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
 from raft_actors.clock import monotonic_ms
 from raft_actors.core.types import LogIndex, MemberId, WriteClass
+from raft_actors.errors import ConfigError
 from raft_actors.failures import FORGET_S, SUCCESSOR_S, Failures, describe
 from raft_actors.network.actors import detached
 from raft_actors.network.pending import Waits
@@ -196,6 +198,8 @@ class ApplicationActor:
     def check_settings(settings: bytes) -> None:
         """Raises `VersionDiffers` if this code cannot continue the group whose genesis has these settings. A start or a
         recovery calls it before it changes any data."""
+        with contextlib.suppress(ConfigError, Malformed):  # damaged settings, which the members will report
+            decode_settings(settings)
 
     def preface(self) -> bytes | None:
         """A command that the current state needs applied before the next client command, or None."""

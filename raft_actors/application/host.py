@@ -90,7 +90,7 @@ class StateChain:
         )
 
 
-STATE_FORMAT: Final = "raft-actors state 2"
+STATE_FORMAT: Final = "raft-actors state 3"
 """First field of a snapshot; any other value is refused."""
 
 ANSWER_BYTES_MAX: Final = 8 * 1024 * 1024

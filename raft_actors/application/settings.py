@@ -5,10 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, NewType
 
+from raft_actors._version import __version__
 from raft_actors.config import require_positive
-from raft_actors.protocol.codec import Codec
+from raft_actors.errors import VersionDiffers
+from raft_actors.protocol.codec import Codec, Malformed
 
-SETTINGS_VERSION: Final = 2
+SETTINGS_VERSION: Final = 3
+"""Version of all that is replicated around a machine: batches, sessions, the state chain and their part of a snapshot.
+Every version keeps the fields of `ApplicationSettings`, so that any release can say whose data it refuses."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,9 +61,32 @@ def encode_settings(settings: ApplicationSettings) -> bytes:
 
 
 def decode_settings(data: bytes) -> ApplicationSettings:
-    """The reverse of `encode_settings`. Raises `ConfigError` for a limit of 0, and `Malformed` for bad bytes or another
-    version, with which the application must not attach."""
-    return _SETTINGS.decode(data)
+    """The reverse of `encode_settings`. Raises `VersionDiffers`, `ConfigError` for a limit of 0, and `Malformed`."""
+    settings, version = _decode_any_version(data), data[0]
+    if version == SETTINGS_VERSION:
+        return settings
+    if version < SETTINGS_VERSION:
+        creator, cure = "0.2.0 or 0.1.0", "read its state out with that version, and write it into a new group"
+    else:
+        creator, cure = "of a later version", "use that version or a later one"
+    raise VersionDiffers(
+        f"the group was created by raft-actors {creator} (settings version {version}), which {__version__} cannot "
+        f"read: {cure}",
+        group_version=version,
+        own_version=SETTINGS_VERSION,
+    )
+
+
+def machine_settings(data: bytes) -> bytes:
+    """Returns the machine's part of a genesis's settings, whichever release wrote them. Raises as `decode_settings`,
+    but never `VersionDiffers`."""
+    return _decode_any_version(data).machine
+
+
+def _decode_any_version(data: bytes) -> ApplicationSettings:
+    if type(data) is not bytes or data[:1] < b"\2":  # only the first file format has lower versions
+        raise Malformed("these are not the settings of a group")
+    return _SETTINGS.decode(bytes((SETTINGS_VERSION,)) + data[1:])
 
 
 Ticket = NewType("Ticket", int)

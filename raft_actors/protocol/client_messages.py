@@ -28,7 +28,7 @@ from raft_actors.protocol.batches import (
 from raft_actors.protocol.batches import read_head as read_batch_head
 from raft_actors.protocol.codec import Codec, Malformed, join_pieces, split_pieces
 
-PROTOCOL_VERSION: Final = 4
+PROTOCOL_VERSION: Final = 5
 _SUBMIT: Final = Struct("<BIQBI")
 """Version, timeout in ms, number of the attempt, `WriteClass`, key count. The batch follows."""
 _QUERY: Final = Struct("<BI?")

@@ -51,13 +51,13 @@ def saved(path: Path, settings: bytes, state: bytes = STATE, stamp_ms: int = 0) 
     return str(path / "file")
 
 
-OF_0_1_0 = Path(__file__).parent / "of_0_1_0"
-"""The data directory of a store of one member, named prod, and its dump, as raft-actors 0.1.0 wrote them."""
+OF_0_1_0, OF_0_2_0 = Path(__file__).parent / "of_0_1_0", Path(__file__).parent / "of_0_2_0"
+"""The data directory of a store of one member, named prod, and its dump, as these releases wrote them."""
 
 
-def copy_of_0_1_0(folder: Path) -> str:
-    """Returns a `data_dir` in `folder` that holds this store, with the modes that a member gives its files."""
-    shutil.copytree(OF_0_1_0 / "prod", folder / "old" / "prod")
+def copy_of(release: Path, folder: Path) -> str:
+    """Returns a `data_dir` in `folder` that holds that store, with the modes that a member gives its files."""
+    shutil.copytree(release / "prod", folder / "old" / "prod")
     for path in folder.glob("old/**/*"):
         path.chmod(0o700 if path.is_dir() else 0o600)
     return str(folder / "old")

@@ -32,7 +32,7 @@ from tests.support.application.builders import (
 
 BY = b"directory-123456"
 OWN = Provenance(computed_by=DirectoryId(BY), agreed=None)
-FORMAT = "raft-actors state 2"
+FORMAT = "raft-actors state 3"
 AT_5 = (FORMAT, 5, 1, bytes(16), BY, 0, bytes(16))
 OF_C = (*AT_5, -1, 1, 5, 0, 1, b"c" * 16)
 """One session, last used in entry 5."""
@@ -107,7 +107,7 @@ class TestGoingOn:
         expected, chunks = list(one.snapshot(OWN)), one.snapshot(OWN)
         apply(one, 21, *drawn[20:])
         fields = FieldReader(map(memoryview, chunks))
-        assert (fields.read(str), fields.read(int)) == ("raft-actors state 2", 20)
+        assert (fields.read(str), fields.read(int)) == ("raft-actors state 3", 20)
         assert restored(expected).applied_index == 20
 
     def test_its_moment_is_the_call_for_a_machine_that_is_a_generator_too(self):
@@ -157,7 +157,7 @@ class TestTheStream:
             data.hex()
             == (
                 "b3"
-                + b"raft-actors state 2".hex()
+                + b"raft-actors state 3".hex()
                 + "01"
                 + "01"
                 + "c410"

@@ -28,7 +28,7 @@ class TestLimitsAreCheckedAtBirth:
             "batch_bytes_max": 8_388_608,
             "lease_ttl_ms_min": 5_000,
             "state_bytes_max": 2**30,
-            "machine_version": 6,
+            "machine_version": 7,
         }
 
     @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ class TestSettings:
     def test_golden_bytes(self) -> None:
         assert encode_settings(Limits(key_bytes_max=1, value_bytes_max=2, batch_bytes_max=99)) == (
             b"\x86\xadkey_bytes_max\x01\xafvalue_bytes_max\x02\xafbatch_bytes_max\x63"
-            b"\xb0lease_ttl_ms_min\xcd\x13\x88\xafstate_bytes_max\xce\x40\0\0\0\xafmachine_version\x06"
+            b"\xb0lease_ttl_ms_min\xcd\x13\x88\xafstate_bytes_max\xce\x40\0\0\0\xafmachine_version\x07"
         )
 
     def test_another_machine_version_is_refused_before_its_unknown_fields(self) -> None:

@@ -1,4 +1,4 @@
-"""Data of raft-actors 0.1.0 is refused by name, and its dump loads. That version wrote the files in `OF_0_1_0`."""
+"""Data of raft-actors 0.1.0 and 0.2.0 is refused by name, and their dumps load. These versions wrote the files."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from raft_actors import kv
+from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.settings import decode_settings as decode_application_settings
 from raft_actors.cluster.admission import judge_version
 from raft_actors.core.types import MemberId
@@ -25,8 +26,13 @@ from raft_actors.kv.config import MACHINE_VERSION, decode_settings
 from raft_actors.kv.server.actor import KVServer
 from raft_actors.storage.backups import BackupReader
 from raft_actors.storage.inspection import read_settings
-from tests.support.kv.backups import OF_0_1_0, copy_of_0_1_0
+from tests.support.kv.backups import OF_0_1_0, OF_0_2_0, copy_of
 
+EACH_RELEASE = pytest.mark.parametrize(
+    ("release", "named"),
+    [(OF_0_1_0, "raft-actors 0.1.0 in its second format"), (OF_0_2_0, "raft-actors 0.2.0 (")],
+    ids=["0.1.0", "0.2.0"],
+)
 VALUES = {
     "appended": "ab",
     "bool": True,
@@ -45,7 +51,7 @@ VALUES = {
 }
 
 
-def test_its_dump_loads(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dump_of_0_1_0_loads(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """That dump does not say which items were dead letters, so they wait again."""
     monkeypatch.setattr(Common, "store", lambda *_, **__: nullcontext(store))
     result = CliRunner().invoke(cli, ["load", str(OF_0_1_0 / "prod.dump")])
@@ -55,28 +61,46 @@ def test_its_dump_loads(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> No
     assert store.queue("other").get_nowait() == 1
 
 
-def test_its_backup_is_refused_as_older() -> None:
-    (snapshot,) = OF_0_1_0.glob("prod/0/*.snap")
+def test_a_dump_of_0_2_0_loads(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Common, "store", lambda *_, **__: nullcontext(store))
+    result = CliRunner().invoke(cli, ["load", str(OF_0_2_0 / "prod.dump")])
+    assert result.exit_code == 0, result.output
+    assert repr(store.scan()) == repr(dict(sorted((VALUES | {"soon": "gone"}).items())))
+    assert store.queue("jobs").get_nowait_batch(2) == ["first", {"id": 2}]
+    (dead,) = store.queue("failing").dead_letters()
+    assert (dead.value, dead.error) == ("dead", "OSError: no such file")
+
+
+@EACH_RELEASE
+def test_a_backup_is_refused_as_older(release: Path, named: str) -> None:
+    (snapshot,) = release.glob("prod/0/*.snap")
     with closing(BackupReader(str(snapshot))) as reader, pytest.raises(BackupOlder) as refusal:
         SavedStore(reader)
-    assert "raft-actors 0.1.0 in its second format" in str(refusal.value)
+    assert named in str(refusal.value)
     assert MIGRATION in str(refusal.value)
 
 
 class TestAStart:
     OPTIONS: Any = SimpleNamespace(group="prod", application=KVServer)
 
-    def test_is_refused_on_its_directory(self, tmp_path: Path) -> None:
-        settings = read_settings(f"{copy_of_0_1_0(tmp_path)}/prod/0", group="prod", member_id=MemberId(0))
+    @EACH_RELEASE
+    def test_is_refused_on_an_older_directory(self, tmp_path: Path, release: Path, named: str) -> None:
+        settings = read_settings(f"{copy_of(release, tmp_path)}/prod/0", group="prod", member_id=MemberId(0))
         assert settings is not None
         refusal = judge_version(self.OPTIONS, [settings])
-        assert "raft-actors 0.1.0 in its second format" in str(refusal)
+        assert named in str(refusal)
         assert MIGRATION in str(refusal)
         assert judge_version(self.OPTIONS, [settings, kv.Config().settings()]) is None, "a leftover refuses nothing"
 
+    @pytest.mark.parametrize(("version", "named"), [(b"\2", "0.2.0 or 0.1.0"), (b"\4", "use that version")])
+    def test_of_any_machine_is_refused_on_another_version_s_data(self, version: bytes, named: str) -> None:
+        options: Any = SimpleNamespace(group="tally", application=ApplicationActor)
+        assert named in str(judge_version(options, [version + kv.Config().settings()[1:]]))
+        assert judge_version(options, [kv.Config().settings()]) is None
+
     def test_compares_no_release(self, monkeypatch: pytest.MonkeyPatch) -> None:
         ours = kv.Config().settings()
-        monkeypatch.setattr("raft_actors.kv.config.__version__", "0.2.99")
+        monkeypatch.setattr("raft_actors.kv.config.__version__", "0.3.99")
         assert kv.Config().settings() != ours
         assert KVServer.fixed_settings(kv.Config().settings()) == KVServer.fixed_settings(ours)
 

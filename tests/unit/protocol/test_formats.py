@@ -124,7 +124,7 @@ class TestAnApplyCall:
                 application_messages.decode_apply(wrong)
 
         settings_bytes = encode_settings(ApplicationSettings(sessions=SessionLimits(), machine=b"m"))
-        assert settings_bytes.hex() == "029294cd8000ce00800000ce000186a0ce0036ee80c4016d"
+        assert settings_bytes.hex() == "039294cd8000ce00800000ce000186a0ce0036ee80c4016d"
 
     def test_survive_the_way(self) -> None:
         given_settings = ApplicationSettings(sessions=SessionLimits(commands_max=5), machine=b"limits")
@@ -132,7 +132,7 @@ class TestAnApplyCall:
 
     def test_with_a_limit_of_nothing_are_refused(self) -> None:
         with pytest.raises(ConfigError, match="commands_max"):
-            decode_settings(b"\x02" + msgpack.packb([[0, 1, 1, 1], b""]))
+            decode_settings(b"\x03" + msgpack.packb([[0, 1, 1, 1], b""]))
 
 
 class TestCreateMachine:

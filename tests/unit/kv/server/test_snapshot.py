@@ -176,7 +176,7 @@ class TestDamageChangesNothing:
     @pytest.mark.parametrize(
         "newer",
         [
-            with_field(0, "raft-actors kv 4"),
+            with_field(0, "raft-actors kv 5"),
             with_field(1, msgpack.packb({"machine_version": MACHINE_VERSION + 1})),
         ],
     )
