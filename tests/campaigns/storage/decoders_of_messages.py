@@ -12,7 +12,7 @@ from typing import Any, Final
 from raft_actors.application import settings
 from raft_actors.application.host import ApplicationHost
 from raft_actors.core.types import EntryId, LogIndex, Term
-from raft_actors.errors import ConfigError
+from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv import config
 from raft_actors.peer.state_hash import CHAIN_REPORT, ChainReport
 from raft_actors.protocol import batches, client_messages, codec
@@ -142,7 +142,7 @@ APPLICATION: Final = (
     Decoder(
         name="settings of an application",
         decode=settings.decode_settings,
-        errors=(Malformed, ConfigError),
+        errors=(Malformed, ConfigError, VersionDiffers),
         encode=settings.encode_settings,
         samples=(
             settings.encode_settings(
