@@ -21,6 +21,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from contextvars import ContextVar
+from dataclasses import replace
 from functools import update_wrapper
 from traceback import walk_tb
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast
@@ -87,9 +88,10 @@ def awaited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
         return cast("Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]", call)
 
     async def twin(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
-        asked = call(self, *args, **options)
-        waiting = self._calls.perform(*asked) if asked[0].found is None else self._calls.perform_many(*asked)
-        del asked, args, options  # only the command's bytes have to wait for the answer
+        request, timeout_s = call(self, *args, **options)
+        calls = self._calls
+        waiting = calls.perform(request, timeout_s) if request.found is None else calls.perform_many(request, timeout_s)
+        del request, args, options  # only the command's bytes have to wait for the answer
         result: T = await waiting
         return result
 
@@ -202,7 +204,8 @@ class Calls(Requester):
 
     async def perform_many(self, request: StoreRequest[Any], timeout_s: float | None) -> Any:
         """Like `perform`, for a read of many keys: other coroutines run while its values are decoded."""
-        found = await self.perform(request, timeout_s, request.found)
+        assert request.found is not None, "it reads one key"
+        found = await self.perform(replace(request, decode=request.found), timeout_s)
         return {key: value async for key, value in self.decoded(found)}
 
     async def decoded(self, found: Mapping[str, Encoded]) -> AsyncIterator[tuple[str, Any]]:

@@ -24,5 +24,4 @@ class Clock(Protocol):
 class MonotonicClock:
     """The machine's monotonic clock."""
 
-    def now_ms(self) -> int:
-        return monotonic_ms()
+    now_ms = staticmethod(monotonic_ms)

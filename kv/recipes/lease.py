@@ -35,7 +35,7 @@ from concurrent.futures import Future
 from typing import Any, Final, Self, TypeVar
 from weakref import ReferenceType, ref
 
-from raft_actors.client.operation import OperationKind, Request
+from raft_actors.client.operation import OperationKind, RawRequest, Request
 from raft_actors.client.records import client_name
 from raft_actors.client.sender import TIMEOUT_S_MAX, GroupClient
 from raft_actors.errors import (
@@ -461,13 +461,9 @@ class HeldLease:
 
     def _send_end(self, command: bytes) -> None:
         try:
-            (self._last_client or self.shared.get()).begin(
-                OperationKind.URGENT,
-                command,
-                self.ttl_s,
-                bytes,
-                observe=lambda *_: self.mark_settled(),
-                count=self.count,
+            client = self._last_client or self.shared.get()
+            client.begin(
+                RawRequest(command, OperationKind.URGENT, self.count), self.ttl_s, lambda *_: self.mark_settled()
             )
         except RaftActorsError:  # the lease then expires
             self.mark_settled()

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final, Protocol
 from weakref import ReferenceType, ref
 
-from raft_actors.client.operation import OperationKind, OperationReport, Result
+from raft_actors.client.operation import OperationKind, OperationReport, RawRequest, Result
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient
 from raft_actors.errors import RaftActorsError
@@ -171,15 +171,8 @@ class _Renewer:
         for lease in leases:
             lease.renew_at_s = sent_s + interval_s(lease.ttl_s)
         timeout_s = min(min(lease.ttl_s for lease in leases) / RENEWED_PER_TTL, TIMEOUT_S_MAX)
-        observe = partial(self._answered, leases, sent_s)
-        client.begin(
-            OperationKind.URGENT,
-            encode_renew([lease.id for lease in leases]),
-            timeout_s,
-            bytes,
-            observe=observe,
-            count=len(leases),
-        )
+        renewal = RawRequest(encode_renew([lease.id for lease in leases]), OperationKind.URGENT, len(leases))
+        client.begin(renewal, timeout_s, partial(self._answered, leases, sent_s))
 
     @staticmethod
     def _answered(leases: Iterable[Renewable], sent_s: float, result: Result, report: OperationReport) -> None:

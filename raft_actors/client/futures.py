@@ -284,10 +284,8 @@ class Deliveries:
     def __init__(self) -> None:
         self._ended: deque[Operation] = deque()
         """Ended operations whose event loops have not been woken yet."""
-
-    def deliver(self, operation: Operation) -> None:
-        """Queue an ended operation whose waiter is an asyncio future. `hand_over` wakes its loop."""
-        self._ended.append(operation)
+        self.deliver: Final = self._ended.append
+        """Queues an ended operation whose waiter is an asyncio future. `hand_over` wakes its loop."""
 
     def hand_over(self) -> None:
         """Wake each event loop once. Outcomes for a loop that is closed are dropped: no coroutine waits there."""
@@ -308,9 +306,10 @@ def _arrive(loop: asyncio.AbstractEventLoop, operations: deque[Operation]) -> No
     size_bytes = 0
     while operations and size_bytes < TURN_BYTES_MAX:
         operation = operations.popleft()
-        if not operation.waiter.done():  # else it was cancelled
-            if isinstance(operation.outcome, bytes):
-                size_bytes += len(operation.outcome)
-            operation.waiter.set_result(None)  # also for a failure: asyncio would log an unretrieved exception
+        waiter, outcome = operation.waiter, operation.outcome
+        if not waiter.done():  # else it was cancelled
+            if type(outcome) is bytes:
+                size_bytes += len(outcome)
+            waiter.set_result(None)  # also for a failure: asyncio would log an unretrieved exception
     if operations:
         loop.call_soon(_arrive, loop, operations)

@@ -153,6 +153,8 @@ _KINDS: Final = {None: OperationKind.COMMAND, "linearizable": OperationKind.READ
 class Request(Generic[T]):
     """One operation, ready to be sent."""
 
+    __slots__ = ()
+
     op: str
     data: bytes
     read: Consistency | None
@@ -185,6 +187,16 @@ class Request(Generic[T]):
     @property
     def kind(self) -> OperationKind:
         return OperationKind.URGENT if self.is_urgent else _KINDS[self.read]
+
+
+@dataclass(slots=True)
+class RawRequest(Request[bytes]):
+    """A request whose result stays as the machine gave it. It has no row in a record."""
+
+    decode = bytes
+    data: bytes
+    kind: OperationKind = OperationKind.COMMAND
+    count: int = 1
 
 
 Result: TypeAlias = bytes | OperationError

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import queue
 import random
 import secrets
@@ -19,7 +20,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
@@ -27,7 +28,15 @@ from raft_actors.client import outcomes
 from raft_actors.client.engine import ClientEngine
 from raft_actors.client.futures import Callbacks, DecodedFuture, Deliveries
 from raft_actors.client.limits import ClientLimits
-from raft_actors.client.operation import EndedOperations, Operation, OperationKind, OperationReport, Result
+from raft_actors.client.operation import (
+    EndedOperations,
+    Operation,
+    OperationKind,
+    OperationReport,
+    RawRequest,
+    Request,
+    Result,
+)
 from raft_actors.client.server_link import is_link_thread
 from raft_actors.clock import Clock, MonotonicClock
 from raft_actors.core.types import MemberId
@@ -129,28 +138,28 @@ class _Close:
 _Message: TypeAlias = Operation | _Answered | _Call | _Withdrawn | _Close
 
 
-_COMMANDS, _URGENT, _QUERIES = "commands", "urgent commands", "queries"
-_POOLS: Final = {
-    OperationKind.COMMAND: _COMMANDS,
-    OperationKind.URGENT: _URGENT,
-    OperationKind.READ: _QUERIES,
-    OperationKind.STALE: _QUERIES,
-}
-"""The limit that each kind of operation counts against, named as in error messages."""
-
-
 @dataclass(slots=True)
-class _Load:
-    """Operations counted since the beginning."""
+class _Pool:
+    """Operations that count against one limit. Each counter has one writer, so the sender needs no lock."""
 
-    counts: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_POOLS.values(), 0))
-    """By pool."""
-    size_bytes: int = 0
+    name: str
+    """As in error messages."""
+    count_max: int
+    waiting_bytes_max: float
+    """It admits no operation that would take the bytes of all pools together beyond this."""
+    begun_count: int = 0
+    """Written under the group client's lock."""
+    over_count: int = 0
+    """Written by the sender thread."""
 
-    def take_back(self, operation: Operation) -> None:
-        """Remove this operation from the counts."""
-        self.size_bytes -= len(operation.request)
-        self.counts[_POOLS[operation.kind]] -= 1
+
+def _pools(limits: ClientLimits) -> dict[OperationKind, _Pool]:
+    queries = _Pool("queries", limits.queries_max, limits.waiting_bytes_max)
+    return dict.fromkeys(OperationKind, queries) | {
+        OperationKind.COMMAND: _Pool("commands", limits.commands_max, limits.waiting_bytes_max),
+        # Urgent commands are small, and must not wait behind a backlog (hazards.md#starved-renewal).
+        OperationKind.URGENT: _Pool("urgent commands", limits.urgent_max, math.inf),
+    }
 
 
 class GroupClient:
@@ -179,15 +188,9 @@ class GroupClient:
         # Reentrant: a signal handler or a `__del__` may interrupt any line, call this client and wait for the result.
         # The sender thread never acquires the lock, so that wait cannot deadlock.
         self._lock = threading.RLock()
-        self._counts_max = {
-            _COMMANDS: self._limits.commands_max,
-            _URGENT: self._limits.urgent_max,
-            _QUERIES: self._limits.queries_max,
-        }
-        self._begun = _Load()
-        """Written under the lock."""
-        self._over = _Load()
-        """Written by the sender thread alone."""
+        self._pools = _pools(self._limits)
+        self._begun_bytes = self._over_bytes = 0
+        """Bytes of all pools' operations, written like their counts."""
         self._arrived: list[Operation] = []
         """Operations on their way from the inbox to the engine."""
         self._delivering: list[EndedOperations] = []
@@ -211,47 +214,23 @@ class GroupClient:
         The future ends within `timeout_s` seconds and cannot be cancelled: a command that was sent may be applied.
         Raises `ConfigError` for an invalid timeout.
         """
-        return self.begin(OperationKind.COMMAND, command, timeout_s, bytes, observe=observe)
+        return self.begin(RawRequest(command), timeout_s, observe)
 
     def query(
         self, request: bytes, timeout_s: float, *, linearizable: bool = True, observe: Observe | None = None
     ) -> Future[bytes]:
         """Query the machine; otherwise like `submit`. `linearizable=False` reads any member's state, however stale."""
-        return self.begin(
-            OperationKind.READ if linearizable else OperationKind.STALE, request, timeout_s, bytes, observe=observe
-        )
+        kind = OperationKind.READ if linearizable else OperationKind.STALE
+        return self.begin(RawRequest(request, kind), timeout_s, observe)
 
-    def begin(
-        self,
-        kind: OperationKind,
-        request: bytes,
-        timeout_s: float,
-        decode: Callable[[bytes], T],
-        *,
-        observe: Observe | None = None,
-        count: int = 1,
-        is_exempt: bool = False,
-        keys: Collection[str] = (),
-    ) -> Future[T]:
-        """Like `submit` and `query`, but `decode` converts the result, in the thread that asks for it. `count`,
-        `is_exempt` and `keys` are those of a `Request`."""
-        future = DecodedFuture(decode, self._callbacks)
-        self._start(kind, request, timeout_s, future, observe, count, is_exempt, keys)
-        self._ring()
+    def begin(self, request: Request[T], timeout_s: float, observe: Observe | None = None) -> Future[T]:
+        """Like `submit` and `query`, but the request decodes the result, in the thread that asks for it."""
+        future = DecodedFuture(request.decode, self._callbacks)
+        self._start(request, timeout_s, future, observe)
+        self._wake()
         return future
 
-    async def perform(
-        self,
-        kind: OperationKind,
-        request: bytes,
-        timeout_s: float,
-        decode: Callable[[bytes], T],
-        *,
-        observe: Observe | None = None,
-        count: int = 1,
-        is_exempt: bool = False,
-        keys: Collection[str] = (),
-    ) -> T:
+    async def perform(self, request: Request[T], timeout_s: float, observe: Observe | None = None) -> T:
         """Like `begin`, for a coroutine, which decodes the result itself.
 
         Cancelling withdraws the operation if it is still unsent; otherwise the operation continues. A note on the
@@ -259,7 +238,8 @@ class GroupClient:
         """
         loop = asyncio.get_running_loop()
         awaited: asyncio.Future[None] = loop.create_future()
-        operation = self._start(kind, request, timeout_s, awaited, observe, count, is_exempt, keys)
+        operation, decode = self._start(request, timeout_s, awaited, observe), request.decode
+        del request  # only the command's bytes have to wait for the answer
         if loop not in self._turns:
             self._turns.add(loop)
             loop.call_soon(self._turn_ended, loop)
@@ -277,33 +257,26 @@ class GroupClient:
         finally:
             del outcome, operation  # or the failure's traceback would hold the failure
 
-    def _start(
-        self,
-        kind: OperationKind,
-        request: bytes,
-        timeout_s: float,
-        waiter: Waiter,
-        observe: Observe | None = None,
-        count: int = 1,
-        is_exempt: bool = False,
-        keys: Collection[str] = (),
-    ) -> Operation:
+    def _start(self, request: Request[Any], timeout_s: float, waiter: Waiter, observe: Observe | None) -> Operation:
         """Begin an operation. `waiter` gets the outcome from the sender thread, or a refusal from this thread."""
-        check_timeout(timeout_s)
-        timeout_ms = int(timeout_s * 1000) or 1
+        if type(timeout_s) is not float or not 0.0 < timeout_s <= TIMEOUT_S_MAX:
+            check_timeout(timeout_s)
+        kind, data, timeout_ms = request.kind, request.data, int(timeout_s * 1000.0) or 1
+        deadline_ms = self._clock.now_ms() + timeout_ms
         operation = Operation(
-            kind, request, timeout_ms, self._clock.now_ms() + timeout_ms, waiter, observe, count, is_exempt, keys
+            kind, data, timeout_ms, deadline_ms, waiter, observe, request.count, request.is_exempt, request.keys
         )
-        begun, pool = self._begun, _POOLS[kind]
+        pool, size_bytes = self._pools[kind], len(data)
         with self._lock:
-            refusal = self._refusal(pool, len(request))
-            if refusal is None:
+            is_full = pool.begun_count - pool.over_count >= pool.count_max
+            has_room = not is_full and self._begun_bytes - self._over_bytes + size_bytes <= pool.waiting_bytes_max
+            if has_room:
                 # Queue before counting: Ctrl-C between the two must not leak capacity.
                 self._inbox.append(operation)
-                begun.size_bytes += len(request)
-                begun.counts[pool] += 1
-        if refusal is not None:
-            self._deliver({operation: refusal})
+                self._begun_bytes += size_bytes
+                pool.begun_count += 1
+        if not has_room:
+            self._deliver({operation: self._refusal(pool if is_full else None)})
             self._deliveries.hand_over()
         elif self.closed:  # the sender thread may already have checked its inbox for the last time
             self._refuse_the_rest()
@@ -332,17 +305,13 @@ class GroupClient:
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
-    def _refusal(self, pool: str, size_bytes: int) -> OperationError | None:
-        """Returns the error that refuses such an operation now, or None if it is accepted."""
+    def _refusal(self, full: _Pool | None) -> OperationError:
+        """Returns the error for an operation without room: in this pool, or with None among the bytes."""
         if self.closed:
             return outcomes.closed(None)
-        waiting_bytes = self._begun.size_bytes - self._over.size_bytes
-        # Urgent commands are small, and must not wait behind a backlog (hazards.md#starved-renewal).
-        if waiting_bytes + size_bytes > self._limits.waiting_bytes_max and pool != _URGENT:
-            return outcomes.too_many(f"{waiting_bytes} bytes of operations")
-        if self._begun.counts[pool] - self._over.counts[pool] >= self._counts_max[pool]:
-            return outcomes.too_many(f"{self._counts_max[pool]} {pool}")
-        return None
+        if full is None:
+            return outcomes.too_many(f"{self._begun_bytes - self._over_bytes} bytes of operations")
+        return outcomes.too_many(f"{full.count_max} {full.name}")
 
     def _withdraw(self, operation: Operation) -> bool:
         """Withdraw the operation and free its capacity at once. Returns False if a batch has already claimed it."""
@@ -350,7 +319,8 @@ class GroupClient:
             return False
         if operation.outcome is None:  # else it was refused or has timed out
             with self._lock:
-                self._begun.take_back(operation)
+                self._begun_bytes -= len(operation.request)
+                self._pools[operation.kind].begun_count -= 1
             self._put(_Withdrawn(operation))
         return True
 
@@ -437,16 +407,18 @@ class GroupClient:
         closes = False
         withdrawn: list[Operation] = []
         for _ in range(len(self._inbox)):
-            match message := self._inbox.popleft():
-                case Operation():
-                    self._arrived.append(message)
+            message = self._inbox.popleft()
+            if isinstance(message, Operation):  # nearly all are, and a `case` costs several times as much
+                self._arrived.append(message)
+                continue
+            match message:
                 case _Answered():
                     self._engine.answered(message.call_number, message.data, self._clock.now_ms())
                 case _Call():
                     if not self.servers.begin(message.member_id, message.method, message.data, message.done):
                         message.done(None)
                 case _Withdrawn():
-                    self._over.take_back(message.operation)  # it is counted as over when it ends
+                    self._count_over((message.operation,), -1)  # its caller has freed its room, and its end does again
                     withdrawn.append(message.operation)
                 case _Close():
                     closes = True
@@ -458,13 +430,16 @@ class GroupClient:
 
     def _deliver_ended(self) -> None:
         self._delivering = self._engine.take_ended()
-        over = self._over
         for ended in self._delivering:
-            over.size_bytes += sum([len(operation.request) for operation in ended.results])
-            over.counts[_POOLS[next(iter(ended.results)).kind]] += len(ended.results)  # a batch holds only one kind
+            self._count_over(ended.results)
             self._deliver(ended.results, ended.report)
         self._deliveries.hand_over()
         self._delivering = []
+
+    def _count_over(self, operations: Collection[Operation], sign: int = 1) -> None:
+        """Free the room of these operations, which are of one kind."""
+        self._over_bytes += sign * sum([len(operation.request) for operation in operations])
+        self._pools[next(iter(operations)).kind].over_count += sign * len(operations)
 
     def _deliver(self, results: Mapping[Operation, Result], report: OperationReport = NO_REPORT) -> None:
         for operation, ended in results.items():
@@ -475,9 +450,8 @@ class GroupClient:
                 except BaseException:  # a failing observer must not cost any caller its answer
                     log.exception("an observer of operations raised; its record is lost")
             operation.outcome = result
-            waiter: Waiter = operation.waiter
-            if isinstance(waiter, DecodedFuture):
-                waiter.deliver(result)
+            if type(operation.waiter) is DecodedFuture:
+                operation.waiter.deliver(result)
             else:
                 self._deliveries.deliver(operation)
 

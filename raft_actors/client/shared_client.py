@@ -130,32 +130,12 @@ class Requester:
         """Send the request; its result is decoded in the thread that asks for it. Raises `ConfigError`, `ClientClosed`,
         and any error from connecting."""
         client, timeout_s, record = self._prepare(request, timeout_s)
-        return client.begin(
-            request.kind,
-            request.data,
-            timeout_s,
-            request.decode,
-            observe=record,
-            count=request.count,
-            is_exempt=request.is_exempt,
-            keys=request.keys,
-        )
+        return client.begin(request, timeout_s, record)
 
-    def perform(
-        self, request: Request[T], timeout_s: float | None, decode: Callable[[bytes], Any] | None = None
-    ) -> Coroutine[Any, Any, T]:
-        """Like `submit`, to be awaited at once; `decode` runs in the coroutine."""
+    def perform(self, request: Request[T], timeout_s: float | None) -> Coroutine[Any, Any, T]:
+        """Like `submit`, to be awaited at once; the coroutine decodes the result."""
         client, timeout_s, record = self._prepare(request, timeout_s)
-        return client.perform(
-            request.kind,
-            request.data,
-            timeout_s,
-            decode or request.decode,
-            observe=record,
-            count=request.count,
-            is_exempt=request.is_exempt,
-            keys=request.keys,
-        )
+        return client.perform(request, timeout_s, record)
 
     def close(self) -> None:
         self.shared.close()

@@ -22,7 +22,7 @@ from typing import Final
 import ray
 
 from raft_actors import kv
-from raft_actors.client.operation import OperationKind
+from raft_actors.client.operation import OperationKind, RawRequest
 from raft_actors.kv.protocol.leases import encode_renew
 from raft_actors.kv.protocol.results import decode_ended
 from raft_actors.network.actors import IN_NO_GROUP
@@ -313,13 +313,13 @@ def _leases(store: kv.Client) -> Iterator[Figure]:
     answered, began_s = 0, time.monotonic()
     with _busy(store):
         while time.monotonic() < began_s + 2 * LEASE_S:
-            renewing = [shared.begin(OperationKind.URGENT, each, LEASE_S / 3, bytes) for each in renewals]
+            renewing = [shared.begin(RawRequest(each, OperationKind.URGENT), LEASE_S / 3) for each in renewals]
             for each in renewing:
                 ended.update(decode_ended(each.result()))
             answered += len(renewing)
         rate = answered / (time.monotonic() - began_s)
     for lease_id in ids:
-        shared.begin(OperationKind.URGENT, store._requests.end_lease(lease_id).data, TIMEOUT_S, bytes)
+        shared.begin(store._requests.end_lease(lease_id), TIMEOUT_S)
     yield Figure(
         name=f"{LEASES:,} leases beside {OUTSTANDING:,} puts under way: renewals", value=rate, unit="/s", at_least=100
     )

@@ -13,9 +13,10 @@ import pytest
 
 from raft_actors.client.futures import TURN_BYTES_MAX, Deliveries
 from raft_actors.client.limits import ClientLimits
-from raft_actors.client.operation import Operation, OperationKind, OperationReport, Result
+from raft_actors.client.operation import Operation, OperationKind, OperationReport, RawRequest, Result
 from raft_actors.client.sender import NOT_SENT, SENT, GroupClient, Observe
 from raft_actors.errors import ClientClosed, OperationError, Overloaded
+from raft_actors.kv.protocol.requests import StoreRequest
 from tests.support.application.builders import Journal
 from tests.support.client.world import FakeServers
 
@@ -39,13 +40,18 @@ def client(servers: FakeServers) -> Iterator[GroupClient]:
 def put(
     client: GroupClient, command: bytes, timeout_s: float = LONG_S, observe: Observe | None = None
 ) -> Coroutine[Any, Any, bytes]:
-    return client.perform(OperationKind.COMMAND, command, timeout_s, bytes, observe=observe)
+    return client.perform(RawRequest(command), timeout_s, observe)
 
 
 def applied(servers: FakeServers) -> list[bytes]:
     journal = servers.group.machines[0]
     assert isinstance(journal, Journal)
     return journal.commands
+
+
+def holds_no_room(client: GroupClient) -> bool:
+    pools = client._pools.values()
+    return client._begun_bytes == client._over_bytes and all(pool.begun_count == pool.over_count for pool in pools)
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -73,7 +79,7 @@ class TestResults:
     def test_come_to_the_coroutine_and_are_decoded_in_its_thread(self, client: GroupClient) -> None:
         async def main() -> tuple[str, str]:
             decode = lambda result: (result.decode(), threading.current_thread().name)  # noqa: E731
-            return await client.perform(OperationKind.READ, b"?", LONG_S, decode)
+            return await client.perform(StoreRequest("get", b"?", decode, "linearizable"), LONG_S)
 
         assert asyncio.run(main()) == ("?:first", threading.current_thread().name)
 
@@ -200,7 +206,7 @@ class TestACancellation:
         async def main() -> None:
             for _ in range(20):
                 tasks = [asyncio.create_task(put(client, bytes(10))) for _ in range(3)]
-                tasks.append(asyncio.create_task(client.perform(OperationKind.READ, bytes(10), LONG_S, bytes)))
+                tasks.append(asyncio.create_task(client.perform(RawRequest(bytes(10), OperationKind.READ), LONG_S)))
                 await asyncio.sleep(0)
                 with pytest.raises(Overloaded):
                     await put(client, b"too many")
@@ -213,7 +219,7 @@ class TestACancellation:
         asyncio.run(main())
         servers.group.elect(0)
         assert client.submit(b"x", LONG_S).result(LONG_S) == b"1"
-        assert client._begun == client._over
+        assert holds_no_room(client)
         client.close()
 
     def test_lets_go_on_what_was_sent(self, client: GroupClient, servers: FakeServers) -> None:
@@ -315,4 +321,4 @@ class TestALoopThatEnds:
             if not servers._held.empty():
                 servers.release()
         assert client.submit(b"y", LONG_S).result(LONG_S)
-        assert client._begun == client._over
+        assert holds_no_room(client)

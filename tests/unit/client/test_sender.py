@@ -13,7 +13,7 @@ from concurrent.futures import Future, wait
 import pytest
 
 from raft_actors.client.limits import ClientLimits
-from raft_actors.client.operation import OperationKind, OperationReport, Result
+from raft_actors.client.operation import OperationKind, OperationReport, RawRequest, Result
 from raft_actors.client.sender import GroupClient
 from raft_actors.clock import MonotonicClock
 from raft_actors.core.types import MemberId
@@ -181,7 +181,7 @@ class TestInTheMidst:
 
     def test_the_same_in_a_coroutine_whose_event_loop_goes_on(self) -> None:
         async def ask() -> bytes:
-            return await given.perform(OperationKind.READ, b"?", LONG_S, bytes)
+            return await given.perform(RawRequest(b"?", OperationKind.READ), LONG_S)
 
         loop = asyncio.new_event_loop()
         with client(FakeServers()) as given, contextlib.closing(loop):
