@@ -1,0 +1,100 @@
+"""The server's side of a relay: begins the calls of a bundle, and keeps those that outlast its reply.
+
+See also: what is said (protocol/bundles.py), the relay's side (relay/forwarder.py), docs/internals/adr/0035.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager
+from typing import Final, TypeAlias
+
+from raft_actors.application.client_listener import Method
+from raft_actors.protocol.bundles import RELAY_ID_BYTES, RELAYED_KINDS, decode_frames, encode_frames
+from raft_actors.protocol.frames import IpcFrame, IpcKind
+
+LOG: Final = logging.getLogger("raft_actors.application")
+
+REPLY_BYTES_MAX: Final = 64 * 1024
+"""Answers in one reply, unless it has only one. Ray passes a much longer reply through its object store."""
+KEPT_MAX: Final = 4096
+"""Calls that wait to be collected. Further ones count as failed."""
+KEEP_S: Final = 10.0
+"""How long a call waits to be collected: its relay may have ended."""
+
+_Key: TypeAlias = tuple[bytes, int]
+"""A relay's id, and its number of a call."""
+
+
+class _Call:
+    """One call of a relay's client."""
+
+    def __init__(self, number: int) -> None:
+        self.number: Final = number
+        self.answer: IpcFrame | None = None
+        self.notify: Callable[[], None] = lambda: None
+
+    def reply(self, data: bytes | None) -> None:
+        if self.answer is None:
+            self.answer = IpcFrame(IpcKind.NO_ANSWER if data is None else IpcKind.ANSWER, self.number, data or b"")
+            self.notify()
+
+
+class RelayedCalls:
+    """The calls of all relays at one server. Used on one event loop."""
+
+    def __init__(self, methods: Mapping[IpcKind, Method], together: Callable[[], AbstractContextManager[None]]) -> None:
+        """`methods`: the handler for each kind of call. `together`: calls that begin within it share a round."""
+        self._methods = methods
+        self._together = together
+        self._kept: dict[_Key, _Call] = {}
+
+    async def serve(self, bundle: bytes) -> bytes:
+        """Returns the reply as soon as any call of the bundle has its answer. Raises `Malformed`."""
+        relay_id, frames = bundle[:RELAY_ID_BYTES], decode_frames(bundle[RELAY_ID_BYTES:])
+        with self._together():
+            calls = [self._kept.pop((relay_id, frame.number), None) or self._begin(frame) for frame in frames]
+        if all(call.answer is None for call in calls):
+            answered = asyncio.Event()
+            for call in calls:
+                call.notify = answered.set
+            await answered.wait()
+        return encode_frames(self._reply(relay_id, calls))
+
+    def _begin(self, frame: IpcFrame) -> _Call:
+        call = _Call(frame.number)
+        if frame.kind not in RELAYED_KINDS:  # above all a `COLLECT` that comes too late, or after a restart
+            call.reply(None)
+            return call
+        try:
+            self._methods[frame.kind](frame.payload, call.reply)
+        except Exception:  # the other calls of the bundle must not suffer from it
+            LOG.exception("%s of a relay's client failed", frame.kind.name)
+            call.reply(None)
+        return call
+
+    def _reply(self, relay_id: bytes, calls: Iterable[_Call]) -> list[IpcFrame]:
+        """Returns the answers that fit, and keeps the other calls."""
+        frames: list[IpcFrame] = []
+        kept: list[_Key] = []
+        size_bytes = 0
+        for call in sorted(calls, key=lambda call: len(call.answer.payload) if call.answer else 0):
+            if call.answer is not None and (not size_bytes or size_bytes + len(call.answer.payload) <= REPLY_BYTES_MAX):
+                size_bytes += len(call.answer.payload)
+                frames.append(call.answer)
+            elif len(self._kept) >= KEPT_MAX:
+                frames.append(IpcFrame(IpcKind.NO_ANSWER, call.number, b""))
+            else:
+                kept.append((relay_id, call.number))
+                self._kept[relay_id, call.number] = call
+                if call.answer is not None:
+                    frames.append(IpcFrame(IpcKind.COLLECT, call.number, b""))
+        if kept:
+            asyncio.get_running_loop().call_later(KEEP_S, self._forget, kept)
+        return frames
+
+    def _forget(self, keys: Iterable[_Key]) -> None:
+        for key in keys:
+            self._kept.pop(key, None)

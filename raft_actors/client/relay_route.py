@@ -1,0 +1,183 @@
+"""Whether a client's calls to a server on another node go through the relay of its own (docs/internals/adr/0035).
+
+Never:  Ray, retries, what a call means.
+
+Callers only read and write single attributes here, so they wait for no lock, and Ctrl-C leaves nothing half done.
+Everything else happens in `poll`, on the lookup thread, and only while this process is busy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import socket
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Final
+
+from raft_actors.client.server_link import LinkEnded, ServerLink
+from raft_actors.process import keep_from_forks
+from raft_actors.protocol.bundles import CALL_BYTES_MAX, RELAYED_KINDS, relay_address
+from raft_actors.protocol.frames import IpcKind
+from raft_actors.retry import Backoff
+
+RELAY_VARIABLE: Final = "RAFT_ACTORS_RELAY"
+"""A process that has "0" in this environment variable neither starts nor uses a relay."""
+
+SEATS: Final = 4
+"""So many busy processes of one node are a crowd."""
+BUSY_SHARE: Final = 5
+"""A process becomes busy if it spends more than a fifth of its time in calls."""
+BUSY_S_MAX: Final = 5.0
+"""It stays busy for at most this long after its last call."""
+COUNTED_S_MAX: Final = 0.1
+"""A longer call counts as this long: a few calls that wait for a leader are no load."""
+POLL_S: Final = 0.25
+FRESH_S: Final = 0.35
+"""The relay is used only this long after its last answer. A client retries later (`ClientLimits.attempt_ms`), so it
+retries through Ray."""
+PING_S_MAX: Final = 0.5
+"""If a ping takes this long, the connection is closed, which ends the calls on it."""
+OPEN_S_MAX: Final = 3.0
+"""A server has answered a call after this long (`ClientLimits.call_ms`)."""
+REQUEST_PAUSES_S: Final = (1.0, 60.0)
+"""Pauses between requests for a relay that does not appear."""
+
+
+class Seats:
+    """Counts the busy processes of this node up to `SEATS`, by names of sockets, which the kernel gives out once."""
+
+    def __init__(self) -> None:
+        self._held: tuple[str, socket.socket] | None = None
+
+    @property
+    def has_one(self) -> bool:
+        return self._held is not None
+
+    def join(self, server_address: str) -> bool:
+        """Takes a free seat, unless this process has one. Returns whether all are taken now. Raises `OSError`."""
+        names = [f"{server_address}-seat-{number}" for number in range(SEATS)]
+        if self._held is not None and self._held[0] not in names:
+            self.leave()
+        for name in names:
+            self._held = self._held or _take(name)
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+            return all(probe.connect_ex(name) == 0 for name in reversed(names))
+
+    def leave(self) -> None:
+        held, self._held = self._held, None
+        if held is not None:
+            held[1].close()
+
+
+def _take(name: str) -> tuple[str, socket.socket] | None:
+    seat = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    keep_from_forks(seat)
+    try:
+        seat.bind(name)
+    except OSError:
+        seat.close()
+        return None
+    return name, seat
+
+
+class RelayRoute:
+    """The way to one server through the relay. Any thread may call; `poll` belongs to one."""
+
+    def __init__(
+        self, wake: Callable[[], None], request_relay: Callable[[], None], now_s: Callable[[], float] = time.monotonic
+    ) -> None:
+        """`wake` has `poll` called soon, and must not block. `request_relay` asks for a relay on this node."""
+        self._wake = wake
+        self._request_relay = request_relay
+        self._now_s = now_s
+        self._is_on = os.environ.get(RELAY_VARIABLE) != "0"
+        self._busy_until_s = -math.inf
+        """A leaky bucket: each call adds `BUSY_SHARE` times its duration."""
+        self._is_busy = False
+        """True from when the bucket is half full until it is empty."""
+        self._seats = Seats()
+        self._is_crowd = False
+        self._link: ServerLink | None = None
+        self._used_s = self._answered_s = self._pinged_s = -math.inf
+        self._ping: Future[bytes] | None = None
+        self._request_at_s = -math.inf
+        self._backoff = Backoff(*REQUEST_PAUSES_S)
+        self._is_closed = False
+
+    def takes(self, kind: IpcKind, data: bytes) -> bool:
+        """Whether this call could go through a relay. Only such calls are given to `link` and `note_call`."""
+        return self._is_on and kind in RELAYED_KINDS and len(data) <= CALL_BYTES_MAX
+
+    def link(self) -> ServerLink | None:
+        """Returns the link for a call that begins now; None if it goes through Ray."""
+        now_s = self._now_s()
+        if not self._is_crowd or now_s - self._answered_s > FRESH_S:
+            return None
+        self._used_s = now_s
+        return self._link
+
+    def note_call(self, began_s: float, *, is_relayed: bool, is_answered: bool) -> None:
+        """Counts a call that has ended, whichever way it went."""
+        now_s = self._now_s()
+        if is_relayed:
+            self._answered_s = now_s if is_answered else -math.inf
+        busy_s = max(0.0, self._busy_until_s - now_s) + BUSY_SHARE * min(now_s - began_s, COUNTED_S_MAX)
+        self._busy_until_s = now_s + min(busy_s, BUSY_S_MAX)
+        if not self._is_busy and busy_s >= BUSY_S_MAX / 2:
+            self._is_busy = True
+            self._wake()
+
+    def poll(self, server_address: str) -> float:
+        """Takes or leaves a seat, connects, and checks the relay. Returns when that is due again."""
+        now_s = self._now_s()
+        if now_s >= self._busy_until_s:
+            self._is_busy = False
+        self._is_crowd = self._finds_crowd(server_address)
+        if self._is_crowd and (self._link is None or self._link.ended.done()):
+            self._connect(server_address, now_s)
+        has_calls = now_s - self._used_s < OPEN_S_MAX
+        if self._link is not None and (self._is_crowd or has_calls):
+            self._check(self._link, now_s)
+        if self._is_closed:  # the closing thread may have missed the new seat and link
+            self.close()
+        return now_s + POLL_S if self._is_busy or has_calls else math.inf
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._seats.leave()
+        if (link := self._link) is not None:
+            link.close()
+
+    def _finds_crowd(self, server_address: str) -> bool:
+        if self._is_busy and server_address:
+            with contextlib.suppress(OSError):  # this process has no descriptor left
+                return self._seats.join(server_address)
+        self._seats.leave()
+        return False
+
+    def _connect(self, server_address: str, now_s: float) -> None:
+        self._link, self._ping, self._answered_s = None, None, -math.inf
+        try:
+            self._link = ServerLink(relay_address(server_address))
+        except (OSError, RuntimeError):  # RuntimeError: this process has no thread left
+            if self._seats.has_one and now_s >= self._request_at_s:
+                self._request_at_s = now_s + self._backoff.next_pause()
+                self._request_relay()
+
+    def _check(self, link: ServerLink, now_s: float) -> None:
+        """Pings a quiet relay, and leaves one that does not answer."""
+        if self._ping is not None and not self._ping.done():
+            if now_s - self._pinged_s >= PING_S_MAX:
+                link.close()
+        elif now_s - self._answered_s >= POLL_S:
+            with contextlib.suppress(LinkEnded):
+                self._ping, self._pinged_s = link.call(IpcKind.PING, b""), now_s
+                self._ping.add_done_callback(self._on_ping_answer)
+
+    def _on_ping_answer(self, ping: Future[bytes]) -> None:
+        if ping.exception() is None:
+            self._answered_s = self._now_s()
+            self._backoff.reset()

@@ -1,0 +1,64 @@
+"""The relays of a group, which its keeper creates on request and owns (docs/internals/adr/0035).
+
+See also: who asks for one (client/relay_route.py), what it does (relay/actor.py).
+
+A relay is not detached, so Ray ends it with the keeper's process. It inherits from the keeper, as the members do.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import Any, Final, NamedTuple
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from raft_actors.network.actors import begin, normal_priority, with_variables
+from raft_actors.network.head import ask_head
+from raft_actors.process import niceness
+from raft_actors.relay.actor import Relay
+
+RELAY: Final[Any] = ray.remote(num_cpus=0, max_restarts=0, max_pending_calls=64, enable_task_events=False)(Relay)
+
+IDLE_S: Final = 30.0
+"""A relay exits after this many seconds without a call, so that the autoscaler can take its node."""
+
+
+class _Running(NamedTuple):
+    """A relay, and its call of `run`, which ends with it."""
+
+    actor: Any
+    life: Any
+
+
+class Relays:
+    """At most one relay on each node. Thread-safe."""
+
+    def __init__(self, group: str, idle_s: float = IDLE_S) -> None:
+        self._group = group
+        self._idle_s = idle_s
+        self._priority = normal_priority() if niceness() > 0 else {}
+        self._lock = threading.Lock()
+        self._by_node: dict[str, _Running] = {}
+
+    def start(self, node_id: str, server: Any) -> None:
+        """Has this node's relay stand in for this server, and creates the relay first if there is none."""
+        with self._lock:
+            self._forget_ended()
+            if node_id not in self._by_node:
+                there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
+                made = RELAY.options(scheduling_strategy=there, **with_variables(self._priority))
+                actor = ask_head(lambda: made.remote(self._group, self._idle_s), once=True)
+                self._by_node[node_id] = _Running(actor, actor.run.remote())
+            begin(self._by_node[node_id].actor, "serve", server)
+
+    def nodes(self) -> list[str]:
+        """Returns the ids of the nodes on which a relay runs or is starting."""
+        with self._lock:
+            self._forget_ended()
+            return sorted(self._by_node)
+
+    def _forget_ended(self) -> None:
+        lives = [each.life for each in self._by_node.values()]
+        ended = set(ray.wait(lives, num_returns=len(lives), timeout=0)[0] if lives else ())
+        self._by_node = {node_id: each for node_id, each in self._by_node.items() if each.life not in ended}

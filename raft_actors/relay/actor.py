@@ -1,0 +1,58 @@
+"""The relay as a Ray actor: one forwarder for each server that the callers of its node keep busy.
+
+See also: what a forwarder does (forwarder.py), who creates the actor (cluster/relays.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+import ray
+from ray.exceptions import RayError
+
+from raft_actors.network.actors import call_with_bytes
+from raft_actors.process import log_to_stderr, prefer_this_process
+from raft_actors.protocol.bundles import relay_address
+from raft_actors.relay.forwarder import REPLY_S_MAX, Forwarder
+
+POLL_S: Final = 1.0
+"""Seconds between two checks of whether any forwarder is left."""
+
+
+class Relay:
+    """The relay of one group on one node. All methods are coroutines on one loop."""
+
+    def __init__(self, group: str, idle_s: float) -> None:
+        """`idle_s`: the relay exits when no client has sent anything for so many seconds."""
+        prefer_this_process()
+        log_to_stderr()
+        self._group = group
+        self._idle_s = idle_s
+        self._addresses: set[str] = set()
+        """The socket addresses of the servers that have a forwarder."""
+
+    def __repr__(self) -> str:
+        return f"Relay({self._group})"
+
+    async def run(self) -> None:
+        """Ends the actor once it has no forwarder, and is older than `idle_s`: the next one may be on its way."""
+        await asyncio.sleep(self._idle_s)
+        while self._addresses:
+            await asyncio.sleep(POLL_S)
+        ray.actor.exit_actor()
+
+    async def serve(self, server: Any) -> None:
+        """Stands in for this server until it is idle or fails; returns at once if the relay does so already."""
+        try:
+            address = await asyncio.wait_for(server.client_address.remote(), REPLY_S_MAX)
+        except (RayError, TimeoutError):  # its clients ask again
+            return
+        if not address or address in self._addresses:
+            return
+        self._addresses.add(address)
+        try:
+            forwarder = Forwarder(lambda bundle: asyncio.wrap_future(call_with_bytes(server, "relayed", bundle)))
+            await forwarder.serve(relay_address(address), self._idle_s)
+        finally:
+            self._addresses.remove(address)
