@@ -29,8 +29,8 @@ from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownGroup, UnsupportedSystem
 from raft_actors.kv.cli.ray_connection import sends_token, token_source
-from raft_actors.network.actors import find_actor, get, wait_for_all
-from raft_actors.network.names import peer_name, server_name, shell_command
+from raft_actors.network.actors import ask, find_actor, get, wait_for_all
+from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command
 from raft_actors.storage.inspection import member_path
 from raft_actors.system import require_calls
 
@@ -96,6 +96,7 @@ def examine(group: str) -> Findings:
         for each in report.found
     ]
     if found.runs:
+        _examine_relays(found)
         _examine_members(found)
     return found
 
@@ -135,6 +136,12 @@ def _examine_nodes(found: Findings, reports: Sequence[NodeReport]) -> None:
                 trouble = f"it could not be looked at ({type(failure).__name__}); see `ray status`"
         found.nodes.append(row)
         found.troubles.extend(node_troubles(report.node, row, trouble))
+
+
+def _examine_relays(found: Findings) -> None:
+    with_relay = ask(keeper_name(found.group), "relay_nodes", timeout_s=CALL_TIMEOUT_S) or ()
+    for row in found.nodes:
+        row["relay"] = "runs" if row["node_id"] in with_relay else None
 
 
 def node_troubles(node: RayNode, row: dict[str, Any], trouble: str | None) -> list[str]:

@@ -13,7 +13,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final, TypedDict, TypeVar
 
@@ -25,6 +25,7 @@ from raft_actors.application.machine import MachineSource, create_machine
 from raft_actors.application.peer_link import PeerEnd, PeerLink
 from raft_actors.application.proposals import EndedAttempts
 from raft_actors.application.reads import Known, ReadRounds, settle
+from raft_actors.application.relayed_calls import RelayedCalls
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
 from raft_actors.clock import monotonic_ms
@@ -175,9 +176,12 @@ class ApplicationActor:
         self._restore_backoff = Backoff(*RESTORE_RETRY_S)
         self._stalls = StallGauge()
         self._times = {"submit": RequestTimes(), "query": RequestTimes()}
-        self._clients = ClientListener(
-            {kind: partial(self._call, each) for kind, each in self.client_methods().items()}
-        )
+        methods: dict[IpcKind, Method] = {
+            kind: partial(self._call, each) for kind, each in self.client_methods().items()
+        }
+        self._clients = ClientListener(methods)
+        self._relayed = RelayedCalls(methods, self._together)
+        self._is_gathering = False
         context = ray.get_runtime_context()
         self._listener_address = listener_address(context.get_session_name(), group, member_id)
         me = context.current_actor  # Ray sometimes loses an actor's call to itself during a restart
@@ -466,6 +470,21 @@ class ApplicationActor:
         """Answer a `client_protocol.Query`, linearizable or stale, with one answer for all its requests."""
         return await self._await_reply(self._query, b"".join(data))
 
+    async def relayed(self, *data: bytes) -> bytes:
+        """Serve a bundle of calls from a relay (protocol/bundles.py)."""
+        return await self._relayed.serve(b"".join(data))
+
+    @contextlib.contextmanager
+    def _together(self) -> Iterator[None]:
+        """The calls that begin within this block share a round. Otherwise the first would take one for itself."""
+        self._is_gathering = True
+        try:
+            with self._reads.together():
+                yield
+        finally:
+            self._is_gathering = False
+            self._go_on()
+
     async def read_state(self, asked: application_messages.AskSlice) -> tuple[Slice, bytes] | None:
         """Returns a slice of the state in memory, for a backup of a member that cannot write a snapshot (ADR 30)."""
         is_sound = not (self._peer_has_failed or self._apply_failed)
@@ -608,7 +627,7 @@ class ApplicationActor:
     def _go_on(self) -> None:
         """Propose as much as there is room for, then deliver answers."""
         host, link = self._host, self._link
-        if host is not None and link is not None:
+        if host is not None and link is not None and not self._is_gathering:
             while (proposal := host.next_proposal(self.preface(), now_ms=monotonic_ms())) is not None:
                 link.propose(proposal)
         self._deliver()

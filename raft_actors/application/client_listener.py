@@ -39,7 +39,7 @@ RETRY_S: Final = 1.0
 
 
 class ClientListener:
-    """Listens for as long as the process lives. Used on one event loop."""
+    """Takes the calls of clients on this node, for a server or for a relay. Used on one event loop."""
 
     def __init__(self, methods: Mapping[IpcKind, Method]) -> None:
         """`methods`: the handler for each kind of frame."""
@@ -57,22 +57,29 @@ class ClientListener:
         """Accept connections, and listen again after any `OSError`."""
         while True:
             try:
-                with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
-                    keep_from_forks(listener)
-                    listener.setblocking(False)
-                    address = f"\0raft-actors-{secrets.token_hex(16)}"
-                    listener.bind(address)
-                    listener.listen(BACKLOG)
-                    self._address = address
-                    self._has_tried.set()
-                    while True:
-                        await self._accept(listener)
+                await self.listen(f"\0raft-actors-{secrets.token_hex(16)}")
             except OSError as failure:  # no descriptor left, or a kernel without abstract names
                 if self._address or not self._has_tried.is_set():
                     LOG.warning("clients of this node call through Ray: %s", failure)
             self._address = ""
             self._has_tried.set()
             await asyncio.sleep(RETRY_S)
+
+    async def listen(self, address: str) -> None:
+        """Accept connections at this address. Ends only by `OSError`, or if it is cancelled."""
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
+            keep_from_forks(listener)
+            listener.setblocking(False)
+            listener.bind(address)
+            listener.listen(BACKLOG)
+            self._address = address
+            self._has_tried.set()
+            while True:
+                await self._accept(listener)
+
+    def close_connections(self) -> None:
+        for connection in tuple(self._connections):
+            connection.close()
 
     async def _accept(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
@@ -98,6 +105,10 @@ class ClientConnection(asyncio.Protocol):
         self._calls: Waits[bytes] = Waits()
         self._takes_answers = True
         self._transport: asyncio.Transport
+
+    def close(self) -> None:
+        """Close at once, even if the client does not read its answers."""
+        self._transport.abort()
 
     # -- asyncio.Protocol ---------------------------------------------------------------------------------------------
 

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
@@ -116,6 +117,18 @@ class ReadRounds:
         self._next.append((deadline_ms, known))
         if self._under_way is None:
             self._begin()
+
+    @contextmanager
+    def together(self) -> Iterator[None]:
+        """The reads that arrive within this block share one request."""
+        is_idle = self._under_way is None
+        if is_idle:
+            self._under_way = []
+        try:
+            yield
+        finally:
+            if is_idle:
+                self._ended(None)
 
     def expire(self, now_ms: int) -> None:
         late: list[Known] = []

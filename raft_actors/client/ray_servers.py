@@ -3,7 +3,7 @@
 Never:  retries, sessions, what the bytes mean.
 
 The lookup thread (network/lookups.py) also asks each server periodically, through Ray, for its socket
-(docs/internals/adr/0022).
+(docs/internals/adr/0022). While this process is busy, it also keeps the way through the node's relay (relay_route.py).
 
 The sender thread and the threads that deliver answers never wait for a lock of this file. The lock's holder may have to
 run a user's `__del__`, which may in turn wait for the sender.
@@ -24,12 +24,14 @@ from typing import Any, Final, TypeAlias
 
 from ray.exceptions import ActorDiedError, PendingCallsLimitExceeded, RayError
 
+from raft_actors.client.relay_route import RelayRoute
 from raft_actors.client.server_link import LinkEnded, ServerLink
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable
 from raft_actors.network.actors import (
     DIRECT,
     Wire,
+    begin_named,
     call_with_bytes,
     connection,
     find_actor,
@@ -37,10 +39,11 @@ from raft_actors.network.actors import (
     head_timeout,
     members_with,
     require_ray,
+    this_node_id,
 )
-from raft_actors.network.head import check_head
+from raft_actors.network.head import SILENCE_S_MIN, check_head
 from raft_actors.network.lookups import REFRESH_S, Lookups
-from raft_actors.network.names import check_group, server_name
+from raft_actors.network.names import check_group, keeper_name, server_name
 from raft_actors.protocol.frames import PAYLOAD_BYTES_MAX, IpcKind
 from raft_actors.recording.calls import CallRecords
 from raft_actors.retry import Backoff
@@ -64,10 +67,13 @@ class _ConnectionOver(Exception):
 class _Server:
     """One actor, as long as Ray knows it."""
 
-    def __init__(self, handle: Any, its_connection: str, rng: random.Random) -> None:
+    def __init__(self, handle: Any, its_connection: str, rng: random.Random, relay: RelayRoute) -> None:
         self.handle: Final = handle
         self.connection: Final = its_connection
+        self.relay: Final = relay
         self.is_dead = False
+        self.address = ""
+        """Where the server last said that it listens, on its own node."""
         self.link: ServerLink | None = None
         """The latest link, which may have ended; None before the first. Written by Ray's callback thread."""
         self.ask_at_s = 0.0
@@ -77,14 +83,15 @@ class _Server:
         self._backoff = Backoff(RETRY_S_MIN, REFRESH_S)
 
     def call(self, method: str, data: bytes) -> Future[Any]:
-        """Call by socket if possible, else through Ray. A wire with faults may delay this. Raises `_ConnectionOver`."""
-        is_over = connection() != self.connection
+        """Call by the server's socket if possible, else by the relay's, else through Ray. A wire with faults may delay
+        this. Raises `_ConnectionOver`."""
+        kind, is_over = IpcKind[method.upper()], connection() != self.connection
         if self.link is not None and len(data) <= PAYLOAD_BYTES_MAX and (not is_over or has_left_ray()):
             with contextlib.suppress(LinkEnded):  # nothing was sent
-                return self.link.call(IpcKind[method.upper()], data)
+                return self.link.call(kind, data)
         if is_over:
             raise _ConnectionOver("the Ray connection that this call belongs to has ended")
-        return call_with_bytes(self.handle, method, data)
+        return self.relay.call(kind, data, partial(call_with_bytes, self.handle, method, data))
 
     def note_asked(self, now_s: float) -> None:
         """Note an address request, and schedule the next regardless of the answer: Ray sometimes loses a call."""
@@ -100,6 +107,7 @@ class _Server:
     def listens_at(self, address: str) -> ServerLink | None:
         """Connect to `address` unless already connected; returns the link only if it is new. If connecting fails, as it
         does for a server on another node, calls go through Ray."""
+        self.address = address
         if self.link is not None and not self.link.ended.done():
             if self.link.address == address:
                 return None
@@ -112,6 +120,7 @@ class _Server:
 
     def forget(self) -> None:
         self.is_dead = True
+        self.relay.close()
         if self.link is not None:
             self.link.close()
 
@@ -140,7 +149,7 @@ class RayServers:
         """Callbacks of the calls in flight. The thread that removes a callback is the one to call it."""
         self._notify_changed: Callable[[], None] | None = None
         self._closed = False
-        self._lookups = Lookups(f"raft-look-up-{group}", self._look_up, (RETRY_S_MIN, RETRY_S_MAX), self._ask_where)
+        self._lookups = Lookups(f"raft-look-up-{group}", self._look_up, (RETRY_S_MIN, RETRY_S_MAX), self._poll)
         self._lookups.start()
 
     def members(self) -> tuple[MemberId, ...]:
@@ -276,7 +285,7 @@ class RayServers:
             except RayError:
                 continue
             if handle is not None:  # else it ended since it was listed
-                servers[member_id] = _Server(handle, present, self._rng)
+                servers[member_id] = _Server(handle, present, self._rng, RelayRoute(self._lookups.wake))
         with self._changed:
             if present != self._connection:
                 return False
@@ -298,6 +307,25 @@ class RayServers:
         return set(self._absent_since_s)
 
     # -- sockets --------------------------------------------------------------------------------------------------
+
+    def _poll(self, now_s: float) -> float:
+        """Runs in the lookup thread between lookups. Returns when it is due again."""
+        relays_due_s = [
+            server.relay.poll(server.address, partial(self._on_relay_missing, member_id, server))
+            for member_id, server in self._servers.items()
+            if not server.is_dead
+        ]
+        return min([self._ask_where(now_s), *relays_due_s])
+
+    def _on_relay_missing(self, member_id: MemberId, server: _Server) -> None:
+        """Ask the keeper for a relay. A few callers of the node are enough for that."""
+        server.ask_again()  # a server that has restarted has another address, and so has its relay
+        try:
+            if server.relay.seats.has_one and server.connection == connection():
+                with head_timeout(silence_s=SILENCE_S_MIN):
+                    begin_named(keeper_name(self._group), "start_relay", this_node_id(), member_id)
+        except Exception as failure:  # calls go through Ray meanwhile
+            log.debug("group %s: asking for a relay failed: %s", self._group, failure)
 
     def _ask_where(self, now_s: float) -> float:
         """Ask each server that is due for its socket address. Returns when the next server is due."""

@@ -86,19 +86,16 @@ def _take(name: str) -> tuple[str, socket.socket] | None:
 class RelayRoute:
     """The way to one server through the relay. Any thread may call; `poll` belongs to one."""
 
-    def __init__(
-        self, wake: Callable[[], None], request_relay: Callable[[], None], now_s: Callable[[], float] = time.monotonic
-    ) -> None:
-        """`wake` has `poll` called soon, and must not block. `request_relay` asks for a relay on this node."""
+    def __init__(self, wake: Callable[[], None], now_s: Callable[[], float] = time.monotonic) -> None:
+        """`wake` has `poll` called soon, and must not block."""
         self._wake = wake
-        self._request_relay = request_relay
         self._now_s = now_s
         self._is_on = os.environ.get(RELAY_VARIABLE) != "0"
         self._busy_until_s = -math.inf
         """A leaky bucket: each call adds `BUSY_SHARE` times its duration."""
         self._is_busy = False
         """True from when the bucket is half full until it is empty."""
-        self._seats = Seats()
+        self.seats: Final = Seats()
         self._is_crowd = False
         self._link: ServerLink | None = None
         self._used_s = self._answered_s = self._pinged_s = -math.inf
@@ -107,19 +104,29 @@ class RelayRoute:
         self._backoff = Backoff(*REQUEST_PAUSES_S)
         self._is_closed = False
 
-    def takes(self, kind: IpcKind, data: bytes) -> bool:
-        """Whether this call could go through a relay. Only such calls are given to `link` and `note_call`."""
-        return self._is_on and kind in RELAYED_KINDS and len(data) <= CALL_BYTES_MAX
+    def call(self, kind: IpcKind, data: bytes, call_ray: Callable[[], Future[bytes]]) -> Future[bytes]:
+        """Begins a call through the relay, or else by `call_ray`, whose exceptions propagate."""
+        if not (self._is_on and kind in RELAYED_KINDS and len(data) <= CALL_BYTES_MAX):
+            return call_ray()
+        began_s, relayed = self._now_s(), None
+        if (link := self._fresh_link(began_s)) is not None:
+            with contextlib.suppress(LinkEnded):  # nothing was sent
+                relayed = link.call(kind, data)
+        answer = relayed or call_ray()
+        is_relayed = relayed is not None
+        answer.add_done_callback(
+            lambda ended: self._note_call(began_s, is_relayed=is_relayed, is_answered=ended.exception() is None)
+        )
+        return answer
 
-    def link(self) -> ServerLink | None:
+    def _fresh_link(self, now_s: float) -> ServerLink | None:
         """Returns the link for a call that begins now; None if it goes through Ray."""
-        now_s = self._now_s()
         if not self._is_crowd or now_s - self._answered_s > FRESH_S:
             return None
         self._used_s = now_s
         return self._link
 
-    def note_call(self, began_s: float, *, is_relayed: bool, is_answered: bool) -> None:
+    def _note_call(self, began_s: float, *, is_relayed: bool, is_answered: bool) -> None:
         """Counts a call that has ended, whichever way it went."""
         now_s = self._now_s()
         if is_relayed:
@@ -130,14 +137,17 @@ class RelayRoute:
             self._is_busy = True
             self._wake()
 
-    def poll(self, server_address: str) -> float:
-        """Takes or leaves a seat, connects, and checks the relay. Returns when that is due again."""
+    def poll(self, server_address: str, on_missing: Callable[[], None]) -> float:
+        """Takes or leaves a seat, connects, and checks the relay. Returns when that is due again.
+
+        on_missing: called, with growing pauses, while this process is in a crowd and finds no relay.
+        """
         now_s = self._now_s()
         if now_s >= self._busy_until_s:
             self._is_busy = False
         self._is_crowd = self._finds_crowd(server_address)
         if self._is_crowd and (self._link is None or self._link.ended.done()):
-            self._connect(server_address, now_s)
+            self._connect(server_address, on_missing)
         has_calls = now_s - self._used_s < OPEN_S_MAX
         if self._link is not None and (self._is_crowd or has_calls):
             self._check(self._link, now_s)
@@ -147,25 +157,25 @@ class RelayRoute:
 
     def close(self) -> None:
         self._is_closed = True
-        self._seats.leave()
+        self.seats.leave()
         if (link := self._link) is not None:
             link.close()
 
     def _finds_crowd(self, server_address: str) -> bool:
         if self._is_busy and server_address:
             with contextlib.suppress(OSError):  # this process has no descriptor left
-                return self._seats.join(server_address)
-        self._seats.leave()
+                return self.seats.join(server_address)
+        self.seats.leave()
         return False
 
-    def _connect(self, server_address: str, now_s: float) -> None:
+    def _connect(self, server_address: str, on_missing: Callable[[], None]) -> None:
         self._link, self._ping, self._answered_s = None, None, -math.inf
         try:
             self._link = ServerLink(relay_address(server_address))
         except (OSError, RuntimeError):  # RuntimeError: this process has no thread left
-            if self._seats.has_one and now_s >= self._request_at_s:
-                self._request_at_s = now_s + self._backoff.next_pause()
-                self._request_relay()
+            if self._now_s() >= self._request_at_s:
+                self._request_at_s = self._now_s() + self._backoff.next_pause()
+                on_missing()
 
     def _check(self, link: ServerLink, now_s: float) -> None:
         """Pings a quiet relay, and leaves one that does not answer."""

@@ -50,6 +50,7 @@ from raft_actors.cluster.options import GroupOptions, RunningOptions, StartProgr
 from raft_actors.cluster.placement import Held
 from raft_actors.cluster.plan import Descriptions
 from raft_actors.cluster.reconciler import Reconciler, leaves, make_leave
+from raft_actors.cluster.relays import Relays
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import MemberId
@@ -92,6 +93,7 @@ class Keeper:
         log_to_stderr()
         self._options = options
         self._actors = Actors(options)
+        self._relays = Relays(options.group)
         self._failures = Failures(f"group={options.group}")
         self._reconciler = Reconciler(options, self._actors, self._failures)
         self._configuration: Configuration | None = None
@@ -164,6 +166,16 @@ class Keeper:
         self._reconciler.request_node(MemberId(member_id), node)
         self._wakeup.set()
         return self._reconciler.notes.get(MemberId(member_id)) or self._trouble
+
+    def start_relay(self, node_id: str, member_id: int) -> None:
+        """Has a relay on this node stand in for this member's server. Its clients ask again if none appears."""
+        server = find_actor(server_name(self._options.group, MemberId(member_id)))
+        if server is not None and not self._stop.is_set():
+            self._relays.start(node_id, server)
+
+    def relay_nodes(self) -> list[str]:
+        """Returns the ids of the nodes that have a relay."""
+        return self._relays.nodes()
 
     def wake(self) -> None:
         self._wakeup.set()

@@ -93,6 +93,12 @@ def connection() -> str | None:
     return name
 
 
+def this_node_id() -> str:
+    """Returns Ray's id of this node. The process must be connected."""
+    node_id: str = ray.get_runtime_context().get_node_id()
+    return node_id
+
+
 def require_ray() -> None:
     """Raises `RayNotInitialised` unless this process is itself a connected driver or worker, `ForkedProcess` if it
     can never connect, and `UnsupportedSystem` outside Linux."""

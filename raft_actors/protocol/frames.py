@@ -47,6 +47,10 @@ class IpcKind(IntEnum):
     NO_ANSWER = 18
     """The method failed, and may have done something."""
     PROPOSE_EXEMPT = 19
+    COLLECT = 20
+    """Between a relay and a server: the call of this number is answered by a later reply (bundles.py)."""
+    PING = 21
+    """From a client to a relay, which answers at once."""
 
 
 PROPOSE_KINDS: Final = {
@@ -81,6 +85,10 @@ class FrameReader:
 
     def __init__(self) -> None:
         self._held = bytearray()
+
+    @property
+    def is_within_frame(self) -> bool:
+        return bool(self._held)
 
     def feed(self, data: bytes) -> Iterator[IpcFrame]:
         """Yields the frames that are now complete. Raises `Malformed`, after which the stream is unusable."""

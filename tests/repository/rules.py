@@ -34,6 +34,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("raft_actors.config", "raft_actors.network.*"),
     ("raft_actors.storage.*", "raft_actors.recording.*"),
     ("raft_actors.peer.*", "raft_actors.application.*", "raft_actors.client.*"),
+    ("raft_actors.relay.*",),
     ("raft_actors.cluster.*",),
     ("raft_actors.faults.*",),
     ("raft_actors",),
@@ -66,6 +67,7 @@ RAY_AT_THE_RIM = (
     "raft_actors/application/peer_link.py",
     "raft_actors/application/snapshot_transfer.py",
     "raft_actors/client/*",
+    "raft_actors/relay/actor.py",
     "raft_actors/cluster/*",
     "raft_actors/network/faulty_wire.py",
     "raft_actors/faults/node_agent.py",
@@ -83,6 +85,7 @@ SHELLS = (
     "raft_actors/application/client_listener.py",
     "raft_actors/application/peer_link.py",
     "raft_actors/application/reads.py",
+    "raft_actors/application/relayed_calls.py",
 )
 """Beside the rim to Ray: what lives on the application's event loop."""
 
