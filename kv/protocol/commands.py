@@ -165,7 +165,8 @@ def encode_put(key: str, value: Encoded, *, if_version: int | None = None, lease
 
     Raises `KeyInvalid`, `KeyTooLarge`, `ValueTooLarge`, `ArgumentInvalid`.
     """
-    limits.check_value(len(value.data) - 1)
+    if len(value.data) > limits.value_bytes_max:  # saves a call for each put
+        limits.check_value(value.size_bytes)
     encoded = _key(key, limits)
     version = -1 if if_version is None else _version(if_version)
     return _PUT.pack(_PUT_OPCODE, version, lease_id, len(encoded)) + encoded + value.data
@@ -325,7 +326,8 @@ def _key(key: str, limits: Limits) -> bytes:
         encoded = key.encode("utf-8")
     except UnicodeEncodeError:
         raise KeyInvalid(f"the key has {HALF_CHARACTER}") from None
-    limits.check_key_size(len(encoded))
+    if not 0 < len(encoded) <= limits.key_bytes_max:
+        limits.check_key_size(len(encoded))
     return encoded
 
 

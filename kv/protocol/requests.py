@@ -93,10 +93,10 @@ class StoreRequest(Request[T]):
     """Builds, from `known`, the columns that are known when the request is sent."""
     known: tuple[Any, ...] = ()
     measure: Callable[[bytes], Row] = lambda _: {}
+    keys: Collection[str] = ()
     is_urgent: bool = False
     is_exempt: bool = False
     count: int = 1
-    keys: Collection[str] = ()
     found: Callable[[bytes], dict[str, Encoded]] | None = None
     """Extracts the encoded values of a multi-key read, by key, so that they can be decoded one at a time."""
 
@@ -165,8 +165,8 @@ class Requests:
 
     def get(self, key: str, default: Any, consistency: Consistency) -> StoreRequest[Any]:
         def opened(result: bytes) -> Any:
-            found = results.decode_found(result)
-            return default if found is None else self.decode(found.value)
+            value = results.decode_value(result)
+            return default if value is None else decode(value, self.allow_pickle)
 
         return self._read(key, opened, _checked(consistency))
 
@@ -196,7 +196,7 @@ class Requests:
             data = commands.encode_expiring(key_ttl_ms(ttl_s), data)
         known = key, encoded, if_version, lease_id, ttl_s is not None
         decode = _noting(lease, LeaseEnded, results.decode_version)
-        return StoreRequest("put", data, decode, None, rows.written, known, rows.version_columns, keys=(key,))
+        return StoreRequest("put", data, decode, None, rows.written, known, rows.version_columns, (key,))
 
     def append(self, key: str, value: Any, lease: LeaseToken | None = None) -> StoreRequest[int]:
         key, encoded = plain(key), self.encode(value)
@@ -204,7 +204,7 @@ class Requests:
         data = commands.encode_append(key, encoded, lease_id=lease_id, limits=self.limits)
         known = key, encoded, None, lease_id
         decode = _noting(lease, LeaseEnded, results.decode_version)
-        return StoreRequest("append", data, decode, None, rows.written, known, rows.version_columns, keys=(key,))
+        return StoreRequest("append", data, decode, None, rows.written, known, rows.version_columns, (key,))
 
     def delete(self, key: str, if_version: int | None) -> StoreRequest[bool]:
         key, if_version = plain(key), plain(if_version)
@@ -352,8 +352,8 @@ class Requests:
         """A counter's value. Raises `NotANumber`."""
 
         def counted(result: bytes) -> int:
-            found = results.decode_found(result)
-            value = 0 if found is None else self.decode(found.value)
+            found = results.decode_value(result)
+            value = 0 if found is None else self.decode(found)
             if type(value) is not int:
                 raise NotANumber.of(stored=f"a value of type {type(value).__name__}")
             return value

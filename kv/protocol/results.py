@@ -56,6 +56,8 @@ _OK: Final = bytes((OK,))
 
 _VERSION: Final = Struct("<BQ")
 """OK and a version: all that most results hold."""
+_MISSING: Final = _VERSION.pack(OK, 0)
+"""The result of a get that found no key."""
 _POSITION: Final = Struct("<BQII??QI")
 """OK, then a `WaitPosition`."""
 _ADDED: Final = Struct("<BQQq")
@@ -210,7 +212,7 @@ def encode_fields(fields: Iterable[Field]) -> bytes:
 
 def encode_found(stored: Rope | None) -> bytes:
     """Result of get: version 0, or the key's version and value, which must be joined."""
-    return _VERSION.pack(OK, 0) if stored is None else _VERSION.pack(OK, stored.version) + stored.parts[0]
+    return _MISSING if stored is None else _VERSION.pack(OK, stored.version) + stored.parts[0]
 
 
 def encode_found_many(values: Iterable[Rope | None]) -> bytes:
@@ -332,13 +334,24 @@ def decode_ended(result: bytes) -> list[int]:
     return lease_ids
 
 
-def decode_found(result: bytes) -> Versioned[Encoded] | None:
-    """Value and version that a get found; None for a missing key."""
+def decode_value(result: bytes) -> Encoded | None:
+    """The value that a get found; None for a missing key."""
     if len(result) < _VERSION.size or result[0] != OK:
         raise refusal_in(result)
-    _, version = _VERSION.unpack_from(result)
-    data = result[_VERSION.size :]
-    return _versioned(version, data) if version or data else None
+    if result == _MISSING:
+        return None
+    if result.startswith(_MISSING):  # a value without a version
+        raise malformed()
+    try:
+        return Encoded(result[_VERSION.size :])
+    except ValueError:
+        raise malformed() from None
+
+
+def decode_found(result: bytes) -> Versioned[Encoded] | None:
+    """Value and version that a get found; None for a missing key."""
+    value = decode_value(result)
+    return None if value is None else Versioned(value, _VERSION.unpack_from(result)[1])
 
 
 def decode_found_many(result: bytes, keys: Sequence[str]) -> list[Versioned[Encoded] | None]:

@@ -89,21 +89,12 @@ def decode(encoded: Any, allow_pickle: bool = True) -> Any:
     """
     if not isinstance(encoded, Encoded):
         return encoded
-    body = encoded.data[1:]
-    try:
-        match encoded.kind:
-            case ValueKind.BYTES:
-                return body
-            case ValueKind.STR:
-                return body.decode("utf-8")
-            case ValueKind.LIST:
-                return _elements(body)
-            case ValueKind.OTHER:
-                return _unpack(body, 1)
-            case ValueKind.OPAQUE:
-                pass
-    except (ValueError, msgpack.UnpackException) as broken:
-        raise ValueUnreadable("the value's bytes are damaged: put it again") from broken
+    body, decode_native = encoded.data[1:], _NATIVE_DECODERS.get(encoded.data[0])
+    if decode_native is not None:
+        try:
+            return decode_native(body)
+        except (ValueError, msgpack.UnpackException) as broken:
+            raise ValueUnreadable("the value's bytes are damaged: put it again") from broken
     if not allow_pickle:
         raise ValueOpaque("the value is a pickle, which runs its writer's code when it is opened: allow_pickle=True")
     try:
@@ -240,7 +231,7 @@ def _elements(body: bytes) -> list[Any]:
     return elements
 
 
-def _unpack(body: bytes, depth: int) -> Any:
+def _unpack(body: bytes, depth: int = 1) -> Any:
     require_whole(body)
     return msgpack.unpackb(body, ext_hook=_extension_hook(depth))
 
@@ -255,6 +246,15 @@ def _extension_hook(depth: int) -> Any:
         return tuple(elements)
 
     return tuple_of
+
+
+_NATIVE_DECODERS: Final[dict[int, Callable[[bytes], Any]]] = {
+    ValueKind.BYTES.value: bytes,
+    ValueKind.STR.value: bytes.decode,
+    ValueKind.LIST.value: _elements,
+    ValueKind.OTHER.value: _unpack,
+}
+"""Maps the first byte of a native value to the function that decodes its body."""
 
 
 # -- scalars of NumPy -------------------------------------------------------------------------------------------------

@@ -83,42 +83,38 @@ class PendingOperations:
             self.waiting = deque([operation for operation in self.waiting if operation not in operations])
 
     def cut(self, count_max: int) -> list[Operation]:
-        """Dequeue at most `count_max` operations for the next batch. The list is empty if none are waiting.
+        """Dequeue the next batch from among the first `count_max` operations. The list is empty if none are waiting.
 
         Operations whose deadline is too far from the others' keep their place in the queue. So do those of another
         class than the first (hazards.md#way-out-behind-the-limit), and later writes of their keys. An operation beyond
         `batch_bytes_max` or `batch_keys_max` is sent alone.
         """
         waiting, bytes_left, keys_left = self.waiting, self._limits.batch_bytes_max, self._limits.batch_keys_max
+        if not waiting:
+            return []
         taken: list[Operation] = []
         left: list[Operation] = []
-        count_max = min(count_max, self._limits.batch_count_max)
-        earliest_ms = latest_ms = waiting[0].deadline_ms if waiting else 0
-        shortest_ms = waiting[0].timeout_ms if waiting else 0
-        is_exempt = bool(waiting) and waiting[0].is_exempt
         passed_keys: set[str] = set()
-        while waiting and len(taken) < count_max and len(left) < self._limits.batch_count_max:
-            operation = waiting[0]
+        is_exempt, shortest_ms = waiting[0].is_exempt, waiting[0].timeout_ms
+        earliest_ms = latest_ms = waiting[0].deadline_ms
+        for _ in range(min(len(waiting), count_max, self._limits.batch_count_max)):
+            operation = waiting.popleft()
             if operation.is_exempt != is_exempt or (passed_keys and not passed_keys.isdisjoint(operation.keys)):
                 passed_keys.update(operation.keys)
-                left.append(waiting.popleft())
+                left.append(operation)
                 continue
-            deadline_ms, timeout_ms = operation.deadline_ms, operation.timeout_ms
-            if not latest_ms - SPREAD_MS <= deadline_ms <= earliest_ms + SPREAD_MS:
-                spread_ms = max(SPREAD_MS, min(shortest_ms, timeout_ms) // SPREAD_SHARE)
-                if not latest_ms - spread_ms <= deadline_ms <= earliest_ms + spread_ms:
-                    left.append(waiting.popleft())
+            if not earliest_ms <= operation.deadline_ms <= latest_ms or operation.timeout_ms < shortest_ms:
+                from_ms, until_ms = min(earliest_ms, operation.deadline_ms), max(latest_ms, operation.deadline_ms)
+                timeout_ms = min(shortest_ms, operation.timeout_ms)
+                if until_ms - from_ms > max(SPREAD_MS, timeout_ms // SPREAD_SHARE):
+                    left.append(operation)
                     continue
+                earliest_ms, latest_ms, shortest_ms = from_ms, until_ms, timeout_ms
             bytes_left -= len(operation.request)
             keys_left -= operation.count
             if (bytes_left < 0 or keys_left < 0) and taken:
+                left.append(operation)
                 break
-            taken.append(waiting.popleft())
-            if deadline_ms < earliest_ms:
-                earliest_ms = deadline_ms
-            elif deadline_ms > latest_ms:
-                latest_ms = deadline_ms
-            if timeout_ms < shortest_ms:
-                shortest_ms = timeout_ms
+            taken.append(operation)
         waiting.extendleft(reversed(left))
         return taken
