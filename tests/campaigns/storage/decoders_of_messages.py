@@ -15,7 +15,7 @@ from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv import config
 from raft_actors.peer.state_hash import CHAIN_REPORT, ChainReport
-from raft_actors.protocol import batches, client_messages, codec
+from raft_actors.protocol import batches, bundles, client_messages, codec
 from raft_actors.protocol.application_messages import Provenance, decode_apply, decode_slice, encode_apply, encode_slice
 from raft_actors.protocol.codec import Codec, Malformed
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
@@ -160,6 +160,14 @@ APPLICATION: Final = (
         encode=lambda read: b"".join(map(_pipe_bytes, read[0])) + read[1],
         exact=True,
         samples=(b"".join(encode_frame(kind, 7 * kind, bytes(3 * kind)) for kind in IpcKind),),
+    ),
+    Decoder(
+        name="frames of a relay",
+        decode=bundles.decode_frames,
+        errors=(Malformed,),
+        encode=bundles.encode_frames,
+        exact=True,
+        samples=(encode_frame(IpcKind.SUBMIT, 1, _BATCHES[0]) + encode_frame(IpcKind.COLLECT, 2),),
     ),
     Decoder(
         name="slice on the socket",

@@ -60,6 +60,8 @@ class TestFormat:
             "ANSWER": 17,
             "NO_ANSWER": 18,
             "PROPOSE_EXEMPT": 19,
+            "COLLECT": 20,
+            "PING": 21,
         }
 
     def test_a_payload_that_nobody_would_read_is_not_made(self) -> None:

@@ -1,0 +1,168 @@
+"""When a client's calls go through its node's relay. The seats are real; the test plays the clock and the relay."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack
+from functools import partial
+
+import pytest
+
+from raft_actors.client import relay_route
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.relay_route import BUSY_S_MAX, PING_S_MAX, POLL_S, RELAY_VARIABLE, SEATS, RelayRoute
+from raft_actors.client.server_link import NoAnswer
+from raft_actors.protocol.bundles import CALL_BYTES_MAX
+from raft_actors.protocol.frames import IpcKind
+from tests.support.application.fake_peer import fresh_address
+from tests.unit.client.test_ray_servers import Link
+
+CALL_S = 0.01
+
+
+class Node:
+    """Processes with a route each, to one server."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self.now_s = 0.0
+        self.address = fresh_address()
+        self.has_relay = True
+        self.relay_is_stopped = False
+        self.links: list[Link] = []
+        self.requests: list[RelayRoute] = []
+        self.due_s: dict[RelayRoute, float] = {}
+        self._stack = stack
+
+    def connect(self, address: str) -> Link:
+        if not self.has_relay:
+            raise ConnectionRefusedError(address)
+        self.links.append(Link(address))
+        return self.links[-1]
+
+    def processes(self, count: int) -> list[RelayRoute]:
+        return [self._process() for _ in range(count)]
+
+    def _process(self) -> RelayRoute:
+        route = RelayRoute(lambda: self.due_s.update({route: self.now_s}), lambda: self.now_s)
+        self._stack.callback(route.close)
+        return route
+
+    def run(self, seconds: float, callers: list[RelayRoute], every: int = 1) -> None:
+        """Lets time pass. Each of the callers spends one step of `every` in a call."""
+        for step in range(round(seconds / CALL_S)):
+            through_ray = Future[bytes]()
+            for route in callers if step % every == 0 else ():
+                route.call(IpcKind.SUBMIT, b"", lambda future=through_ray: future)  # type: ignore[misc]
+            self.now_s += CALL_S
+            through_ray.set_result(b"")
+            for route in [route for route, due_s in self.due_s.items() if due_s <= self.now_s]:
+                self.due_s[route] = route.poll(self.address, partial(self.requests.append, route))
+            for link in () if self.relay_is_stopped else self.links:
+                while link.calls and not link.ended.done():
+                    if not (answer := link.calls.pop()[2]).done():
+                        answer.set_result(b"")
+
+
+def is_relayed(route: RelayRoute, kind: IpcKind = IpcKind.SUBMIT, data: bytes = b"") -> bool:
+    through_ray = Future[bytes]()
+    return route.call(kind, data, lambda: through_ray) is not through_ray
+
+
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
+    monkeypatch.setattr(Link, "made", [], raising=False)
+    with ExitStack() as stack:
+        node = Node(stack)
+        monkeypatch.setattr(relay_route, "ServerLink", node.connect)
+        yield node
+
+
+@pytest.fixture
+def crowd(node: Node) -> list[RelayRoute]:
+    """Busy processes that use the relay."""
+    routes = node.processes(SEATS)
+    node.run(2.0, routes)
+    assert all(map(is_relayed, routes))
+    node.run(CALL_S, routes)
+    return routes
+
+
+class TestWhoUsesIt:
+    def test_not_a_few_busy_processes(self, node: Node) -> None:
+        node.run(10.0, node.processes(SEATS - 1))
+        assert (node.links, node.requests) == ([], [])
+
+    def test_not_many_that_call_now_and_then_and_they_never_poll(self, node: Node) -> None:
+        node.run(10.0, node.processes(2 * SEATS), every=10)
+        assert not node.due_s
+
+    def test_not_those_whose_call_waited_for_a_leader(self, node: Node) -> None:
+        (route,) = node.processes(1)
+        answer = route.call(IpcKind.SUBMIT, b"", Future)
+        node.now_s += 10.0
+        answer.set_result(b"")
+        assert not node.due_s
+
+    def test_not_a_process_that_has_switched_it_off(self, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setenv(RELAY_VARIABLE, "0")
+        node.run(3.0, node.processes(SEATS))
+        assert not node.due_s
+
+    def test_not_watches_nor_large_calls(self, crowd: list[RelayRoute]) -> None:
+        assert not is_relayed(crowd[0], IpcKind.WATCH)
+        assert not is_relayed(crowd[0], data=bytes(CALL_BYTES_MAX + 1))
+
+    def test_not_the_last_of_a_crowd(self, node: Node, crowd: list[RelayRoute]) -> None:
+        node.run(BUSY_S_MAX + 3 * POLL_S, crowd[:1])
+        assert not is_relayed(crowd[0])
+        assert [node.due_s[route] for route in crowd[1:]] == [math.inf] * (SEATS - 1)
+
+    def test_a_crowd_whose_seats_change_hands(self, node: Node, crowd: list[RelayRoute]) -> None:
+        later = node.processes(SEATS)
+        node.run(2.0, crowd + later)
+        for route in crowd:
+            route.close()
+        node.run(3 * POLL_S, later)
+        assert all(map(is_relayed, later))
+
+    def test_a_missing_relay_is_reported_with_growing_pauses(self, node: Node) -> None:
+        node.has_relay = False
+        routes = node.processes(SEATS)
+        node.run(10.0, routes)
+        assert [node.requests.count(route) for route in routes] == [4] * SEATS
+
+
+class TestARelayThatFails:
+    def test_the_retry_of_a_silent_call_goes_through_ray(self, node: Node, crowd: list[RelayRoute]) -> None:
+        node.relay_is_stopped = True
+        assert is_relayed(crowd[0])
+        node.run(ClientLimits().attempt_ms / 1000, [])
+        assert not is_relayed(crowd[0])
+
+    def test_the_retry_of_a_failed_call_goes_through_ray(self, crowd: list[RelayRoute]) -> None:
+        crowd[0].call(IpcKind.SUBMIT, b"", Future).set_exception(NoAnswer())
+        assert not is_relayed(crowd[0])
+
+    def test_the_calls_that_it_holds_end_and_it_gets_no_more_until_it_answers(
+        self, node: Node, crowd: list[RelayRoute]
+    ) -> None:
+        node.relay_is_stopped = True
+        held = crowd[0].call(IpcKind.SUBMIT, b"", Future)
+        node.run(PING_S_MAX + 3 * POLL_S, crowd)
+        assert held.done()
+        node.links.clear()
+        node.run(3.0, crowd)
+        assert {kind for link in node.links for kind, _, _ in link.calls} == {IpcKind.PING}
+        node.relay_is_stopped = False
+        node.run(3 * POLL_S, crowd)
+        assert all(map(is_relayed, crowd))
+
+    def test_a_slow_server_is_no_reason_to_leave_it(self, node: Node, crowd: list[RelayRoute]) -> None:
+        slow = crowd[0].call(IpcKind.SUBMIT, b"", Future)
+        for link in node.links:
+            link.calls.clear()
+        node.run(ClientLimits().call_ms / 1000, [])
+        assert not slow.done()
+        assert not any(link.ended.done() for link in node.links)
