@@ -14,6 +14,11 @@ def monotonic_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
+def boottime_ms() -> int:
+    """Like `monotonic_ms`, but this clock runs while the machine sleeps. Linux only, as members are."""
+    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
+
+
 class Clock(Protocol):
     """Monotonic milliseconds; only differences mean anything."""
 

@@ -24,7 +24,7 @@ from typing import Final
 
 from raft_actors.application.machine import BatchMachine, StateMachine, contained
 from raft_actors.application.proposals import EndedAttempts, Proposal, Proposals
-from raft_actors.application.reads import Reads
+from raft_actors.application.reads import ReadLease, Reads
 from raft_actors.application.sessions import Sessions
 from raft_actors.application.settings import CHECKPOINT_INTERVAL, HostLimits, SessionLimits, Ticket
 from raft_actors.core.entries import Command, Configuration, Entry, Noop, Payload
@@ -134,6 +134,8 @@ class ApplicationHost:
         self._reads = Reads(limits)
         self.epoch: Epoch | None = None
         """The epoch of the current attachment; None while detached."""
+        self.read_lease = ReadLease()
+        """Replaced with the epoch, so that no grant outlives its attachment."""
         self.applied_index = LogIndex(0)
         """The last entry applied; 0 before the first."""
         self._applied_term = Term(0)
@@ -188,7 +190,7 @@ class ApplicationHost:
         """
         self._raise_if_stopped()
         assert epoch != self.epoch, "an epoch is drawn anew for every attachment"
-        self.epoch = epoch
+        self.epoch, self.read_lease = epoch, ReadLease()
         self._proposals.attach()
 
     def detach(self) -> None:
@@ -297,6 +299,10 @@ class ApplicationHost:
         self._raise_if_stopped()
         self._reads.read(ticket, requests, index, self.applied_index, deadline_ms, self._query)
 
+    def read_now(self, requests: Sequence[bytes], index: LogIndex) -> QueryDone | None:
+        """Returns the answer that `read` would give at once, without a ticket; None if there is none."""
+        return self._query(requests) if self.stopped is None and index <= self.applied_index else None
+
     def expire(self, now_ms: int) -> None:
         """Answer the callers whose deadline has passed. Call it a few times a second; it is cheap if none expire."""
         self._proposals.expire(now_ms)
@@ -366,7 +372,7 @@ class ApplicationHost:
         return self._stop_error(self.stopped)
 
     def _end_epoch(self, answer: Unknown) -> None:
-        self.epoch = None
+        self.epoch, self.read_lease = None, ReadLease()
         self._proposals.detach(answer)
         self._reads.end_all(answer)
 

@@ -107,10 +107,10 @@ class PeerLink(asyncio.Protocol):
         """Put one entry into the log. `peer_refuses` follows, or an apply call that names the number."""
         self._write(PROPOSE_KINDS[proposal.write_class], proposal.number, proposal.data)
 
-    def read(self, ended: Callable[[application_messages.ReadAnswer | None], None]) -> None:
-        """Request a read index. `ended` is called once, with the answer or with None if there is none."""
+    def read(self, request: application_messages.ReadRequest, ended: Callable[[application_messages.ReadAnswer | None], None]) -> None:
+        """Request a read index or a read lease. `ended` is called once, with the answer or with None if there is none."""
         self._write(
-            IpcKind.READ, self._reads.begin(ended), application_messages.READ.encode(application_messages.Read())
+            IpcKind.READ, self._reads.begin(ended), application_messages.READ.encode(request)
         )
 
     def slice(self, job: int, slice_: Slice, data: bytes) -> None:

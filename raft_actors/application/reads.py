@@ -1,6 +1,7 @@
-"""Linearizable reads: requests for a read index, and the queries that wait until it is applied.
+"""Linearizable reads: requests for a read index, the read lease that spares them, and the queries that wait until their
+index is applied.
 
-See also: which index that is (the peer's read index, dissertation §6.4), how a query is answered (passed in as `run`).
+See also: which index that is (core/reads.py, core/read_lease.py), how a query is answered (passed in as `run`).
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from raft_actors.application.settings import HostLimits, Ticket
+from raft_actors.core.entries import READ_LEASE_MS
 from raft_actors.core.types import LogIndex
-from raft_actors.protocol.application_messages import Overloaded, ReadAnswer
+from raft_actors.protocol.application_messages import NotLeader, Overloaded, ReadAnswer, ReadAt
 from raft_actors.protocol.client_messages import QueryAnswer, Unknown
 
 READ_DEADLINE: Final = Unknown(why="this member did not apply the entries that the query must see in time")
@@ -125,6 +127,50 @@ class ReadRounds:
         waiting, self._next = self._next, None
         if waiting is not None:
             self._begin().add_done_callback(lambda known: settle(waiting, known.result()))
+
+
+RENEWAL_MS: Final = READ_LEASE_MS // 2
+"""Least time between two requests for a read lease."""
+WANTED_MS: Final = 5_000
+"""How long after the last lease read the lease is still renewed."""
+
+
+class ReadLease:
+    """The read lease of one attachment (docs/internals/adr/0034).
+
+    `now_ms` is read for each call, from a clock that runs while the machine sleeps (hazards.md#stale-clock).
+    """
+
+    def __init__(self) -> None:
+        self._index: LogIndex | None = None
+        self._ends_ms = 0
+        self._wanted_until_ms = 0
+        self._asked_ms = -RENEWAL_MS
+        self._is_asking = False
+
+    def use(self, now_ms: int) -> LogIndex | None:
+        """Returns the index that a read must see which arrived before `now_ms`; None if the lease does not run."""
+        self._wanted_until_ms = now_ms + WANTED_MS
+        return self._index if now_ms < self._ends_ms else None
+
+    def is_wanted(self, now_ms: int) -> bool:
+        """Whether lease reads have come lately."""
+        return now_ms < self._wanted_until_ms
+
+    def begin_renewal(self, now_ms: int) -> bool:
+        """Returns whether to send the peer a request now. Its answer goes to `end_renewal`."""
+        if self._is_asking or not self.is_wanted(now_ms) or now_ms < self._asked_ms + RENEWAL_MS:
+            return False
+        self._asked_ms, self._is_asking = now_ms, True
+        return True
+
+    def end_renewal(self, answer: ReadAnswer | None) -> None:
+        """A lease counts from before its request: the other members count from the arrival of its entry."""
+        self._is_asking = False
+        if isinstance(answer, ReadAt):
+            self._index, self._ends_ms = answer.index, self._asked_ms + READ_LEASE_MS
+        elif isinstance(answer, NotLeader):
+            self._wanted_until_ms = 0
 
 
 def settle(future: asyncio.Future[Any], answer: Any) -> None:

@@ -219,7 +219,7 @@ class ProposalRefused:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadConfirmed:
-    """A state that has applied `read_index` is new enough for this read (dissertation §6.4)."""
+    """A state that has applied `read_index` is new enough for this read (dissertation §6.4), or read lease."""
 
     read_id: int
     read_index: LogIndex
@@ -227,7 +227,7 @@ class ReadConfirmed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadRefused:
-    """This peer does not lead, or too many reads wait (`leader` then names this peer)."""
+    """This peer does not lead, or cannot serve the request now (`leader` then names this peer)."""
 
     read_id: int
     leader: MemberId | None

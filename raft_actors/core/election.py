@@ -20,6 +20,7 @@ from raft_actors.core.log_time import begin_log_time
 from raft_actors.core.messages import PreVote, PreVoteReply, RequestVote, RequestVoteReply
 from raft_actors.core.persistence import persist_hard_state, send_request
 from raft_actors.core.progress import Progress
+from raft_actors.core.read_lease import begin_wait
 from raft_actors.core.replication import append_as_leader, broadcast
 from raft_actors.core.roles import adopt_term, become_follower, change_role, restart_election_timer, stop_election_timer
 from raft_actors.core.state import KnownLeader, Leading, State, per_voter
@@ -141,6 +142,7 @@ def _become_leader(state: State, now_ms: int, out: list[Effect]) -> None:
         since_ms=now_ms,
         counted_ms=now_ms,
     )
+    begin_wait(state, state.leading, now_ms)
     state.leader = KnownLeader(member_id=state.member_id, incarnation=state.incarnation)
     state.votes.clear()
     change_role(state, Role.LEADER, out, why="elected")

@@ -21,6 +21,9 @@ MEMBER_BYTES: Final = 32
 COUNT_MAX: Final = 2**62
 """Highest index or stamp accepted from outside; it leaves room to keep counting within eight bytes."""
 
+READ_LEASE_MS: Final = 500
+"""How long a read lease lasts: long enough to renew it at half time, and shorter than the default election timeout."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:
@@ -106,9 +109,8 @@ class Entry:
     payload: Payload
     stamp_ms: int
     """Log time when the leader made the entry (log_time.py): never falls along a log, is no wall time."""
-    lease_ms: int = 0
-    """Reserved in the format for the remaining lease time when the entry is made (docs/internals/adr/0018); 0 for
-    now."""
+    read_lease_ms: int = 0
+    """How long read leases could still run when the entry was made (read_lease.py)."""
     head: bytes = field(default=b"", init=False, repr=False, compare=False)
     """The encoded header that precedes the command's data wherever the entry is written. Empty until
     raft_actors/protocol/entries.py encodes or decodes the entry; opaque to the core."""
@@ -170,6 +172,8 @@ class SnapshotMeta:
     """The newest configuration entry that is covered; the genesis when there was none."""
     configuration: Configuration
     """That entry's configuration, which is in force at `last`."""
+    read_lease_ms: int = 0
+    """That of the entry `last`."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.configuration_id.index <= self.last.index or self.last.index == 0:

@@ -17,6 +17,13 @@ from raft_actors.core.types import DirectoryId, Incarnation, LogIndex, MemberId,
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PeerStarted:
+    """The state was restored from disk. The first event of every process."""
+
+    now_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RequestReceived:
     """A peer sent a request. Exactly one `SendReply` or `Refuse` with this `request_id` follows, now or later."""
 
@@ -99,8 +106,24 @@ class ReadRequested:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ReadLeaseRequested:
+    """The attached server requests a read lease. `ReadConfirmed` or `ReadRefused` follows, now or later."""
+
+    now_ms: int
+    read_id: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HolderApplied:
+    """The server that may hold a read lease has applied the entries up to `index`."""
+
+    now_ms: int
+    index: LogIndex
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ReadAbandoned:
-    """The caller of this read no longer waits; it is forgotten without an answer."""
+    """The caller of this read or read lease no longer waits; it is forgotten without an answer."""
 
     now_ms: int
     read_id: int
@@ -221,7 +244,8 @@ Question: TypeAlias = ChangeRequested | TransferRequested
 """What other processes ask of the leader. The answer has the same `question_id` (effects.Answer)."""
 
 Event: TypeAlias = (
-    RequestReceived
+    PeerStarted
+    | RequestReceived
     | ReplyReceived
     | RequestFailed
     | ElectionTimedOut
@@ -230,6 +254,8 @@ Event: TypeAlias = (
     | RoomMeasured
     | Proposed
     | ReadRequested
+    | ReadLeaseRequested
+    | HolderApplied
     | ReadAbandoned
     | HelloReceived
     | IncarnationEnded

@@ -14,6 +14,7 @@ from raft_actors.core.entries import COUNT_MAX, Configuration, Entry
 from raft_actors.core.log_time import hear_log_time
 from raft_actors.core.messages import AppendEntries, AppendEntriesReply, Envelope
 from raft_actors.core.persistence import append_to_log, commit, truncate_log
+from raft_actors.core.read_lease import note_read_leases
 from raft_actors.core.roles import follow, is_second_leader
 from raft_actors.core.room import takes
 from raft_actors.core.state import State
@@ -35,7 +36,7 @@ def handle_append_entries(
     if not state.log.covers(request.prev_entry):
         conflict = state.log.last_at_or_before(request.prev_entry.index, request.prev_entry.term)
         return _reply(state, request, success=False, conflict=conflict)
-    held_count = _take_entries(state, request, out)
+    held_count = _take_entries(state, request, now_ms, out)
     covered = LogIndex(request.prev_entry.index + held_count)
     if covered == state.log.last.index:
         hear_log_time(state, state.log.last, request.log_time_ms)
@@ -45,7 +46,7 @@ def handle_append_entries(
     return _reply(state, request, success=True, match_index=covered, declined=held_count < len(request.entries))
 
 
-def _take_entries(state: State, request: AppendEntries, out: list[Effect]) -> int:
+def _take_entries(state: State, request: AppendEntries, now_ms: int, out: list[Effect]) -> int:
     """Apply rules 3 and 4 of Fig. 2. Truncates only at a conflict: a late duplicate must not cut off newer entries.
     Returns how many of the request's entries the log holds: all, unless there is no room for the new ones.
 
@@ -62,6 +63,7 @@ def _take_entries(state: State, request: AppendEntries, out: list[Effect]) -> in
     if fresh[0].index <= state.log.last.index:
         truncate_log(state, fresh[0].index, out)
     append_to_log(state, fresh, out)
+    note_read_leases(state, fresh[-1].read_lease_ms, now_ms)
     return len(request.entries)
 
 

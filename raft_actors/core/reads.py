@@ -1,7 +1,7 @@
 """Verify authority: linearizable reads without a log entry (read index, dissertation §6.4; Ruaft's verify_authority).
 
-Here:   reads that wait, the rounds that confirm them.
-Never:  the state machine (the shell applies up to the read index, then asks it), leases.
+Here:   reads that wait, the rounds that confirm them; requests for a read lease, whose argument is in read_lease.py.
+Never:  the state machine (the shell applies up to the read index, then asks it).
 
 The argument. A read that arrives at leader L of term T must see every write acknowledged before it arrived.
 1. L's commit index covers them once it covers the log's end at L's election: all entries committed in earlier terms
@@ -20,8 +20,12 @@ from collections import deque
 
 from raft_actors.core.configuration import majority_reached
 from raft_actors.core.effects import Effect, ReadConfirmed, ReadRefused
-from raft_actors.core.replication import broadcast
-from raft_actors.core.state import Leading, State, WaitingRead, per_voter
+from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES, Noop
+from raft_actors.core.read_lease import begin_read_lease
+from raft_actors.core.replication import append_as_leader, broadcast, feed_all
+from raft_actors.core.room import has_room, shortage
+from raft_actors.core.state import Leading, State, WaitingRead, WaitingReadLease, per_voter
+from raft_actors.core.types import WriteClass
 
 
 def request_read(state: State, read_id: int, now_ms: int, out: list[Effect]) -> None:
@@ -39,9 +43,11 @@ def request_read(state: State, read_id: int, now_ms: int, out: list[Effect]) -> 
 
 
 def abandon_read(state: State, read_id: int) -> None:
-    """Forget a read whose caller no longer waits."""
-    if state.leading is not None:
-        state.leading.reads = deque(read for read in state.leading.reads if read.read_id != read_id)
+    """Forget a read, or a request for a read lease, whose caller no longer waits."""
+    if (leading := state.leading) is not None:
+        leading.reads = deque(read for read in leading.reads if read.read_id != read_id)
+        if leading.read_lease is not None and leading.read_lease.read_id == read_id:
+            leading.read_lease = None
 
 
 def confirm_reads(state: State, leading: Leading, now_ms: int, out: list[Effect]) -> None:
@@ -57,3 +63,36 @@ def confirm_reads(state: State, leading: Leading, now_ms: int, out: list[Effect]
             out.append(ReadConfirmed(read_id=read.read_id, read_index=read_index))
     if leading.reads and leading.reads[0].beat > leading.beat:
         broadcast(state, leading, now_ms, out)
+
+
+# -- read leases -----------------------------------------------------------------------------------------------------
+
+
+def request_read_lease(state: State, read_id: int, now_ms: int, out: list[Effect]) -> None:
+    """Append the empty entry that stands for a read lease."""
+    leading = state.leading
+    if leading is None or not _may_grant(state, leading, now_ms):
+        out.append(ReadRefused(read_id=read_id, leader=state.leader_hint))
+        return
+    begin_read_lease(state, now_ms)
+    entry_id = append_as_leader(state, leading, Noop(), now_ms, out)
+    leading.read_lease = WaitingReadLease(read_id=read_id, index=entry_id.index)
+    feed_all(state, leading, out)
+
+
+def _may_grant(state: State, leading: Leading, now_ms: int) -> bool:
+    """A transfer waits for the last lease to end. And reads must not use up the room that is kept for deletes."""
+    return (
+        leading.read_lease is None
+        and leading.transfer is None
+        and has_room(state, WriteClass.ORDINARY, ENTRY_OVERHEAD_BYTES)
+        and not shortage(state, leading, WriteClass.ORDINARY, ENTRY_OVERHEAD_BYTES, now_ms)
+    )
+
+
+def grant_read_lease(state: State, leading: Leading, out: list[Effect]) -> None:
+    """Grant the lease once its entry is committed: only then does every later leader know of it."""
+    waiting = leading.read_lease
+    if waiting is not None and waiting.index <= state.commit_index:
+        leading.read_lease = None
+        out.append(ReadConfirmed(read_id=waiting.read_id, read_index=waiting.index))

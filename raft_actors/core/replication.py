@@ -22,6 +22,7 @@ from raft_actors.core.log_time import KEPT_MS, count_log_time
 from raft_actors.core.messages import AppendEntries, AppendEntriesReply, Envelope, InstallSnapshot, InstallSnapshotReply
 from raft_actors.core.persistence import append_to_log, commit, send_request
 from raft_actors.core.progress import Progress
+from raft_actors.core.read_lease import announced_commit_index, read_leases_left_ms
 from raft_actors.core.room import has_room, is_stopped, takes
 from raft_actors.core.state import Leading, State, per_voter
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, RpcId, WriteClass
@@ -39,7 +40,7 @@ def propose(state: State, proposed: Proposed, out: list[Effect]) -> None:
     A leader that hands over "stops accepting new client requests" (dissertation §3.10).
     """
     leading, proposal_id = state.leading, proposed.proposal_id
-    if leading is None or leading.transfer is not None or not _has_room(state, proposed):
+    if leading is None or leading.is_log_closed or not _has_room(state, proposed):
         reason = ProposalRefusal.NOT_LEADER if leading is None else ProposalRefusal.OVERLOADED
         out.append(ProposalRefused(proposal_id=proposal_id, reason=reason, leader=state.leader_hint))
         return
@@ -58,7 +59,7 @@ def append_when_due(state: State, leading: Leading, entry_due_ms: int | None, no
     and clients may write nothing (hazards.md#idle-log-time). Until then, append an empty entry every `KEPT_MS`: the
     next leader may know the time only from the log (log_time.py)."""
     count_log_time(state, leading, now_ms)
-    if entry_due_ms is None or leading.transfer is not None:
+    if entry_due_ms is None or leading.is_log_closed:
         return
     if not has_room(state, WriteClass.URGENT, ENTRY_OVERHEAD_BYTES) or is_stopped(state, leading, now_ms):
         return
@@ -82,7 +83,7 @@ def append_as_leader(state: State, leading: Leading, payload: Payload, now_ms: i
     (hazards.md#session-eviction)."""
     count_log_time(state, leading, now_ms)
     entry_id = EntryId(state.current_term, LogIndex(state.log.last.index + 1))
-    entry = Entry(id=entry_id, payload=payload, stamp_ms=state.log_time_ms)
+    entry = Entry(id=entry_id, payload=payload, stamp_ms=state.log_time_ms, read_lease_ms=read_leases_left_ms(state, now_ms))
     append_to_log(state, (entry,), out)
     state.log_time_at = entry_id
     return entry_id
@@ -95,6 +96,8 @@ def advance_commit_index(state: State, leading: Leading, out: list[Effect]) -> N
     leader's own copy is one of the replicas only as far as it is durable, and only if the leader is a voter in force
     (dissertation §4.2.2, §10.2.1; hazards.md#non-voters).
     """
+    if leading.waits_until_ms is not None:  # read_lease.py
+        return
     copies = per_voter(state, leading, state.durable_index, lambda progress: progress.match_index)
     reached = LogIndex(majority_reached(copies))
     if state.log.term_at(reached) == state.current_term:
@@ -198,7 +201,7 @@ def _send(
         term=state.current_term,
         prev_entry=prev_entry,
         entries=entries,
-        leader_commit=state.commit_index,
+        leader_commit=announced_commit_index(state),
         beat=leading.beat,
         log_time_ms=state.log_time_ms,
     )

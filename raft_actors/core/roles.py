@@ -82,6 +82,8 @@ def become_follower(state: State, out: list[Effect], *, why: str) -> None:
     change_role(state, Role.FOLLOWER, out, why=why)
     if led is not None:
         out.extend(ReadRefused(read_id=read.read_id, leader=None) for read in led.reads)
+        if led.read_lease is not None:
+            out.append(ReadRefused(read_id=led.read_lease.read_id, leader=None))
         restart_election_timer(state, out)
         if led.transfer is not None:
             moved = led.transfer.told and state.current_term > led.transfer.term

@@ -32,6 +32,7 @@ from raft_actors.core.entries import COUNT_MAX, SnapshotMeta
 from raft_actors.core.log_time import hear_log_time
 from raft_actors.core.messages import Envelope, InstallSnapshot, InstallSnapshotReply
 from raft_actors.core.persistence import commit, reset_log
+from raft_actors.core.read_lease import note_read_leases, read_lease_ms_at
 from raft_actors.core.roles import become_follower, follow, is_second_leader
 from raft_actors.core.state import State
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Role
@@ -102,14 +103,19 @@ def snapshot_of(state: State, last: EntryId) -> SnapshotMeta | None:
     else:  # below the log's base: the newest snapshot has it, or it is the genesis
         at = GENESIS_ID if state.snapshot is None else state.snapshot.configuration_id
         assert at.index == index, f"a configuration at {index}, and the newest snapshot's is {at}"
-    stamp_ms = state.log.stamp_at(last.index)
-    return SnapshotMeta(last=last, stamp_ms=stamp_ms, configuration_id=at, configuration=configuration)
+    return SnapshotMeta(
+        last=last,
+        stamp_ms=state.log.stamp_at(last.index),
+        configuration_id=at,
+        configuration=configuration,
+        read_lease_ms=read_lease_ms_at(state, last.index),
+    )
 
 
 # -- a snapshot is durable -------------------------------------------------------------------------------------------
 
 
-def snapshot_stored(state: State, snapshot: SnapshotMeta, out: list[Effect]) -> None:
+def snapshot_stored(state: State, snapshot: SnapshotMeta, now_ms: int, out: list[Effect]) -> None:
     """Handle a durable snapshot against the current log, which may have changed since the snapshot was begun."""
     assert snapshot.last.term <= state.current_term, f"{snapshot.last} was offered in a term that we never had"
     newest = state.snapshot
@@ -126,6 +132,7 @@ def snapshot_stored(state: State, snapshot: SnapshotMeta, out: list[Effect]) -> 
         if state.role is not Role.FOLLOWER:
             become_follower(state, out, why="took over a snapshot")  # the log changes, and perhaps the voters
         reset_log(state, snapshot, out)
+        note_read_leases(state, snapshot.read_lease_ms, now_ms)
         state.snapshot = snapshot
         out.append(StateReplaced(snapshot=snapshot))
         commit(state, snapshot.last.index, out)

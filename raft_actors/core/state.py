@@ -42,13 +42,31 @@ class WaitingRead:
     """The first round whose messages were sent after the read arrived."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WaitingReadLease:
+    """A request for a read lease, whose entry waits to be committed."""
+
+    read_id: int
+    index: LogIndex
+
+
+@dataclass(slots=True, kw_only=True)
+class Holder:
+    """Our server, while it may hold a read lease (read_lease.py)."""
+
+    applied_index: LogIndex
+    """It answers from no older state."""
+    until_ms: int
+
+
 @dataclass(slots=True, kw_only=True)
 class Transfer:
     """A leadership transfer in progress (dissertation §3.10)."""
 
     question_id: int
     to: DirectoryId
-    since_ms: int
+    since_ms: int | None = None
+    """When the log stopped growing; None until the read leases have ended."""
     term: Term
     """The term in which we lead."""
     told: bool = False
@@ -73,8 +91,16 @@ class Leading:
     """Round of the newest messages."""
     reads: deque[WaitingRead] = field(default_factory=deque)
     """Waiting reads in order of arrival, so their `beat` never decreases."""
+    read_lease: WaitingReadLease | None = None
+    waits_until_ms: int | None = None
+    """While set, read leases of earlier terms may run, and this leader commits nothing (read_lease.py)."""
     transfer: Transfer | None = None
-    """The transfer in progress, if any. The log does not grow during a transfer."""
+    """The transfer in progress, if any."""
+
+    @property
+    def is_log_closed(self) -> bool:
+        """Whether the log must not grow, so that the target of a transfer reaches its end."""
+        return self.transfer is not None and self.transfer.since_ms is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -136,6 +162,9 @@ class State:
     """Log time as a leader counted it, perhaps this member (log_time.py); 0 after a start."""
     log_time_at: EntryId = GENESIS_ID
     """The log's last entry when `log_time_ms` was recorded. The time is valid only while that entry is the last."""
+    read_leases_end_ms: int = 0
+    """When all read leases in the log have ended (read_lease.py)."""
+    holder: Holder | None = None
     snapshot: SnapshotMeta | None = None
     """The newest snapshot that is durable here and covers only entries known to be committed."""
     timer_generation: int = 0

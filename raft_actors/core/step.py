@@ -14,6 +14,7 @@ from raft_actors.core import (
     incarnations,
     membership,
     persistence,
+    read_lease,
     reads,
     replication,
     roles,
@@ -29,7 +30,10 @@ from raft_actors.core.events import (
     Event,
     HeartbeatDue,
     HelloReceived,
+    HolderApplied,
     IncarnationEnded,
+    PeerStarted,
+    ReadLeaseRequested,
     Proposed,
     ReadAbandoned,
     ReadRequested,
@@ -74,8 +78,13 @@ def step(state: State, event: Event) -> list[Effect]:
 
 
 def _settle(state: State, now_ms: int, out: list[Effect]) -> None:
-    """Run the leader's actions that any event may have enabled."""
+    """Run the actions that any event may have enabled."""
+    if not read_lease.is_held(state, now_ms):
+        state.holder = None
     if state.leading is not None:
+        if read_lease.end_wait(state.leading, now_ms):
+            replication.advance_commit_index(state, state.leading, out)
+        reads.grant_read_lease(state, state.leading, out)
         reads.confirm_reads(state, state.leading, now_ms, out)
         transfer.hand_over(state, state.leading, now_ms, out)
         membership.leave_when_removed(state, state.leading, now_ms, out)
@@ -103,6 +112,10 @@ def _dispatch(state: State, event: Event, out: list[Effect]) -> None:
             replication.propose(state, event, out)
         case ReadRequested(read_id=read_id, now_ms=now_ms):
             reads.request_read(state, read_id, now_ms, out)
+        case ReadLeaseRequested(read_id=read_id, now_ms=now_ms):
+            reads.request_read_lease(state, read_id, now_ms, out)
+        case HolderApplied(index=index):
+            read_lease.holder_applied(state, index)
         case ReadAbandoned(read_id=read_id):
             reads.abandon_read(state, read_id)
         case HelloReceived():
@@ -116,18 +129,20 @@ def _dispatch(state: State, event: Event, out: list[Effect]) -> None:
                 out.append(Dropped(sender=member_id, reason=DropReason.FROM_SELF))
             else:
                 incarnations.incarnation_ended(state, incarnation, out)
-        case SnapshotStored(snapshot=snapshot):
-            snapshotting.snapshot_stored(state, snapshot, out)
+        case SnapshotStored(snapshot=snapshot, now_ms=now_ms):
+            snapshotting.snapshot_stored(state, snapshot, now_ms, out)
         case RoomMeasured(room=room):
             state.room = room
         case CompactionRequested():
             snapshotting.compact_to_newest(state, out)
         case ChangeRequested():
             membership.change_membership(state, event, out)
-        case TransferRequested(question_id=question_id, to=target, now_ms=now_ms):
-            transfer.transfer_leadership(state, question_id, target, now_ms, out)
+        case TransferRequested(question_id=question_id, to=target):
+            transfer.transfer_leadership(state, question_id, target, out)
         case StepDownRequested():
             roles.step_down(state, event, out)
+        case PeerStarted(now_ms=now_ms):
+            read_lease.note_restored_read_leases(state, now_ms)
         case _:
             assert_never(event)
 

@@ -28,8 +28,8 @@ from raft_actors.core.types import DirectoryId, RpcId
 # -- the leader's side -----------------------------------------------------------------------------------------------
 
 
-def transfer_leadership(state: State, question_id: int, to: DirectoryId | None, now_ms: int, out: list[Effect]) -> None:
-    """ "The prior leader stops accepting new client requests" (§3.10, 1.); `hand_over` does the rest."""
+def transfer_leadership(state: State, question_id: int, to: DirectoryId | None, out: list[Effect]) -> None:
+    """Choose the target; `hand_over` does the rest. From here on the leader grants no read lease."""
     leading = state.leading
     if leading is None:
         out.append(TransferEnded(question_id=question_id, done=False, why=TransferEnd.NOT_LEADER))
@@ -38,7 +38,7 @@ def transfer_leadership(state: State, question_id: int, to: DirectoryId | None, 
     if isinstance(target, TransferEnd):
         out.append(TransferEnded(question_id=question_id, done=False, why=target))
         return
-    leading.transfer = Transfer(question_id=question_id, to=target, since_ms=now_ms, term=state.current_term)
+    leading.transfer = Transfer(question_id=question_id, to=target, term=state.current_term)
     feed(state, leading, leading.progress[target], out)
 
 
@@ -56,13 +56,18 @@ def _target(state: State, leading: Leading, to: DirectoryId | None) -> Directory
 
 
 def hand_over(state: State, leading: Leading, now_ms: int, out: list[Effect], *, again: bool = False) -> None:
-    """Send TimeoutNow once the target has our log (§3.10, 2. and 3.); give up after the minimum election timeout.
+    """Stop accepting commands (§3.10, 1.), send TimeoutNow once the target has our log (2. and 3.), and give up after
+    the minimum election timeout. While read leases run, the target could commit nothing, so the leader goes on.
 
     `again` allows a retry if the previous call had no effect. It is set at most once per heartbeat.
     """
     transfer = leading.transfer
     if transfer is None:
         return
+    if transfer.since_ms is None:
+        if now_ms < state.read_leases_end_ms:
+            return
+        transfer.since_ms = now_ms
     if now_ms - transfer.since_ms >= state.settings.election_timeout_ms_min:
         leading.transfer = None
         out.append(TransferEnded(question_id=transfer.question_id, done=False, why=TransferEnd.GIVEN_UP))

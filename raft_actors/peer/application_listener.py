@@ -122,7 +122,7 @@ class ApplicationConnection:
             return True
         return bool(poll.poll(0))
 
-    def attached(self, answer: application_messages.Attached | application_messages.Restore) -> None:
+    def attached(self, answer: application_messages.AttachAnswer) -> None:
         self._write(IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(answer))
 
     def apply(self, call: ApplyCall, done: ApplyDone) -> None:
@@ -199,7 +199,7 @@ class ApplicationConnection:
             case IpcKind.PROPOSE | IpcKind.PROPOSE_URGENTLY | IpcKind.PROPOSE_EXEMPT:
                 peer.application_proposes(frame.payload, self, frame.number, PROPOSED_CLASSES[frame.kind])
             case IpcKind.READ:
-                peer.application_reads(self, frame.number)
+                peer.application_reads(application_messages.READ.decode(frame.payload), self, frame.number)
             case IpcKind.SLICE:
                 peer.slice_arrived(frame.number, *decode_slice(frame.payload))
             case IpcKind.SLICE_REFUSED:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from raft_actors.clock import Clock
 from raft_actors.config import RaftConfig
-from raft_actors.core import effects, events, room
+from raft_actors.core import effects, events, read_lease, room
 from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES, Genesis
 from raft_actors.core.invariants import check_state
 from raft_actors.core.messages import Envelope
@@ -99,6 +99,7 @@ class PeerEngine:
         self._checked_ms, self._checked_seq = now_ms, WriteSeq(0)
         """Time of the last full state check, and the newest write then: entries change only with a write."""
         self._reported_ms = now_ms
+        step(state, events.PeerStarted(now_ms=now_ms))  # has no effects
         self.election_timer.restart(state.timer_generation, now_ms)
         ports.timers_changed()
 
@@ -183,12 +184,19 @@ class PeerEngine:
         """Confirm with a majority that this peer leads. Calls `read_ended`, now or later."""
         self.handle(events.ReadRequested(now_ms=self._clock.now_ms(), read_id=read_id))
 
-    def read(self, read_id: int) -> None:
-        """Verify authority for a read by the application; refuses while the state chains are in doubt."""
+    def read(self, read_id: int, request: application_messages.ReadRequest = application_messages.Read()) -> None:
+        """Handle the application's request for a read index or a read lease. Calls `read_ended`, now or later.
+
+        Refuses while the state chains are in doubt. Only the attached application gets a read lease.
+        """
         if self.chains.in_doubt:
             self._ports.read_ended(read_id, application_messages.Overloaded())
-        else:
+        elif isinstance(request, application_messages.Read):
             self.verify_authority(read_id)
+        elif request.epoch == self.feed.epoch:
+            self.handle(events.ReadLeaseRequested(now_ms=self._clock.now_ms(), read_id=read_id))
+        else:
+            self._ports.read_ended(read_id, application_messages.NotLeader(leader=None))
 
     def heartbeat_due(self) -> None:
         """Handle the end of a heartbeat interval. Earlier jobs in the inbox may have changed the leadership."""
@@ -296,13 +304,15 @@ class PeerEngine:
 
     def attach(
         self, request: application_messages.Attach
-    ) -> application_messages.Attached | application_messages.Restore:
+    ) -> application_messages.AttachAnswer:
         """Attach the application under a new epoch.
 
         The application resumes at its applied index; entries follow this answer with the next tick. If the log no
         longer reaches back that far, or it has no state and a snapshot exists, it must restore that and attach again.
         """
         self.application_gone()
+        if read_lease.is_held(self.state, self._clock.now_ms()):  # its holder may live on, and apply nothing more
+            return application_messages.NotReady(why="the read lease of an earlier attachment has yet to end")
         known = request.cluster_id == self.genesis.cluster_id
         applied_index = request.applied_index if known else LogIndex(0)
         snapshot, cluster_id = self.state.snapshot, application_messages.ClusterId(self.genesis.cluster_id)
@@ -353,6 +363,8 @@ class PeerEngine:
             self._ports.failed(f"the state machine stopped at index {news.index}: {news.why}")
         else:
             self.chains.computed(news)
+        if self.state.holder is not None:
+            self.handle(events.HolderApplied(now_ms=now_ms, index=self.feed.applied_index))
         self._pump_application()
 
     def _pump_application(self) -> None:

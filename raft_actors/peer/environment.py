@@ -71,8 +71,8 @@ class ApplicationLink(Protocol):
     def has_room(self) -> bool:
         """Whether a small message can be written now without a wait."""
 
-    def attached(self, answer: application_messages.Attached | application_messages.Restore) -> None:
-        """Answer an attach request, before any other message: accepted, or a snapshot must be restored first."""
+    def attached(self, answer: application_messages.AttachAnswer) -> None:
+        """Answer an attach request, before any other message: accepted, not yet, or restore a snapshot first."""
 
     def apply(self, call: ApplyCall, done: ApplyDone) -> None:
         """Send committed entries. `done` is called once, with the answer or with None when the link is gone."""

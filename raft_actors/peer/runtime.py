@@ -270,7 +270,7 @@ class Runtime:
         else:
             self._queues.applies.put(lambda: link.proposal_refused(number, answer), direct=link.has_room)
 
-    def application_reads(self, link: ApplicationLink, number: int) -> None:
+    def application_reads(self, request: application_messages.ReadRequest, link: ApplicationLink, number: int) -> None:
         """The application reads; `link.read_answered(number, ...)` follows, within `ASK_TIMEOUT_MS` or so."""
         read_id, future = self._queues.waiting.begin(deadline_ms=self._clock.now_ms() + ASK_TIMEOUT_MS)
         future.add_done_callback(
@@ -278,7 +278,7 @@ class Runtime:
                 lambda: link.read_answered(number, ended.result()), direct=link.has_room
             )
         )
-        self._queues.inbox.put_and_work(lambda engine: engine.read(read_id))
+        self._queues.inbox.put_and_work(lambda engine: engine.read(read_id, request))
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
 

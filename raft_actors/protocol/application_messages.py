@@ -99,7 +99,7 @@ class Restore:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NotReady:
-    """The peer has no group yet, or is not running; ask again."""
+    """The peer has no group yet, is not running, or waits for a read lease to end; ask again."""
 
     why: str
     has_failed: bool = False
@@ -237,6 +237,13 @@ class Read:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AskReadLease:
+    """Application to peer: at which index is a state new enough for all reads in the next `READ_LEASE_MS`?"""
+
+    epoch: Epoch
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ReadAt:
     """A state that has applied `index` is new enough."""
 
@@ -247,6 +254,7 @@ AttachAnswer: TypeAlias = Attached | NotReady | Restore
 ApplyAnswer: TypeAlias = Applied | Gap | WrongEpoch | Stopped
 ProposeRefusal: TypeAlias = NotLeader | Overloaded | LogFull
 ProposeAnswer: TypeAlias = Started | ProposeRefusal
+ReadRequest: TypeAlias = Read | AskReadLease
 ReadAnswer: TypeAlias = ReadAt | NotLeader | Overloaded
 
 ATTACH: Final[Codec[Attach]] = Codec(Attach, version=EXCHANGE_VERSION)
@@ -256,7 +264,7 @@ TERM_LOST: Final[Codec[TermLost]] = Codec(TermLost, version=EXCHANGE_VERSION)
 ASK_SLICE: Final[Codec[AskSlice]] = Codec(AskSlice, version=EXCHANGE_VERSION)
 SLICE_REFUSED: Final[Codec[SliceRefused]] = Codec(SliceRefused, version=EXCHANGE_VERSION)
 PROPOSE_ANSWER: Final[Codec[ProposeRefusal]] = Codec(ProposeRefusal, version=EXCHANGE_VERSION)
-READ: Final[Codec[Read]] = Codec(Read, version=EXCHANGE_VERSION)
+READ: Final[Codec[ReadRequest]] = Codec(ReadRequest, version=EXCHANGE_VERSION)
 READ_ANSWER: Final[Codec[ReadAnswer]] = Codec(ReadAnswer, version=EXCHANGE_VERSION)
 
 _APPLY_HEAD: Final = Struct("<B16sQII")  # version, epoch, first index, count of entries, count of proposals

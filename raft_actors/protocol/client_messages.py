@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from struct import Struct
-from typing import Final, TypeAlias
+from typing import Final, Literal, TypeAlias, get_args
 
 from raft_actors.core.types import LogIndex, Term, WriteClass
 from raft_actors.protocol.application_messages import LogFull, NotLeader, Overloaded
@@ -31,8 +31,13 @@ from raft_actors.protocol.codec import Codec, Malformed, join_pieces, split_piec
 PROTOCOL_VERSION: Final = 5
 _SUBMIT: Final = Struct("<BIQBI")
 """Version, timeout in ms, number of the attempt, `WriteClass`, key count. The batch follows."""
-_QUERY: Final = Struct("<BI?")
-"""Version, timeout in ms, linearizable. The requests follow, as pieces."""
+_QUERY: Final = Struct("<BIB")
+"""Version, timeout in ms, place in `CONSISTENCIES`. The requests follow, as pieces."""
+
+Consistency: TypeAlias = Literal["stale", "linearizable", "lease"]
+"""What a read promises. "linearizable": it sees every write that was done before it began. "lease": the same, sooner,
+if the members' clocks run at the same rate within 2 %. "stale": any member answers, however far behind."""
+CONSISTENCIES: Final[tuple[Consistency, ...]] = get_args(Consistency)
 
 AttemptKey: TypeAlias = tuple[ClientId, int, int]
 """Client, sequence and attempt number: identifies an attempt. No retry reuses it, at any server."""
@@ -88,8 +93,7 @@ class Query:
     """Client to server: answer these from the state. Answered by one `QueryAnswer`."""
 
     timeout_ms: int
-    linearizable: bool
-    """False: read this member's state, however stale."""
+    consistency: Consistency
     requests: list[bytes]
 
 
@@ -156,14 +160,16 @@ def decode_submit(data: bytes) -> tuple[Attempt, int]:
 
 def encode_query(query: Query) -> bytes:
     """The one argument of a server's `query`."""
-    return _QUERY.pack(PROTOCOL_VERSION, query.timeout_ms, query.linearizable) + join_pieces(query.requests)
+    return _QUERY.pack(PROTOCOL_VERSION, query.timeout_ms, CONSISTENCIES.index(query.consistency)) + join_pieces(query.requests)
 
 
 def decode_query(data: bytes) -> Query:
     """The reverse of `encode_query`. Raises `Malformed`."""
     _check(data, _QUERY)
-    _, timeout_ms, linearizable = _QUERY.unpack_from(data)
-    return Query(timeout_ms=timeout_ms, linearizable=linearizable, requests=split_pieces(data, _QUERY.size))
+    _, timeout_ms, place = _QUERY.unpack_from(data)
+    if place >= len(CONSISTENCIES):
+        raise Malformed(f"a query of the unknown consistency {place}")
+    return Query(timeout_ms=timeout_ms, consistency=CONSISTENCIES[place], requests=split_pieces(data, _QUERY.size))
 
 
 def _check(data: bytes, form: Struct) -> None:

@@ -59,7 +59,7 @@ class FrameKind(IntEnum):
     ENDED = 19
 
 
-_ENTRY: Final = Struct("<BBqIQQI")  # version, payload kind, stamp, lease time, term, index, payload length
+_ENTRY: Final = Struct("<BBqIQQI")  # version, payload kind, stamp, read lease, term, index, payload length
 _COMMAND, _NOOP, _CONFIGURATION = 1, 2, 3
 _COUNT: Final = Struct("<H")
 _MEMBER: Final = Struct("<I16sB")  # member id, directory id, voter
@@ -98,7 +98,7 @@ def _pack_head(entry: Entry) -> bytes:
     elif type(payload) is Configuration:
         body = encode_configuration(payload)
         kind, length = _CONFIGURATION, len(body)
-    return _ENTRY.pack(CODEC_VERSION, kind, entry.stamp_ms, entry.lease_ms, at.term, at.index, length) + body
+    return _ENTRY.pack(CODEC_VERSION, kind, entry.stamp_ms, entry.read_lease_ms, at.term, at.index, length) + body
 
 
 def encode_entry(entry: Entry) -> bytes:
@@ -123,7 +123,7 @@ def read_entry(data: bytes, at: int, end: int) -> tuple[Entry, int]:
     body = at + _ENTRY.size
     if body > end:
         raise CodecError(f"entry cut off: {end - at} bytes left, its head alone takes {_ENTRY.size}")
-    version, kind, stamp_ms, lease_ms, term, index, length = _ENTRY.unpack_from(data, at)
+    version, kind, stamp_ms, read_lease_ms, term, index, length = _ENTRY.unpack_from(data, at)
     if version != CODEC_VERSION:
         raise CodecError(f"entry of version {version}, this is version {CODEC_VERSION}")
     if length > end - body:
@@ -141,7 +141,7 @@ def read_entry(data: bytes, at: int, end: int) -> tuple[Entry, int]:
         require_end(configuration_end, behind)
     else:
         raise CodecError(f"unknown kind of payload {kind}")
-    entry = Entry(id=EntryId(term, index), payload=payload, stamp_ms=stamp_ms, lease_ms=lease_ms)
+    entry = Entry(id=EntryId(term, index), payload=payload, stamp_ms=stamp_ms, read_lease_ms=read_lease_ms)
     entry.keep_head(data[at : body if kind == _COMMAND else behind])
     return entry, behind
 

@@ -55,7 +55,8 @@ _REQUEST_VOTE_REPLY_FORM: Final = Struct("<QB")  # term, granted
 _APPEND_FORM: Final = Struct("<QQQQQqI")  # term, previous term, its index, leader commit, beat, log time, entry count
 _APPEND_REPLY_FORM: Final = Struct("<QBQQQBQQQ")  # term, success, request term, prev, match, conflict?, its id, beat
 
-_INSTALL_FORM: Final = Struct("<QQQqQQQq")  # term, last term, index, stamp, configuration's term, index, beat, log time
+_INSTALL_FORM: Final = Struct("<QQQqIQQQq")
+"""Term; last entry's term, index, stamp and read lease; configuration's term and index; beat; log time."""
 _INSTALL_REPLY_FORM: Final = Struct("<QQQQ")  # term, request term, match, beat
 _ROOM_FORM: Final = Struct("<QQQBBH")  # ordinary, exempt, urgent bytes, is disk, declined, length of the cause
 """Ends the reply of a follower that is short of room."""
@@ -210,7 +211,7 @@ def _encode_message(message: Message) -> tuple[FrameKind, bytes]:
         case InstallSnapshot(term=term, snapshot=meta, beat=beat):
             last, at = meta.last, meta.configuration_id
             head = _INSTALL_FORM.pack(
-                term, last.term, last.index, meta.stamp_ms, at.term, at.index, beat, message.log_time_ms
+                term, last.term, last.index, meta.stamp_ms, meta.read_lease_ms, at.term, at.index, beat, message.log_time_ms
             )
             return FrameKind.INSTALL_SNAPSHOT, head + encode_configuration(meta.configuration)
         case InstallSnapshotReply():
@@ -337,12 +338,13 @@ def _decode_room(data: bytes) -> tuple[Room | None, bool]:
 def _decode_install_snapshot(data: bytes, at: int) -> InstallSnapshot:
     if len(data) - at < _INSTALL_FORM.size:
         raise CodecError(f"InstallSnapshot cut off: {len(data) - at} bytes")
-    term, last_term, last_index, stamp_ms, *place, beat, log_time_ms = _INSTALL_FORM.unpack_from(data, at)
+    term, last_term, last_index, stamp_ms, read_lease_ms, *place, beat, log_time_ms = _INSTALL_FORM.unpack_from(data, at)
     configuration = decode_configuration(data[at + _INSTALL_FORM.size :])
     try:
         snapshot = SnapshotMeta(
             last=EntryId(last_term, last_index),
             stamp_ms=stamp_ms,
+            read_lease_ms=read_lease_ms,
             configuration_id=EntryId(*place),
             configuration=configuration,
         )

@@ -70,7 +70,7 @@ configurations = members.map(
 )
 payloads = st.one_of(st.builds(Command, data=st.binary(max_size=50)), st.just(Noop()), configurations)
 i64 = st.integers(-(2**63), 2**63 - 1)
-entries = st.builds(Entry, id=entry_ids, payload=payloads, stamp_ms=i64, lease_ms=u32)
+entries = st.builds(Entry, id=entry_ids, payload=payloads, stamp_ms=i64, read_lease_ms=u32)
 messages = st.one_of(
     st.builds(PreVote, term=u64, last_entry=entry_ids, campaign=u64),
     st.builds(PreVoteReply, term=u64, vote_granted=st.booleans(), campaign=u64),
@@ -149,7 +149,7 @@ GOLDEN = [
             prev_entry=EntryId(4, 9),
             entries=(
                 Entry(id=EntryId(5, 10), payload=Noop(), stamp_ms=100),
-                Entry(id=EntryId(5, 11), payload=Command(data=b"abc"), stamp_ms=101, lease_ms=500),
+                Entry(id=EntryId(5, 11), payload=Command(data=b"abc"), stamp_ms=101, read_lease_ms=500),
                 Entry(
                     id=EntryId(5, 12),
                     payload=Configuration(members=(Member(member_id=1, directory_id=b"D" * 16, voter=True),)),

@@ -1,0 +1,103 @@
+"""Read leases: half a second in which a leader's server may answer reads alone (docs/internals/adr/0034). They have
+nothing to do with the store's leases, and they are the only rules whose safety rests on clocks.
+
+Here:   how long the read leases in a log may run, and what waits for their end.
+See also: the request and its grant (reads.py), the holder's side (raft_actors/application/reads.py).
+
+The argument. A server reads its clock and asks its peer. The leader appends an empty entry E, and grants the lease once
+it has committed E. For `READ_LEASE_MS` from that clock reading, the server answers from a state that has applied E. It
+misses nothing that any process has applied:
+
+1. *Each member outwaits the leases in its log.* Every entry says how long the leases up to it may still run, and so
+   does a snapshot. A member receives it, or finds it at its start, after it was made, and counts from then.
+2. *No later leader commits during the lease.* It holds E (Leader Completeness, Raft §5.4), and waits before its first
+   commit. Votes play no part, so elections may be as quick as they like.
+3. *The holder is the first to learn of a commit.* The leader that granted the lease goes on committing, but announces
+   only what the holder has applied, and lets no other server attach (hazards.md#paused-holder).
+
+No lease is taken back: a paused holder would not notice. If no lease is asked for, every entry says 0 and nothing waits.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raft_actors.core.entries import READ_LEASE_MS
+from raft_actors.core.state import Holder, Leading, State
+from raft_actors.core.types import LogIndex
+
+DRIFT_PERCENT: Final = 2
+"""How much faster one member's clock may run than another's."""
+
+
+# -- 1. each member outwaits the leases in its log -------------------------------------------------------------------
+
+
+def note_read_leases(state: State, left_ms: int, now_ms: int) -> None:
+    """Record that read leases may run for `left_ms` more on another clock. One more millisecond covers rounding."""
+    if left_ms:
+        wait_ms = -(-min(left_ms, READ_LEASE_MS) * (100 + DRIFT_PERCENT) // 100) + 1
+        state.read_leases_end_ms = max(state.read_leases_end_ms, now_ms + wait_ms)
+
+
+def note_restored_read_leases(state: State, now_ms: int) -> None:
+    """Count the last entry's figure from this start: no record says when that entry arrived."""
+    note_read_leases(state, read_lease_ms_at(state, state.log.last.index), now_ms)
+
+
+def read_lease_ms_at(state: State, index: LogIndex) -> int:
+    """Returns the figure of an entry of the log. At its base, the newest snapshot's covers all leases up to there."""
+    if index > state.log.base.index:
+        return state.log.entry_at(index).read_lease_ms
+    return 0 if state.snapshot is None else state.snapshot.read_lease_ms
+
+
+def read_leases_left_ms(state: State, now_ms: int) -> int:
+    """Returns the figure for a new entry. No lease that has begun lasts longer than `READ_LEASE_MS`."""
+    return min(max(0, state.read_leases_end_ms - now_ms), READ_LEASE_MS)
+
+
+# -- 2. no later leader commits during the lease ---------------------------------------------------------------------
+
+
+def begin_wait(state: State, leading: Leading, now_ms: int) -> None:
+    """Make a new leader wait for the leases of earlier terms, its own too. Those that it grants delay nothing."""
+    if now_ms < state.read_leases_end_ms:
+        leading.waits_until_ms = state.read_leases_end_ms
+
+
+def end_wait(leading: Leading, now_ms: int) -> bool:
+    """Returns True once, when the leader may begin to commit."""
+    if leading.waits_until_ms is None or now_ms < leading.waits_until_ms:
+        return False
+    leading.waits_until_ms = None
+    return True
+
+
+# -- 3. the holder is the first to learn of a commit -----------------------------------------------------------------
+
+
+def begin_read_lease(state: State, now_ms: int) -> None:
+    """Begin or extend the lease of our server, just before its entry is appended.
+
+    A new holder applies that entry before it answers, and with it everything that was announced so far.
+    """
+    note_read_leases(state, READ_LEASE_MS, now_ms)
+    applied_index = state.commit_index if state.holder is None else state.holder.applied_index
+    state.holder = Holder(applied_index=applied_index, until_ms=state.read_leases_end_ms)
+
+
+def holder_applied(state: State, index: LogIndex) -> None:
+    """Record the progress of our server, if it may hold a lease."""
+    if state.holder is not None:
+        state.holder.applied_index = max(state.holder.applied_index, index)
+
+
+def is_held(state: State, now_ms: int) -> bool:
+    """Whether a server may still hold a lease from this peer, whatever has become of its attachment or our term."""
+    return state.holder is not None and now_ms < state.holder.until_ms
+
+
+def announced_commit_index(state: State) -> LogIndex:
+    """Returns the commit index that other members may learn."""
+    return state.commit_index if state.holder is None else min(state.commit_index, state.holder.applied_index)
