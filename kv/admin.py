@@ -23,6 +23,7 @@ from raft_actors.kv.server.actor import KVServer
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.names import check_group
+from raft_actors.protocol.client_messages import Consistency
 from raft_actors.storage.wal import FileStorage
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -172,6 +173,7 @@ def connect(
     connect_timeout_s: float = 5.0,
     timeout_s: float = TIMEOUT_S,
     allow_pickle: bool = True,
+    consistency: Consistency = "linearizable",
     label: str | None = None,
 ) -> Client:
     """Returns a client of a running store, in any driver, task or actor.
@@ -181,12 +183,16 @@ def connect(
         connect_timeout_s: Seconds to search for the servers.
         timeout_s: Seconds that each later call may take, unless it says otherwise.
         allow_pickle: Whether the client may pickle and unpickle values.
+        consistency: What reads promise unless they say otherwise. "linearizable": a read sees every write that was done
+            before it began. "lease": the same and faster, if the members' clocks run at the same rate within 2 %.
+            "stale": any member answers, however far behind. Locks, queues, watches and transactions ignore it.
         label: This client's name in a recorded run and to a fault injector.
 
     Raises:
         UnknownGroup: Nothing of this name runs on the Ray cluster.
         RecorderSilent: A recorded run would miss this client's operations.
         InvalidName: The name is not valid.
+        ArgumentInvalid: `consistency` is unknown.
         RayNotInitialised: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
@@ -199,6 +205,7 @@ def connect(
             timeout_s=timeout_s,
             connect_timeout_s=connect_timeout_s,
             allow_pickle=allow_pickle,
+            consistency=consistency,
             limits=decode_genesis_settings(settings)[0] if settings else None,
             label=label,
             faults=may_have_faults(name, running),

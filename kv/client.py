@@ -15,7 +15,6 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Any, Self, TypeVar
 
-from raft_actors.client.operation import Consistency
 from raft_actors.client.records import Records
 from raft_actors.client.sender import TIMEOUT_S_MAX, GroupClient
 from raft_actors.client.shared_client import SharedClient, shared_caller
@@ -43,6 +42,7 @@ from raft_actors.kv.recipes.transaction import AsyncTransaction, Transaction
 from raft_actors.kv.recipes.watch import SILENCE_S, AsyncWatch, Watch, is_there, wait_for_value
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.names import check_group
+from raft_actors.protocol.client_messages import Consistency
 from raft_actors.recording.recorder import Recorder
 
 T = TypeVar("T")
@@ -82,6 +82,7 @@ class Client:
         timeout_s: float = 5.0,
         connect_timeout_s: float = 5.0,
         allow_pickle: bool = True,
+        consistency: Consistency = "linearizable",
         limits: Limits | None = None,
         label: str | None = None,
         faults: bool = False,
@@ -95,6 +96,7 @@ class Client:
             timeout_s: Seconds that a call may take unless it says otherwise.
             connect_timeout_s: Seconds to search for the store's servers.
             allow_pickle: Whether values may be pickled and unpickled.
+            consistency: What reads promise unless they say otherwise, as in `kv.connect`.
             limits: The store's limits, if not the defaults.
             label: This client's name in records and to a fault injector.
             faults: Whether the store was started with fault injection.
@@ -103,7 +105,7 @@ class Client:
 
         Raises:
             InvalidName: `group` cannot be the name of a store.
-            ArgumentInvalid: `label` cannot be a name.
+            ArgumentInvalid: `label` cannot be a name, or `consistency` is unknown.
         """
         self.group = check_group(group)
         if label is not None:
@@ -111,7 +113,9 @@ class Client:
         self.began: Began | None = None
         """What `kv.start` found: "created" (nothing), "resumed" (data) or "running"; None for other clients."""
         self._connect_timeout_s = connect_timeout_s
-        self._requests = Requests(group=self.group, allow_pickle=allow_pickle, limits=limits or Limits())
+        self._requests = Requests(
+            group=self.group, allow_pickle=allow_pickle, limits=limits or Limits(), consistency=consistency
+        )
         self._label = label
         self._faults = faults
         records = Records(record, label)
@@ -133,7 +137,7 @@ class Client:
         key: str,
         default: Any = None,
         *,
-        consistency: Consistency = "linearizable",
+        consistency: Consistency | None = None,
         timeout_s: float | None = None,
     ) -> Asked[Any]:
         """Returns the key's value.
@@ -141,20 +145,23 @@ class Client:
         Args:
             key: The key, a str of at least one character.
             default: What to return if the key is missing.
-            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            consistency: "linearizable", "lease" or "stale"; by default the client's.
             timeout_s: Seconds that the call may take; by default the client's.
         """
         return self._requests.get(key, default, consistency), timeout_s
 
     @blocking
-    def get_versioned(self, key: str, *, timeout_s: float | None = None) -> Asked[Versioned[Any] | None]:
+    def get_versioned(
+        self, key: str, *, consistency: Consistency | None = None, timeout_s: float | None = None
+    ) -> Asked[Versioned[Any] | None]:
         """Returns the key's value and version, or None if it is missing.
 
         Args:
             key: The key, a str of at least one character.
+            consistency: "linearizable", "lease" or "stale"; by default the client's.
             timeout_s: Seconds that the call may take; by default the client's.
         """
-        return self._requests.get_versioned(key), timeout_s
+        return self._requests.get_versioned(key, consistency), timeout_s
 
     @blocking
     def put(
@@ -242,27 +249,30 @@ class Client:
         return self._requests.fenced(self._requests.delete(key, if_version), fence), timeout_s
 
     @blocking
-    def contains(self, key: str, *, timeout_s: float | None = None) -> Asked[bool]:
+    def contains(
+        self, key: str, *, consistency: Consistency | None = None, timeout_s: float | None = None
+    ) -> Asked[bool]:
         """Returns whether the key exists, without fetching its value. `key in store` does the same.
 
         Args:
             key: The key, a str of at least one character.
+            consistency: "linearizable", "lease" or "stale"; by default the client's.
             timeout_s: Seconds that the call may take; by default the client's.
         """
-        return self._requests.contains(key), timeout_s
+        return self._requests.contains(key, consistency), timeout_s
 
     def __contains__(self, key: str) -> bool:
         return self.contains(key)
 
     @blocking
     def count(
-        self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout_s: float | None = None
+        self, prefix: str = "", *, consistency: Consistency | None = None, timeout_s: float | None = None
     ) -> Asked[int]:
         """Returns the number of keys at one point in the history. It visits none, so it is quick for any number.
 
         Args:
             prefix: Only keys that begin with it.
-            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            consistency: "linearizable", "lease" or "stale"; by default the client's.
             timeout_s: Seconds that the call may take; by default the client's.
         """
         return self._requests.count_keys(prefix, consistency), timeout_s
@@ -320,13 +330,13 @@ class Client:
 
     @blocking
     def get_many(
-        self, keys: Iterable[str], *, consistency: Consistency = "linearizable", timeout_s: float | None = None
+        self, keys: Iterable[str], *, consistency: Consistency | None = None, timeout_s: float | None = None
     ) -> Asked[dict[str, Any]]:
         """Returns the values of these keys at one point in the history. Missing keys are left out.
 
         Args:
             keys: The keys to read.
-            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            consistency: "linearizable", "lease" or "stale"; by default the client's.
             timeout_s: Seconds that the call may take; by default the client's.
 
         Raises:
@@ -341,7 +351,7 @@ class Client:
         *,
         start_after: str | None = None,
         limit: int | None = None,
-        consistency: Consistency = "linearizable",
+        consistency: Consistency | None = None,
         timeout_s: float | None = None,
     ) -> Asked[dict[str, Any]]:
         """Returns keys and their values, ascending, at one point in the history.
@@ -350,7 +360,7 @@ class Client:
             prefix: Only keys that begin with it.
             start_after: Only keys after this one.
             limit: Only the first so many keys; by default all.
-            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            consistency: "linearizable", "lease" or "stale"; by default the client's.
             timeout_s: Seconds that the call may take; by default the client's.
 
         Raises:
@@ -365,7 +375,7 @@ class Client:
         *,
         start_after: str | None = None,
         limit: int = SCAN_LIMIT_DEFAULT,
-        consistency: Consistency = "linearizable",
+        consistency: Consistency | None = None,
         timeout_s: float | None = None,
     ) -> Iterator[tuple[str, Any]]:
         """Yields keys and their values, ascending, page by page. Each page is read at its own point in the history.
@@ -374,7 +384,7 @@ class Client:
             prefix: Only keys that begin with it.
             start_after: Only keys after this one.
             limit: The most keys in one page.
-            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            consistency: "linearizable", "lease" or "stale"; by default the client's.
             timeout_s: Seconds that each page may take; by default the client's.
         """
         while True:
@@ -744,6 +754,7 @@ class Client:
             "timeout_s": self._calls.timeout_s,
             "connect_timeout_s": self._connect_timeout_s,
             "allow_pickle": self._requests.allow_pickle,
+            "consistency": self._requests.consistency,
             "limits": self._requests.limits,
             "label": self._label,
             "faults": self._faults,
@@ -806,7 +817,7 @@ class AsyncClient:
         *,
         start_after: str | None = None,
         limit: int = SCAN_LIMIT_DEFAULT,
-        consistency: Consistency = "linearizable",
+        consistency: Consistency | None = None,
         timeout_s: float | None = None,
     ) -> AsyncIterator[tuple[str, Any]]:
         """Yields keys and their values, ascending, page by page. Each page is read at its own point in the history.
@@ -815,7 +826,7 @@ class AsyncClient:
             prefix: Only keys that begin with it.
             start_after: Only keys after this one.
             limit: The most keys in one page.
-            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            consistency: "linearizable", "lease" or "stale"; by default the client's.
             timeout_s: Seconds that each page may take; by default the client's.
         """
         while True:

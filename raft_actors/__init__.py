@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     import raft_actors.kv as kv
     from raft_actors.application.machine import StateMachine
     from raft_actors.application.settings import SessionLimits
-    from raft_actors.client.operation import Consistency
     from raft_actors.cluster.backup import Backup
     from raft_actors.cluster.group import AsyncGroup, Group, MemberStatus, connect, start
     from raft_actors.cluster.lifecycle import Began, Progress
@@ -46,6 +45,7 @@ if TYPE_CHECKING:
     from raft_actors.core.types import EntryId
     from raft_actors.errors import *
     from raft_actors.protocol.application_messages import NotLeader, ReadAt, Started
+    from raft_actors.protocol.client_messages import Consistency
     from raft_actors.recording.recorder import (
         NewerRunFormat,
         NotARun,
@@ -161,7 +161,7 @@ _PACKAGES: Final = ("analysis", "kv")
 _MODULES: Final = {
     "StateMachine": "raft_actors.application.machine",
     "SessionLimits": "raft_actors.application.settings",
-    "Consistency": "raft_actors.client.operation",
+    "Consistency": "raft_actors.protocol.client_messages",
     "Backup": "raft_actors.cluster.backup",
     "AsyncGroup": "raft_actors.cluster.group",
     "Began": "raft_actors.cluster.lifecycle",

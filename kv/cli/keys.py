@@ -16,7 +16,6 @@ from typing import Any, Final
 
 import click
 
-from raft_actors.client.operation import Consistency
 from raft_actors.exit_codes import No, Question
 from raft_actors.kv.cli.input_files import LINE_BYTES_MAX
 from raft_actors.kv.cli.options import Common, WordsCommand, command_options, first_line, say, stdin
@@ -39,6 +38,7 @@ from raft_actors.kv.protocol.queues import QueueItem
 from raft_actors.kv.protocol.results import Contender
 from raft_actors.kv.protocol.values import opened
 from raft_actors.kv.recipes.queue import DeadLetter, Queue
+from raft_actors.protocol.client_messages import CONSISTENCIES, Consistency
 
 MISSING: Final = object()
 PRINTED_KEYS_MAX: Final = 200
@@ -68,7 +68,13 @@ json_option = click.option("--json", "is_json", is_flag=True, help="VALUE is JSO
 bytes_option = click.option("--bytes", "is_bytes", is_flag=True, help="VALUE is stored as bytes.")
 if_version_option = click.option("--if-version", type=click.IntRange(0), help="Only if it has this version; 0: none.")
 pickle_option = click.option("--allow-pickle", is_flag=True, help="Open pickled values: runs their writer's code.")
-stale_option = click.option("--stale", is_flag=True, help="From any member, as old as its state may be.")
+consistency_option = click.option(
+    "--consistency",
+    type=click.Choice(sorted(CONSISTENCIES)),
+    default="linearizable",
+    show_default=True,
+    help="lease: the leader's server answers alone, trusting clock rates. stale: any member, however far behind.",
+)
 
 
 class WordsQuestion(WordsCommand, Question):
@@ -80,21 +86,19 @@ class WordsQuestion(WordsCommand, Question):
 @click.argument("key")
 @click.option("--versioned", is_flag=True, help="Print key, version and value.")
 @click.option("--raw", is_flag=True, help="Print the value as it is, without a trailing newline.")
-@stale_option
+@consistency_option
 @pickle_option
-def get(common: Common, key: str, versioned: bool, raw: bool, stale: bool, allow_pickle: bool) -> None:
+def get(common: Common, key: str, versioned: bool, raw: bool, consistency: Consistency, allow_pickle: bool) -> None:
     """Print the value of KEY. Exit code 1 when there is none, 2 when that cannot be told."""
-    if versioned and stale:
-        raise click.UsageError("a version is read from the leader: leave out --stale or --versioned")
     if raw and (versioned or common.format != "table"):
         raise click.UsageError("--raw prints the value alone, as it is: leave out --versioned and --format")
     with common.store(allow_pickle=allow_pickle) as store:
         if versioned:
-            found = store.get_versioned(key)
+            found = store.get_versioned(key, consistency=consistency)
             row = None if found is None else {"key": key, "version": found.version, "value": noted(found.value)}
             text: str | bytes | None = None if row is None else row_text(row, common.format)
         else:
-            value = store.get(key, MISSING, consistency="stale" if stale else "linearizable")
+            value = store.get(key, MISSING, consistency=consistency)
             text = None if value is MISSING else value_text(value, common.format)
     if text is None:
         raise No(f"no key {key!r} in store {common.name!r}")
@@ -176,11 +180,11 @@ def delete_prefix(common: Common, prefix: str) -> None:
 @click.command(cls=WordsCommand)
 @command_options
 @click.argument("prefix", default="")
-@stale_option
-def count(common: Common, prefix: str, stale: bool) -> None:
+@consistency_option
+def count(common: Common, prefix: str, consistency: Consistency) -> None:
     """Print how many keys start with PREFIX."""
     with common.store() as store:
-        key_count = store.count(prefix, consistency="stale" if stale else "linearizable")
+        key_count = store.count(prefix, consistency=consistency)
     _show_count(common, prefix, key_count)
 
 
@@ -219,10 +223,15 @@ def quota(common: Common, size: int | None) -> None:
 @click.argument("prefix", default="")
 @click.option("--limit", type=click.IntRange(1), help="Keys at most. [default: all]")
 @click.option("--start-after", help="Start after this key.")
-@stale_option
+@consistency_option
 @pickle_option
 def scan(
-    common: Common, prefix: str, limit: int | None, start_after: str | None, stale: bool, allow_pickle: bool
+    common: Common,
+    prefix: str,
+    limit: int | None,
+    start_after: str | None,
+    consistency: Consistency,
+    allow_pickle: bool,
 ) -> None:
     """Keys that start with PREFIX, and their values.
 
@@ -230,7 +239,6 @@ def scan(
     they were at one.
     """
     stdout = sys.stdout  # pages are printed as they come, and what Ray prints meanwhile is no data
-    consistency: Consistency = "stale" if stale else "linearizable"
     with common.store(allow_pickle=allow_pickle) as store:
         page_keys = SCAN_LIMIT_MAX if limit is None else min(limit + 1, SCAN_LIMIT_MAX)  # one more shows if more follow
         pages = _pages(

@@ -11,10 +11,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from raft_actors.client.operation import Consistency
 from raft_actors.kv.protocol import results
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned, int_value
 from raft_actors.kv.protocol.results import Added, Committed
+from raft_actors.protocol.client_messages import Consistency
 from raft_actors.recording.schema import UNKNOWN_VALUE, Fingerprint, Row
 
 PARTS_MAX: Final = 1_000

@@ -13,7 +13,7 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
-from raft_actors.client.operation import Consistency, Request
+from raft_actors.client.operation import Request
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import (
     ArgumentInvalid,
@@ -67,6 +67,7 @@ from raft_actors.kv.protocol.results import (
 )
 from raft_actors.kv.protocol.transactions import PointQuery, PointRead, Transact
 from raft_actors.kv.protocol.values import decode, encode, plain
+from raft_actors.protocol.client_messages import CONSISTENCIES, Consistency
 from raft_actors.recording.schema import Row
 
 T = TypeVar("T")
@@ -142,6 +143,14 @@ class Requests:
     group: str
     allow_pickle: bool
     limits: Limits
+    consistency: Consistency = "linearizable"
+    """Of the user's reads that name none. Recipes and transactions always read linearizably."""
+
+    def __post_init__(self) -> None:
+        checked_consistency(self.consistency)
+
+    def _chosen(self, consistency: Consistency | None) -> Consistency:
+        return self.consistency if consistency is None else checked_consistency(consistency)
 
     def key(self, key: Any) -> str:
         """The key as a plain str. Raises `KeyInvalid` and `KeyTooLarge`, as every call with it does."""
@@ -163,19 +172,19 @@ class Requests:
         except ValueUnreadable as broken:
             raise ValueUnreadable(f"key {key!r}: {broken}") from broken
 
-    def get(self, key: str, default: Any, consistency: Consistency) -> StoreRequest[Any]:
+    def get(self, key: str, default: Any, consistency: Consistency | None) -> StoreRequest[Any]:
         def opened(result: bytes) -> Any:
             found = results.decode_found(result)
             return default if found is None else self.decode(found.value)
 
-        return self._read(key, opened, _checked(consistency))
+        return self._read(key, opened, self._chosen(consistency))
 
-    def get_versioned(self, key: str) -> StoreRequest[Versioned[Any] | None]:
+    def get_versioned(self, key: str, consistency: Consistency | None) -> StoreRequest[Versioned[Any] | None]:
         def opened(result: bytes) -> Versioned[Any] | None:
             found = results.decode_found(result)
             return None if found is None else Versioned(self.decode(found.value), found.version)
 
-        return self._read(key, opened)
+        return self._read(key, opened, self._chosen(consistency))
 
     def _read(
         self, key: str, decode: Callable[[bytes], T], consistency: Consistency = "linearizable"
@@ -224,17 +233,22 @@ class Requests:
             "delete_prefix", data, decode, row=columns, measure=columns, is_exempt=True, count=CALL_KEYS_MAX
         )
 
-    def count_keys(self, prefix: str, consistency: Consistency) -> StoreRequest[int]:
+    def count_keys(self, prefix: str, consistency: Consistency | None) -> StoreRequest[int]:
+        consistency = self._chosen(consistency)
         query = commands.encode_count(plain(prefix), limits=self.limits)
-        return StoreRequest(
-            "count", query, results.decode_number, _checked(consistency), partial(dict, consistency=consistency)
-        )
+        return StoreRequest("count", query, results.decode_number, consistency, partial(dict, consistency=consistency))
 
-    def contains(self, key: str) -> StoreRequest[bool]:
+    def contains(self, key: str, consistency: Consistency | None) -> StoreRequest[bool]:
         """Request to compare the key's version with 0, so that its value does not travel."""
         ask = self.commit_encoded([(ConditionKind.VERSION_IS, plain(key), 0)], {}, {}, {}, {})
+        read = self._chosen(consistency)
         return StoreRequest(
-            ask.op, ask.data, lambda result: not ask.decode(result).held, ask.read, ask.row, measure=ask.measure
+            ask.op,
+            ask.data,
+            lambda result: not ask.decode(result).held,
+            read,
+            lambda: {**ask.asked(), "consistency": read},
+            measure=ask.measure,
         )
 
     def quota(self) -> StoreRequest[Quota]:
@@ -548,15 +562,15 @@ class Requests:
             count=len(keys),
         )
 
-    def get_many(self, keys: Iterable[str], consistency: Consistency) -> StoreRequest[dict[str, Any]]:
-        read = self.get_encoded(each_once(keys), _checked(consistency))
+    def get_many(self, keys: Iterable[str], consistency: Consistency | None) -> StoreRequest[dict[str, Any]]:
+        read = self.get_encoded(each_once(keys), self._chosen(consistency))
         return self._opened(read, read.decode)
 
     def page(
-        self, prefix: str, start_after: str | None, limit: int, consistency: Consistency = "linearizable"
+        self, prefix: str, start_after: str | None, limit: int, consistency: Consistency | None = "linearizable"
     ) -> StoreRequest[Page]:
         """One page of a scan as it came, its values not decoded."""
-        prefix, start_after, consistency = plain(prefix), plain(start_after), _checked(consistency)
+        prefix, start_after, consistency = plain(prefix), plain(start_after), self._chosen(consistency)
         limit = plain(limit)
         data = commands.encode_scan(prefix, start_after=start_after, limit=limit, limits=self.limits)
         measure = partial(rows.page_columns, prefix, start_after)
@@ -571,7 +585,7 @@ class Requests:
         )
 
     def scan(
-        self, prefix: str, start_after: str | None, limit: int | None, consistency: Consistency
+        self, prefix: str, start_after: str | None, limit: int | None, consistency: Consistency | None
     ) -> StoreRequest[dict[str, Any]]:
         """The first `limit` keys, with None all of them. Raises `ResultTooLarge` if one page does not hold them."""
 
@@ -691,7 +705,8 @@ def _sum(result: bytes) -> int:
     return results.decode_added(result).value
 
 
-def _checked(consistency: Consistency) -> Consistency:
-    if consistency not in ("linearizable", "stale"):
-        raise ArgumentInvalid(f'consistency={consistency!r} must be "linearizable" or "stale"')
+def checked_consistency(consistency: Consistency) -> Consistency:
+    """Returns the argument. Raises `ArgumentInvalid`."""
+    if consistency not in CONSISTENCIES:
+        raise ArgumentInvalid(f'consistency={consistency!r} must be "linearizable", "lease" or "stale"')
     return consistency

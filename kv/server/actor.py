@@ -26,7 +26,7 @@ from raft_actors.errors import ConfigError, DiskFull, LogFull, OperationError, V
 from raft_actors.kv.config import Limits, decode_genesis_settings, decode_settings, encode_settings, without_quota
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.protocol.encoded import Versioned
-from raft_actors.kv.protocol.requests import Requests
+from raft_actors.kv.protocol.requests import Requests, checked_consistency
 from raft_actors.kv.protocol.values import opened
 from raft_actors.kv.protocol.watch import HOLD_MS
 from raft_actors.kv.server.change_log import Watched, Watchers
@@ -38,6 +38,7 @@ from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
     Answer,
+    Consistency,
     Done,
     Query,
     QueryAnswer,
@@ -135,22 +136,22 @@ class KVServer(ApplicationActor):
             is_new = False
             try:
                 with contextlib.suppress(OperationError):
-                    await self._one_query(commands.encode_get("-", limits=self._store.limits), linearizable=True)
+                    await self._one_query(commands.encode_get("-", limits=self._store.limits), "linearizable")
                     is_new = True
             finally:  # even after a bug: the watch call holds a slot until `done` runs
                 done(is_new)
 
         self._spawn(ask())
 
-    async def get(self, key: str, default: Any = None, consistency: str = "linearizable") -> Any:
+    async def get(self, key: str, default: Any = None, consistency: Consistency = "linearizable") -> Any:
         """The value of `key` as this member sees it, or `default`."""
         found = await self.get_versioned(key, consistency)
         return default if found is None else found.value
 
-    async def get_versioned(self, key: str, consistency: str = "linearizable") -> Versioned[Any] | None:
+    async def get_versioned(self, key: str, consistency: Consistency = "linearizable") -> Versioned[Any] | None:
         """The value and its version, or None."""
         request = commands.encode_get(key, limits=self._store.limits)
-        answer = await self._one_query(request, linearizable=consistency != "stale")
+        answer = await self._one_query(request, checked_consistency(consistency))
         found = results.decode_found(answer)
         return None if found is None else Versioned(value=opened(found.value), version=found.version)
 
@@ -170,8 +171,8 @@ class KVServer(ApplicationActor):
     def _requests(self) -> Requests:
         return Requests(group=self._group, allow_pickle=True, limits=self._store.limits)
 
-    async def _one_query(self, request: bytes, *, linearizable: bool) -> bytes:
-        query = Query(requests=[request], linearizable=linearizable, timeout_ms=TIMEOUT_MS)
+    async def _one_query(self, request: bytes, consistency: Consistency) -> bytes:
+        query = Query(requests=[request], consistency=consistency, timeout_ms=TIMEOUT_MS)
         answer = QUERY_ANSWER.decode(await self.query(encode_query(query)))
         if isinstance(answer, QueryDone) and not answer.failed:
             (result,) = split_pieces(answer.results)

@@ -107,11 +107,12 @@ class PeerLink(asyncio.Protocol):
         """Put one entry into the log. `peer_refuses` follows, or an apply call that names the number."""
         self._write(PROPOSE_KINDS[proposal.write_class], proposal.number, proposal.data)
 
-    def read(self, request: application_messages.ReadRequest, ended: Callable[[application_messages.ReadAnswer | None], None]) -> None:
-        """Request a read index or a read lease. `ended` is called once, with the answer or with None if there is none."""
-        self._write(
-            IpcKind.READ, self._reads.begin(ended), application_messages.READ.encode(request)
-        )
+    def read(
+        self, request: application_messages.ReadRequest, ended: Callable[[application_messages.ReadAnswer | None], None]
+    ) -> None:
+        """Request a read index or a read lease. `ended` is called once, with the answer or with None if there is
+        none."""
+        self._write(IpcKind.READ, self._reads.begin(ended), application_messages.READ.encode(request))
 
     def slice(self, job: int, slice_: Slice, data: bytes) -> None:
         """Send a slice of the state over the socket instead of through the object store."""

@@ -57,6 +57,13 @@ from raft_actors.protocol.client_messages import (
 
 URGENT_SHARE: Final = 16
 """A sixteenth of the window is kept for urgent commands."""
+SENDING_ORDER: Final = (
+    OperationKind.URGENT,
+    OperationKind.COMMAND,
+    OperationKind.READ,
+    OperationKind.LEASE_READ,
+    OperationKind.STALE,
+)
 STALE_DEADLINES_MAX: Final = 50
 """The heap may hold this many deadlines of ended operations, plus one per unfinished operation."""
 RETURN_SHARE: Final = 2
@@ -194,10 +201,10 @@ class ClientEngine:
         needs_session = self._has_commands or self._owes_fence(now_ms)
         if needs_session and not self._session_is_ready(now_ms):
             self._route.leader = None  # one read finds both the leader and an applied index
-        self._seeks_leader = self._route.leader is None and bool(needs_session or self._pending[OperationKind.READ])
+        self._seeks_leader = self._route.leader is None and (needs_session or self._has_reads_for_leader)
         if self._seeks_leader:
             begun += self._ask_who_leads(now_ms, least_ms=0 if self._operations else self._limits.probe_ms)
-        for kind in (OperationKind.URGENT, OperationKind.COMMAND, OperationKind.READ, OperationKind.STALE):
+        for kind in SENDING_ORDER:
             while (call := self._next_call(self._pending[kind], now_ms)) is not None:
                 begun.append(call)
         return begun
@@ -205,6 +212,10 @@ class ClientEngine:
     @property
     def _has_commands(self) -> bool:
         return bool(self._pending[OperationKind.COMMAND] or self._pending[OperationKind.URGENT])
+
+    @property
+    def _has_reads_for_leader(self) -> bool:
+        return bool(self._pending[OperationKind.READ] or self._pending[OperationKind.LEASE_READ])
 
     def _session_is_ready(self, now_ms: int) -> bool:
         """Whether batches of commands can be cut. A session needs an applied index first, which costs one read.

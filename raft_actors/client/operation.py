@@ -21,11 +21,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from raft_actors.core.types import MemberId, Term, WriteClass
 from raft_actors.errors import OperationError
 from raft_actors.protocol.batches import Batch, ClientId
+from raft_actors.protocol.client_messages import Consistency
 from raft_actors.recording.schema import Row
 
 T = TypeVar("T")
@@ -130,6 +131,8 @@ class OperationKind(StrEnum):
     """A command that must not wait behind a backlog: it goes first, and has reserved capacity."""
     READ = "read"
     """A linearizable read. Sent to the leader."""
+    LEASE_READ = "lease_read"
+    """A read that the leader's server may answer alone, under its read lease. Sent to the leader."""
     STALE = "stale"
     """A stale read. Sent to any member."""
     CONTACT = "contact"
@@ -144,9 +147,19 @@ class OperationKind(StrEnum):
         return "submit" if self.is_command else "query"
 
 
-Consistency: TypeAlias = Literal["linearizable", "stale"]
+READ_CONSISTENCY: Final[dict[OperationKind, Consistency]] = {
+    OperationKind.CONTACT: "linearizable",
+    OperationKind.READ: "linearizable",
+    OperationKind.LEASE_READ: "lease",
+    OperationKind.STALE: "stale",
+}
 
-_KINDS: Final = {None: OperationKind.COMMAND, "linearizable": OperationKind.READ, "stale": OperationKind.STALE}
+_KINDS: Final = {
+    None: OperationKind.COMMAND,
+    "linearizable": OperationKind.READ,
+    "lease": OperationKind.LEASE_READ,
+    "stale": OperationKind.STALE,
+}
 """Maps `Request.read` to the operation's kind."""
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final, TypeVar
 
-from raft_actors.client.operation import Operation, OperationKind, PendingBatch, Result, ServerCall
+from raft_actors.client.operation import READ_CONSISTENCY, Operation, OperationKind, PendingBatch, Result, ServerCall
 from raft_actors.errors import (
     ClientClosed,
     DiskFull,
@@ -50,7 +50,7 @@ def encode_call(kind: OperationKind, batch: PendingBatch | None, timeout_ms: int
             key_count=key_count,
         )
     requests = [FIRST_CONTACT] if batch is None else [operation.request for operation in batch.operations]
-    return encode_query(Query(timeout_ms=timeout_ms, linearizable=kind is not OperationKind.STALE, requests=requests))
+    return encode_query(Query(timeout_ms=timeout_ms, consistency=READ_CONSISTENCY[kind], requests=requests))
 
 
 def decode_answer(call: ServerCall, data: bytes | None) -> tuple[Answer | QueryAnswer | None, list[Result]]:

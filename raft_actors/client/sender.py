@@ -134,6 +134,7 @@ _POOLS: Final = {
     OperationKind.COMMAND: _COMMANDS,
     OperationKind.URGENT: _URGENT,
     OperationKind.READ: _QUERIES,
+    OperationKind.LEASE_READ: _QUERIES,
     OperationKind.STALE: _QUERIES,
 }
 """The limit that each kind of operation counts against, named as in error messages."""

@@ -17,7 +17,7 @@ from ray.exceptions import RayError
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
-from raft_actors.client.operation import Consistency, Request
+from raft_actors.client.operation import Request
 from raft_actors.client.records import Records
 from raft_actors.client.shared_client import Requester, shared_caller
 from raft_actors.cluster.actors import MemberAnswers
@@ -46,11 +46,11 @@ from raft_actors.cluster.shutdown import stop_group
 from raft_actors.config import RaftConfig
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId, WriteClass
-from raft_actors.errors import StartFailed, StartTimeout, UnknownGroup
+from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownGroup
 from raft_actors.network.actors import NICENESS_VARIABLE, begin_named, find_actor, get, head_timeout
 from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
 from raft_actors.protocol.batches import raw_batch
-from raft_actors.protocol.client_messages import ANSWER, Done, encode_submit
+from raft_actors.protocol.client_messages import ANSWER, CONSISTENCIES, Consistency, Done, encode_submit
 from raft_actors.recording.recorder import Recorder, RecorderSilent
 from raft_actors.recording.schema import Row
 from raft_actors.storage.interface import OpenStorage
@@ -169,7 +169,12 @@ def start(
 
 
 def connect(
-    name: str, *, connect_timeout_s: float = 5.0, timeout_s: float = TIMEOUT_S, label: str | None = None
+    name: str,
+    *,
+    connect_timeout_s: float = 5.0,
+    timeout_s: float = TIMEOUT_S,
+    consistency: Consistency = "linearizable",
+    label: str | None = None,
 ) -> Group:
     """Returns a handle to a running group, in any driver, task or actor.
 
@@ -177,6 +182,10 @@ def connect(
         name: The group's name.
         connect_timeout_s: Seconds to search for the servers.
         timeout_s: Seconds that each later call may take, unless it says otherwise.
+        consistency: What queries promise unless they say otherwise. "linearizable": a query sees every command that was
+        done
+            before it began. "lease": the same and faster, if the members' clocks run at the same rate within 2 %.
+            "stale": any member answers, however far behind.
         label: This client's name in a recorded run and to a fault injector.
 
     Raises:
@@ -192,6 +201,7 @@ def connect(
         return Group(
             name,
             timeout_s=timeout_s,
+            consistency=consistency,
             label=label,
             faults=may_have_faults(name, running),
             record=recorder_of(name, running, connect_timeout_s),
@@ -212,6 +222,7 @@ class Group:
         name: str,
         *,
         timeout_s: float = TIMEOUT_S,
+        consistency: Consistency = "linearizable",
         label: str | None = None,
         faults: bool = False,
         record: Recorder | None = None,
@@ -219,11 +230,12 @@ class Group:
         self.name = check_group(name)
         self.began: Began | None = None
         """What `start` found: "created" (nothing), "resumed" (data) or "running". None if not made by `start`."""
+        self._consistency = _chosen(consistency, "linearizable")
         self._label = label
         self._faults = faults
         records = Records(record, label)
         self._requester = Requester(shared_caller(name, faults=faults, records=records), records, timeout_s)
-        self.aio = AsyncGroup(self._requester)
+        self.aio = AsyncGroup(self._requester, self._consistency)
         """`submit` and `query` for coroutines: `await group.aio.query(b"")`."""
 
     def __repr__(self) -> str:
@@ -231,7 +243,13 @@ class Group:
 
     def __reduce__(self) -> tuple[Any, ...]:
         sends = self._requester
-        return _connected, (self.name, sends.timeout_s, self._label, self._faults, sends.records.recorder.enabled)
+        options = {
+            "timeout_s": sends.timeout_s,
+            "consistency": self._consistency,
+            "label": self._label,
+            "faults": self._faults,
+        }
+        return _connected, (self.name, options, sends.records.recorder.enabled)
 
     def __enter__(self) -> Group:
         return self
@@ -255,15 +273,13 @@ class Group:
         """
         return self._requester.submit(_Command(command, exempt), timeout_s).result()
 
-    def query(
-        self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency = "linearizable"
-    ) -> bytes:
+    def query(self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency | None = None) -> bytes:
         """Queries the state machine.
 
         Args:
             request: The bytes for `StateMachine.query`.
             timeout_s: Seconds that the call may take; by default the handle's.
-            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            consistency: "linearizable", "lease" or "stale"; by default the handle's.
 
         Returns:
             The state machine's answer.
@@ -271,7 +287,7 @@ class Group:
         Raises:
             OperationError: The call failed.
         """
-        return self._requester.submit(_Query(request, consistency), timeout_s).result()
+        return self._requester.submit(_Query(request, _chosen(consistency, self._consistency)), timeout_s).result()
 
     @property
     def peers(self) -> list[Any]:
@@ -313,8 +329,9 @@ class AsyncGroup:
     """`Group.aio`: `submit` and `query` as coroutines, for any number of event loops. When a call is cancelled, a note
     on its `CancelledError` says whether it was withdrawn before it was sent or is still in flight."""
 
-    def __init__(self, requester: Requester) -> None:
+    def __init__(self, requester: Requester, consistency: Consistency) -> None:
         self._requester = requester
+        self._consistency = consistency
 
     async def submit(self, command: bytes, *, timeout_s: float | None = None, exempt: bool = False) -> bytes:
         """Applies a command exactly once.
@@ -333,14 +350,14 @@ class AsyncGroup:
         return await self._requester.perform(_Command(command, exempt), timeout_s)
 
     async def query(
-        self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency = "linearizable"
+        self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency | None = None
     ) -> bytes:
         """Queries the state machine.
 
         Args:
             request: The bytes for `StateMachine.query`.
             timeout_s: Seconds that the call may take; by default the handle's.
-            consistency: "linearizable", or "stale": the answer may come from any member, however far behind.
+            consistency: "linearizable", "lease" or "stale"; by default the handle's.
 
         Returns:
             The state machine's answer.
@@ -348,7 +365,7 @@ class AsyncGroup:
         Raises:
             OperationError: The call failed.
         """
-        return await self._requester.perform(_Query(request, consistency), timeout_s)
+        return await self._requester.perform(_Query(request, _chosen(consistency, self._consistency)), timeout_s)
 
 
 @dataclass(slots=True)
@@ -377,10 +394,16 @@ class _Query(Request[bytes]):
         return {"value_size": len(result)}
 
 
+def _chosen(consistency: Consistency | None, default: Consistency) -> Consistency:
+    if consistency is not None and consistency not in CONSISTENCIES:
+        raise ConfigError(f'consistency={consistency!r} must be "linearizable", "lease" or "stale"')
+    return consistency or default
+
+
 @head_timeout()
-def _connected(name: str, timeout_s: float, label: str | None, faults: bool, records: bool) -> Group:
+def _connected(name: str, options: dict[str, Any], records: bool) -> Group:
     """Unpickles a `Group`. The copy records its operations if the original did."""
-    return Group(name, timeout_s=timeout_s, label=label, faults=faults, record=find_recorder(name) if records else None)
+    return Group(name, **options, record=find_recorder(name) if records else None)
 
 
 @head_timeout()

@@ -15,7 +15,8 @@ misses nothing that any process has applied:
 3. *The holder is the first to learn of a commit.* The leader that granted the lease goes on committing, but announces
    only what the holder has applied, and lets no other server attach (hazards.md#paused-holder).
 
-No lease is taken back: a paused holder would not notice. If no lease is asked for, every entry says 0 and nothing waits.
+No lease is taken back: a paused holder would not notice. If no lease is asked for, every entry says 0 and nothing
+waits.
 """
 
 from __future__ import annotations

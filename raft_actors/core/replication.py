@@ -83,7 +83,9 @@ def append_as_leader(state: State, leading: Leading, payload: Payload, now_ms: i
     (hazards.md#session-eviction)."""
     count_log_time(state, leading, now_ms)
     entry_id = EntryId(state.current_term, LogIndex(state.log.last.index + 1))
-    entry = Entry(id=entry_id, payload=payload, stamp_ms=state.log_time_ms, read_lease_ms=read_leases_left_ms(state, now_ms))
+    entry = Entry(
+        id=entry_id, payload=payload, stamp_ms=state.log_time_ms, read_lease_ms=read_leases_left_ms(state, now_ms)
+    )
     append_to_log(state, (entry,), out)
     state.log_time_at = entry_id
     return entry_id

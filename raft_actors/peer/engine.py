@@ -302,9 +302,7 @@ class PeerEngine:
 
     # -- the application ----------------------------------------------------------------------------------------------
 
-    def attach(
-        self, request: application_messages.Attach
-    ) -> application_messages.AttachAnswer:
+    def attach(self, request: application_messages.Attach) -> application_messages.AttachAnswer:
         """Attach the application under a new epoch.
 
         The application resumes at its applied index; entries follow this answer with the next tick. If the log no

@@ -160,7 +160,9 @@ def decode_submit(data: bytes) -> tuple[Attempt, int]:
 
 def encode_query(query: Query) -> bytes:
     """The one argument of a server's `query`."""
-    return _QUERY.pack(PROTOCOL_VERSION, query.timeout_ms, CONSISTENCIES.index(query.consistency)) + join_pieces(query.requests)
+    return _QUERY.pack(PROTOCOL_VERSION, query.timeout_ms, CONSISTENCIES.index(query.consistency)) + join_pieces(
+        query.requests
+    )
 
 
 def decode_query(data: bytes) -> Query:

@@ -211,7 +211,15 @@ def _encode_message(message: Message) -> tuple[FrameKind, bytes]:
         case InstallSnapshot(term=term, snapshot=meta, beat=beat):
             last, at = meta.last, meta.configuration_id
             head = _INSTALL_FORM.pack(
-                term, last.term, last.index, meta.stamp_ms, meta.read_lease_ms, at.term, at.index, beat, message.log_time_ms
+                term,
+                last.term,
+                last.index,
+                meta.stamp_ms,
+                meta.read_lease_ms,
+                at.term,
+                at.index,
+                beat,
+                message.log_time_ms,
             )
             return FrameKind.INSTALL_SNAPSHOT, head + encode_configuration(meta.configuration)
         case InstallSnapshotReply():
@@ -338,7 +346,9 @@ def _decode_room(data: bytes) -> tuple[Room | None, bool]:
 def _decode_install_snapshot(data: bytes, at: int) -> InstallSnapshot:
     if len(data) - at < _INSTALL_FORM.size:
         raise CodecError(f"InstallSnapshot cut off: {len(data) - at} bytes")
-    term, last_term, last_index, stamp_ms, read_lease_ms, *place, beat, log_time_ms = _INSTALL_FORM.unpack_from(data, at)
+    term, last_term, last_index, stamp_ms, read_lease_ms, *place, beat, log_time_ms = _INSTALL_FORM.unpack_from(
+        data, at
+    )
     configuration = decode_configuration(data[at + _INSTALL_FORM.size :])
     try:
         snapshot = SnapshotMeta(

@@ -18,14 +18,14 @@ from typing import Any, Final, Self, TypeAlias
 
 Row: TypeAlias = dict[str, Any]
 
-RUN_FORMAT: Final = 9
+RUN_FORMAT: Final = 10
 """Format of a run directory. Any change to a column raises it, and analysis refuses what is newer than itself.
 
 2: `ops` says what a judge of its history has to know (`value`, `found`, `if_version`, `consistency`, `parts`).
 3: and where a scan looked (`scanned`). 4: a delete that removed something has its number as `version`.
 5: commits, and what they depended on (`conditions`). 6: writes with a lease (`leased`). 7: a line holds columns of many
 rows; calls between processes are recorded (`rpcs`), and more gauges. 8: a fault's `bit` is called `took_effect`.
-9: writes with a time to live (`expires`), and the range of a `delete_prefix` (`scanned`)."""
+9: writes with a time to live (`expires`), and the range of a `delete_prefix` (`scanned`). 10: lease reads."""
 
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
@@ -152,7 +152,7 @@ OPS: Final = FrameSchema(
             since=2,
         ),
         _count("if_version", "the version that a conditional write asked for", since=2),
-        Column("consistency", "what a read was promised", values=("linearizable", "stale"), since=2),
+        Column("consistency", "what a read was promised", values=("linearizable", "lease", "stale"), since=2),
         _details(
             "parts",
             "[version, fingerprint] by key, of put_many, commit, get_many and scan; [0, null]: a missing key,"

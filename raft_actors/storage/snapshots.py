@@ -110,7 +110,9 @@ def encode_header(header: SnapshotHeader) -> tuple[bytes, int]:
     configuration = encode_configuration(meta.configuration)
     at = meta.configuration_id
     lengths = len(configuration), len(genesis), len(name)
-    fixed = _HEADER.pack(identity.directory_id, identity.member_id, meta.stamp_ms, meta.read_lease_ms, at.index, at.term, *lengths)
+    fixed = _HEADER.pack(
+        identity.directory_id, identity.member_id, meta.stamp_ms, meta.read_lease_ms, at.index, at.term, *lengths
+    )
     body = fixed + configuration + genesis + name
     assert len(body) <= HEADER_BYTES_MAX, f"settings of {len(header.genesis.settings)} bytes: no start could read them"
     return encode_frame(SNAPSHOT_HEADER, meta.last, body, 0)

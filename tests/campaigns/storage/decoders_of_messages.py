@@ -128,7 +128,7 @@ APPLICATION: Final = (
         encode=client_messages.encode_query,
         samples=(
             client_messages.encode_query(
-                client_messages.Query(timeout_ms=400, linearizable=True, requests=[b"a", b"", b"b"])
+                client_messages.Query(timeout_ms=400, consistency="linearizable", requests=[b"a", b"", b"b"])
             ),
         ),
     ),

@@ -35,7 +35,7 @@ class TestKeysAndValues:
         version = int(shell.out("put", "greeting", "hello\tworld"))
         assert shell.out("get", "greeting") == "hello\tworld"
         # any member answers a stale read, and one that lags a moment behind does not have the key yet
-        eventually(lambda: shell.run("get", "greeting", "--stale").stdout == "hello\tworld\n")
+        eventually(lambda: shell.run("get", "greeting", "--consistency", "stale").stdout == "hello\tworld\n")
         assert int(shell.out("append", "greeting", "!")) > version
         assert shell.out("get", "greeting", "--format", "json") == '"hello\\tworld!"'
 

@@ -214,7 +214,7 @@ class TestServers:
         assert ray.get(server.status.remote(), timeout=10)["malformed"] >= 2 * len(garbage)
 
     def test_a_request_of_another_version(self) -> None:
-        request = bytearray(encode_query(Query(requests=[b"x"], linearizable=True, timeout_ms=100)))
+        request = bytearray(encode_query(Query(requests=[b"x"], consistency="linearizable", timeout_ms=100)))
         request[0] ^= 0x40
         (said,) = answers([actor(server_name).query.remote(bytes(request))])
         answer = QUERY_ANSWER.decode(said)

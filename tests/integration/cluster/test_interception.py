@@ -88,7 +88,7 @@ def read_at(member: int, key: str) -> Any:
     """Begin a linearizable read at this member's server, for two seconds; it waits for its round when this returns."""
     server = ray.get_actor(server_name(NAME, MemberId(member)), namespace=NAMESPACE)
     request = Requests(group="default", allow_pickle=False, limits=kv.Limits()).get(key, None, "linearizable")
-    ref = server.query.remote(encode_query(Query(requests=[request.data], linearizable=True, timeout_ms=2000)))
+    ref = server.query.remote(encode_query(Query(requests=[request.data], consistency="linearizable", timeout_ms=2000)))
     peer = ray.get_actor(peer_name(NAME, MemberId(member)), namespace=NAMESPACE)
     eventually(lambda: ray.get(peer.status.remote(), timeout=PATIENT_S)["reads_waiting"] > 0)
     return ref

@@ -107,7 +107,7 @@ class FakeGroup:
 
     def query(self, member_id: int, data: bytes) -> bytes:
         request = decode_query(data)
-        if request.linearizable and member_id != self.leader:
+        if request.consistency != "stale" and member_id != self.leader:
             answer: QueryAnswer = self._not_leader(member_id)
         else:
             host = self.hosts[member_id]

@@ -129,7 +129,7 @@ def all_running(group: str) -> tuple[MemberStatus, ...]:
 
 def asked_at(group: str, member: int, request: bytes) -> bytes | None:
     """What this member's own state answers, old as it may be; None: it has none, or nobody is there."""
-    query = encode_query(Query(requests=[request], linearizable=False, timeout_ms=1000))
+    query = encode_query(Query(requests=[request], consistency="stale", timeout_ms=1000))
     try:
         server = ray.get_actor(server_name(group, MemberId(member)), namespace=NAMESPACE)
         answer = QUERY_ANSWER.decode(ray.get(server.query.remote(query), timeout=5.0))

@@ -19,6 +19,7 @@ from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
     Answer,
+    Consistency,
     Query,
     QueryAnswer,
     encode_query,
@@ -75,9 +76,9 @@ class Pair:
         return asyncio.create_task(decoded(self.actor.submit(data), ANSWER.decode))
 
     def query(
-        self, *requests: bytes, linearizable: bool = True, timeout_ms: int = LONG_MS
+        self, *requests: bytes, consistency: Consistency = "linearizable", timeout_ms: int = LONG_MS
     ) -> asyncio.Task[QueryAnswer]:
-        data = encode_query(Query(requests=list(requests), linearizable=linearizable, timeout_ms=timeout_ms))
+        data = encode_query(Query(requests=list(requests), consistency=consistency, timeout_ms=timeout_ms))
         return asyncio.create_task(decoded(self.actor.query(data), QUERY_ANSWER.decode))
 
     async def error(self) -> Any:

@@ -418,11 +418,11 @@ class TestCommands:
             peer.close()
             again = await pair.listening.accept()
             await again.answer_attach(NotReady(why="member 0 is starting"))
-            assert isinstance(await pair.query(b"all", linearizable=False), QueryDone)
+            assert isinstance(await pair.query(b"all", consistency="stale"), QueryDone)
             await again.answer_attach(NotReady(why="member 0 is failed", has_failed=True))
             await again.answer_attach(NotReady(why="member 0 is starting"))
             await again.take_attach()
-            assert isinstance(await pair.query(b"all", linearizable=False), Unknown), "it is the same state still"
+            assert isinstance(await pair.query(b"all", consistency="stale"), Unknown), "it is the same state still"
 
         story(told)
 
@@ -515,17 +515,17 @@ class TestReads:
 
     def test_a_stale_one_asks_nobody(self) -> None:
         async def told(pair: Pair) -> None:
-            answer = await pair.query(b"1", linearizable=False)
+            answer = await pair.query(b"1", consistency="stale")
             assert isinstance(answer, Unknown)  # no state yet
             await pair.attached()
-            assert await pair.query(b"1", linearizable=False) == found(b"1:", applied_index=0)
+            assert await pair.query(b"1", consistency="stale") == found(b"1:", applied_index=0)
 
         story(told)
 
     def test_a_call_with_many_has_one_answer(self) -> None:
         async def told(pair: Pair) -> None:
             await pair.attached()
-            assert await pair.query(b"a", b"b", linearizable=False) == found(b"a:", b"b:", applied_index=0)
+            assert await pair.query(b"a", b"b", consistency="stale") == found(b"a:", b"b:", applied_index=0)
 
         story(told)
 
@@ -593,7 +593,7 @@ class TestAnotherPeer:
             assert (again.cluster_id, again.applied_index) == (CLUSTER, 2)
             assert again.epoch != request.epoch
             await peer.apply(apply_request(3, entry(b"y"), epoch=again.epoch))
-            assert await pair.query(b"all", linearizable=False) == found(b"all:x,y", applied_index=3)
+            assert await pair.query(b"all", consistency="stale") == found(b"all:x,y", applied_index=3)
 
         story(told)
 
@@ -604,7 +604,7 @@ class TestAnotherPeer:
             peer.close()
             peer, again = await pair.attached(0)
             await peer.apply(apply_request(1, entry(b"other"), epoch=again.epoch))
-            assert await pair.query(b"all", linearizable=False) == found(b"all:other", applied_index=1)
+            assert await pair.query(b"all", consistency="stale") == found(b"all:other", applied_index=1)
 
         story(told)
 

@@ -222,7 +222,7 @@ class TestGiving:
             peer, _ = await applied(pair, b"x")
             await ask(peer, 0)
             await until(lambda: pair.actor._snapshots._giving is not None)
-            assert await pair.query(b"1", linearizable=False) == found(b"1:x", applied_index=1)
+            assert await pair.query(b"1", consistency="stale") == found(b"1:x", applied_index=1)
             assert (await take(peer))[0].ends
 
         story(told, Long)
@@ -358,7 +358,7 @@ class TestRestoring:
             assert (second.applied_index, second.cluster_id, second.provenance) == (2, CLUSTER, BY)
             assert first.epoch != second.epoch
             await peer.apply(apply_request(3, entry(b"z"), epoch=second.epoch))
-            assert await pair.query(b"all", linearizable=False) == found(b"all:x,y,z", applied_index=3)
+            assert await pair.query(b"all", consistency="stale") == found(b"all:x,y,z", applied_index=3)
             assert await pair.error() is None
 
         story(told)
@@ -401,7 +401,7 @@ class TestRestoring:
             assert (await peer.answer_attach(RESTORE)).applied_index == 0
             await peer.answer_attach(attached(2))
             await until(lambda: pair.actor._host is not None and pair.actor._host.epoch is not None)
-            assert await pair.query(b"all", linearizable=False) == found(b"all:x,y", applied_index=2)
+            assert await pair.query(b"all", consistency="stale") == found(b"all:x,y", applied_index=2)
 
         story(told)
 
@@ -412,7 +412,7 @@ class TestRestoring:
             peer = await pair.listening.accept()
             await peer.answer_attach(RESTORE)
             assert await pair.submit(b"a") == application_messages.NotLeader(leader=None)
-            answer = await pair.query(b"1", linearizable=False)
+            answer = await pair.query(b"1", consistency="stale")
             assert isinstance(answer, Unknown)
             await peer.take_attach()
             await asyncio.sleep(0)

@@ -185,7 +185,7 @@ class TestOptions:
             *(
                 ["put", "k", "{", "--json"],
                 ["put", "k", "v", "--if-version", "-1"],
-                ["get", "k", "--stale", "--versioned"],
+                ["get", "k", "--consistency", "eventual"],
             ),
             *(["snapshot", "save"], ["snapshot", "restore", "f", "--members", "0"], ["recover", "--force-new-cluster"]),
             *(["scan", "--limit", "0"], ["restart-member", "one"], ["load", "-"], ["bench", "--seconds", "0"]),

@@ -31,7 +31,9 @@ from raft_actors.protocol.batches import (
     split_batches,
 )
 from raft_actors.protocol.client_messages import (
+    CONSISTENCIES,
     Attempt,
+    Consistency,
     Query,
     decode_query,
     decode_submit,
@@ -213,9 +215,9 @@ class TestCalls:
         with pytest.raises(Malformed):
             decode_submit(encode_submit(ONE[:-1], timeout_ms=1, attempt=1))
 
-    @given(st.lists(st.binary(max_size=50), max_size=5), st.booleans())
-    def test_a_query_survives_the_way(self, requests: list[bytes], linearizable: bool) -> None:
-        query = Query(timeout_ms=5, linearizable=linearizable, requests=requests)
+    @given(st.lists(st.binary(max_size=50), max_size=5), st.sampled_from(CONSISTENCIES))
+    def test_a_query_survives_the_way(self, requests: list[bytes], consistency: Consistency) -> None:
+        query = Query(timeout_ms=5, consistency=consistency, requests=requests)
         assert decode_query(encode_query(query)) == query
 
     @pytest.mark.parametrize("data", [b"", b"\x01", b"\x01" * 100, b"\x02", "text"])
