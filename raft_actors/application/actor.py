@@ -27,7 +27,7 @@ from raft_actors.application.proposals import EndedAttempts
 from raft_actors.application.reads import Known, ReadRounds, settle
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
-from raft_actors.clock import monotonic_ms
+from raft_actors.clock import boottime_ms, monotonic_ms
 from raft_actors.core.types import LogIndex, MemberId, WriteClass
 from raft_actors.errors import ConfigError, OperationError
 from raft_actors.failures import FORGET_S, SUCCESSOR_S, Failures, describe
@@ -174,7 +174,7 @@ class ApplicationActor:
         self._backups = SnapshotTransfer(group, member_id)
         self._restore_backoff = Backoff(*RESTORE_RETRY_S)
         self._stalls = StallGauge()
-        self._times = {"submit": RequestTimes(), "query": RequestTimes()}
+        self._times = {"submit": RequestTimes(), "query": RequestTimes(), "lease_read": RequestTimes()}
         self._clients = ClientListener(
             {kind: partial(self._call, each) for kind, each in self.client_methods().items()}
         )
@@ -344,6 +344,9 @@ class ApplicationActor:
         self._backups.expire()
         self._reads.expire(monotonic_ms())
         if self._host is not None:
+            if self._host.read_lease.is_wanted(now_ms := boottime_ms()):
+                self._schedule_check(EXPIRE_S)
+                self._renew_read_lease(now_ms)
             self._host.expire(monotonic_ms())
             self._deliver()
 
@@ -463,7 +466,7 @@ class ApplicationActor:
         return await self._await_reply(self._submit, b"".join(data))
 
     async def query(self, *data: bytes) -> bytes:
-        """Answer a `client_protocol.Query`, linearizable or stale, with one answer for all its requests."""
+        """Answer a `client_messages.Query`, of any consistency, with one answer for all its requests."""
         return await self._await_reply(self._query, b"".join(data))
 
     async def read_state(self, asked: application_messages.AskSlice) -> tuple[Slice, bytes] | None:
@@ -512,7 +515,9 @@ class ApplicationActor:
             reply(QUERY_ANSWER.encode(Unknown(why=str(malformed))))
             return
         deadline_ms = monotonic_ms() + request.timeout_ms
-        answer = self._answerer(reply, QUERY_ANSWER, self._times["query"], len(request.requests))
+        leased_index = self._leased_index() if request.consistency == "lease" else None
+        times = self._times["query" if leased_index is None else "lease_read"]
+        answer = self._answerer(reply, QUERY_ANSWER, times, len(request.requests))
 
         def known(verdict: application_messages.ReadAnswer | None) -> None:
             if isinstance(verdict, application_messages.ReadAt):
@@ -520,11 +525,27 @@ class ApplicationActor:
             else:
                 reply(QUERY_ANSWER.encode(verdict or NO_READ_INDEX))
 
-        if request.linearizable:
+        if leased_index is not None:
+            self._read(request.requests, leased_index, deadline_ms, answer)
+        elif request.consistency == "stale":
+            self._read(request.requests, LogIndex(0), deadline_ms, answer)
+        else:
             self._schedule_check(EXPIRE_S)
             self._reads.ask(known, deadline_ms)
-        else:
-            self._read(request.requests, LogIndex(0), deadline_ms, answer)
+
+    def _leased_index(self) -> LogIndex | None:
+        """Returns the index for a lease read that has just arrived, or None if it has to take the read index."""
+        if self._host is None:
+            return None
+        now_ms = boottime_ms()
+        self._host.read_lease.want(now_ms)
+        self._renew_read_lease(now_ms)
+        return self._host.read_lease.index_at(now_ms)
+
+    def _renew_read_lease(self, now_ms: int) -> None:
+        host, link = self._host, self._link
+        if host is not None and host.epoch is not None and link is not None and host.read_lease.begin_renewal(now_ms):
+            link.read(application_messages.AskReadLease(epoch=host.epoch), host.read_lease.end_renewal)
 
     def _read(
         self, requests: list[bytes], index: LogIndex, deadline_ms: int, answer: Callable[[QueryAnswer], None]
@@ -566,7 +587,7 @@ class ApplicationActor:
         if self._link is None or self._host is None or self._host.epoch is None:
             known(application_messages.NotLeader(leader=None))  # not attached: no peer would answer
         else:
-            self._link.read(known)
+            self._link.read(application_messages.Read(), known)
 
     async def status(self) -> ServerRow:
         """Returns this application's progress, for `kv.status` and `doctor`."""

@@ -300,10 +300,6 @@ class ApplicationHost:
         self._raise_if_stopped()
         self._reads.read(ticket, requests, index, self.applied_index, deadline_ms, self._query)
 
-    def read_now(self, requests: Sequence[bytes], index: LogIndex) -> QueryDone | None:
-        """Returns the answer that `read` would give at once, without a ticket; None if there is none."""
-        return self._query(requests) if self.stopped is None and index <= self.applied_index else None
-
     def expire(self, now_ms: int) -> None:
         """Answer the callers whose deadline has passed. Call it a few times a second; it is cheap if none expire."""
         self._proposals.expire(now_ms)

@@ -159,10 +159,13 @@ class ReadLease:
         self._asked_ms = -RENEWAL_MS
         self._is_asking = False
 
-    def use(self, now_ms: int) -> LogIndex | None:
+    def index_at(self, now_ms: int) -> LogIndex | None:
         """Returns the index that a read must see which arrived before `now_ms`; None if the lease does not run."""
-        self._wanted_until_ms = now_ms + WANTED_MS
         return self._index if now_ms < self._ends_ms else None
+
+    def want(self, now_ms: int) -> None:
+        """Record that a lease read has arrived."""
+        self._wanted_until_ms = now_ms + WANTED_MS
 
     def is_wanted(self, now_ms: int) -> bool:
         """Whether lease reads have come lately."""

@@ -53,7 +53,7 @@ METRICS: Final = {
     "raft_cpu_seconds_total": "CPU time of the member's peer process.",
     "raft_log_syncs_total": "Times that the member's log was synced.",
     "raft_log_sync_seconds_total": "How long that took, writing included.",
-    "raft_operations_total": "Operations of clients that the member answered; `kind` is submit (writes) or query.",
+    "raft_operations_total": "Operations that the member answered, by `kind`: submit (writes), query, lease_read.",
     "raft_requests_total": "Requests of clients that the member answered; one carries many operations.",
     "raft_request_seconds_total": "How long those took.",
     "raft_request_seconds_bucket_total": "Requests that took at most `le` seconds: for histogram_quantile().",

@@ -184,7 +184,7 @@ class PeerEngine:
         """Confirm with a majority that this peer leads. Calls `read_ended`, now or later."""
         self.handle(events.ReadRequested(now_ms=self._clock.now_ms(), read_id=read_id))
 
-    def read(self, read_id: int, request: application_messages.ReadRequest = application_messages.Read()) -> None:
+    def read(self, read_id: int, request: application_messages.ReadRequest) -> None:
         """Handle the application's request for a read index or a read lease. Calls `read_ended`, now or later.
 
         Refuses while the state chains are in doubt. Only the attached application gets a read lease.

@@ -20,6 +20,7 @@ from raft_actors.core.events import Change, ChangeRequested, TransferRequested
 from raft_actors.core.types import LogIndex, MemberId, Role, Term
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.snapshots import SaveAnswer
+from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import ProposeAnswer
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.client_messages import Answer, Attempt
@@ -76,7 +77,7 @@ class Group(SteppedGroup):
         member = self._member(number)
         self._read_count += 1
         member.reads[self._read_count] = read = Read(must_see=self.checks.committed_count)
-        self._event(member, lambda engine: engine.read(self._read_count))
+        self._event(member, lambda engine: engine.read(self._read_count, application_messages.Read()))
         return read
 
     def _propose(self, member: Member, data: bytes, *, number: int | None = None) -> ProposeAnswer:

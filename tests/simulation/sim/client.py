@@ -59,6 +59,8 @@ LOOK_AROUND_US: Final = (50_000, 2_000_000)
 """Between two looks of a client at who belongs to the group."""
 CONDITIONAL: Final = 0.3
 """Of the puts: only if the key has the version that this client saw last."""
+MORE_GETS: Final = 0.6
+"""Share of the operations that become gets in a world with lease reads, which take few of its events."""
 SCANNED_MAX: Final = 2
 """Keys of one scan: more would hardly ever stay as they are until a commit."""
 TWOFOLD: Final = 0.5
@@ -156,6 +158,8 @@ class ClientProcess(Process):
         if not self.resting and len(self.under_way) < options.in_parallel:
             key = self.world.keys.draw(rng)
             op = rng.choice(OPERATIONS) if self._scanned is None else "commit"
+            if options.lease_reads and rng.random() < MORE_GETS:
+                op = "get"
             is_conditional = op == "put" and rng.random() < CONDITIONAL
             if_version = self._versions.get(key, 0) if is_conditional else None
             others = [other for other in self.world.keys.in_use if other != key] if op == "commit" else []
@@ -186,7 +190,9 @@ class ClientProcess(Process):
         value = f"{self.name}.{number} " if op in ("append", "put", "commit") else None
         self.under_way[number] = wanted = Wanted(op, key, value, if_version, depends_on, also)
         self.world.operation_invoked(self, number, wanted)
-        kind = KINDS.get(op, OperationKind.COMMAND)
+        kind, share = KINDS.get(op, OperationKind.COMMAND), self.world.options.lease_reads
+        if kind is OperationKind.READ and share and self.world.rng.random() < share:
+            kind = OperationKind.LEASE_READ
         deadline_ms = self.clock.now_ms() + timeout_ms
         self.begin_operation(
             Operation(kind, request_of(wanted), timeout_ms, deadline_ms, waiter=number, is_exempt=op == "delete")

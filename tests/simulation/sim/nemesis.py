@@ -257,6 +257,13 @@ class Nemesis(Moments):
         for member in self._world.members.values():
             self._pause(member.server)
 
+    def pause_holder(self) -> None:
+        """The same, of a leader's application, which may hold a read lease; perhaps its peer is killed meanwhile."""
+        if (leader := self._leader()) is not None:
+            self._pause(leader.server)
+            if self._rng.random() < 0.5:
+                self._kill(leader)
+
     def pause_client(self) -> None:
         """The same, of a client."""
         self._pause(self._rng.choice(self._world.clients))

@@ -23,6 +23,10 @@ SLOW_US: Final = 20_000
 """Where calls take so long, clients are patient and heartbeats rare, or most events would be theirs."""
 RATE_ONE: Final = 1000
 """A clock that runs as the world does."""
+LEASE_READING: Final = 0.3
+"""Share of the worlds with lease reads."""
+BOUNDED_RATES: Final = (990, 1000, 1009)
+"""Of their clocks: as far apart as a read lease allows."""
 TICK_IDLE_US: Final = 150_000
 """The owner looks once in a heartbeat interval, and soon where something waits for it."""
 CROWDED: Final = 0.1
@@ -47,6 +51,7 @@ FAULTS: Final = (
     "pause_peer",
     "pause_server",
     "pause_servers",
+    "pause_holder",
     "pause_client",
     "replace_client",
     "stall_disk",
@@ -145,6 +150,8 @@ class Options:
     """The same, in events; what comes first counts."""
     faults: tuple[str, ...]
     """Kinds of faults, by name; one that is there twice is twice as likely."""
+    lease_reads: float = 0.0
+    """Share of the gets and scans that are lease reads. Above 0, no clock runs 2 % faster than another."""
     disk_bytes: int | None = None
     """Size of each member's disk, in a world with `files`; None: disks never fill, and are not measured."""
 
@@ -174,6 +181,10 @@ def draw(rng: random.Random) -> Options:
     leased = rng.choice((1, 1, 2)) if coordination < 0.15 else 0
     if leased:
         rates = tuple(rng.randint(990, 1010) for _ in range(members))
+    lease_reads = rng.choice((0.3, 0.9)) if rng.random() < LEASE_READING else 0.0
+    if lease_reads:
+        rates = tuple(rng.choice(BOUNDED_RATES) for _ in range(members))
+        faults += ("pause_holder", "report_end_falsely") if faults else ()
     return Options(
         members=members,
         non_voters=non_voters,
@@ -222,6 +233,7 @@ def draw(rng: random.Random) -> Options:
         fault_every_us=rng.choice((100_000, 300_000, 1_000_000, 2_000_000)),
         fault_every_events=members * rng.choice((8, 20, 40)),
         faults=faults,
+        lease_reads=lease_reads,
     )
 
 

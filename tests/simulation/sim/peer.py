@@ -387,13 +387,13 @@ class PeerProcess(Administration, Process):
         self.proposals[proposal_id] = known
         self.engine.propose(proposal_id, data, write_class)
 
-    def application_reads(self, link: Link, number: int) -> None:
+    def application_reads(self, link: Link, number: int, request: application_messages.ReadRequest) -> None:
         """It wants to know from which index on a state is new enough."""
         self._numbers += 1
         read_id = self._numbers
         self.reads[read_id] = (link, number)
         assert self._timers is not None, "a process that is being made is asked nothing"
-        self.engine.read(read_id)
+        self.engine.read(read_id, request)
         if read_id in self.reads:
             clock = self.member.clock
             late_us = clock.until_us(clock.now_ms() + ASK_TIMEOUT_MS) + self._timers.interval_us()
@@ -474,6 +474,8 @@ class PeerProcess(Administration, Process):
             world.watch.role_changed(self.member, details)
             world.tell(self.name, f"{details['role']} term={details['term']} ({details['why']})")
             if details["role"] == "leader":
+                if self.engine.state.read_leases_end_ms > self.member.clock.now_ms():
+                    world.watch.count("new leader outwaited a read lease")
                 world.nemesis.leader_elected()
         elif kind == "config":
             world.administrator.configured(self, details)

@@ -22,7 +22,7 @@ from raft_actors.kv.server.machine import KVMachine
 from raft_actors.network.fault_rules import Message, Part
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.protocol import application_messages
-from raft_actors.protocol.application_messages import Attached, ClusterId, Epoch, Restore
+from raft_actors.protocol.application_messages import AttachAnswer, ClusterId, Epoch, Restore
 from raft_actors.protocol.batches import decode_batch
 from raft_actors.protocol.client_messages import (
     ANSWER,
@@ -81,6 +81,8 @@ class ServerProcess(Process):
         self._reads_under_way: list[Callable[[application_messages.ReadAnswer | None], object]] | None = None
         self._read_number = 0
         self._reads_next: list[Callable[[application_messages.ReadAnswer | None], object]] = []
+        self._renewals: dict[int, Callable[[application_messages.ReadAnswer | None], None]] = {}
+        self._renewing = False
         self._expiring = False
         self._connect()
 
@@ -109,6 +111,10 @@ class ServerProcess(Process):
         )
         link.to_peer(link.peer.application_attaches, link, request)
         self._timeline.after(PEER_TIMEOUT_US, self, self._attach_is_late, link, self._epoch)
+
+    def _attach_again(self, link: Link) -> None:
+        if link is self._link:
+            self._attach(link)
 
     def _attach_is_late(self, link: Link, epoch: Epoch) -> None:
         if link is self._link and epoch is self._epoch and not self._answered:
@@ -161,11 +167,15 @@ class ServerProcess(Process):
         """To the peer."""
         return self._link
 
-    def peer_attached(self, link: Link, answer: Attached | Restore) -> None:
+    def peer_attached(self, link: Link, answer: AttachAnswer) -> None:
         """Take up the new epoch at once: entries may stand right behind this answer. Or go on from a snapshot."""
         if link is not self._link:
             return
         self._answered = True
+        if isinstance(answer, application_messages.NotReady):
+            self._world.watch.count("server waited for the read lease of another")
+            self._timeline.after(ATTACH_RETRY_US[0], self, self._attach_again, link)
+            return
         self._cluster_id = answer.cluster_id
         if isinstance(answer, Restore):
             self._drop_host()
@@ -277,13 +287,17 @@ class ServerProcess(Process):
         self._expire_later(deadline_ms)
 
     def query(self, data: bytes, reply: Reply, fail: Callable[[], object]) -> None:
-        """Queries, all answered from one state: linearizable, or whatever this member has."""
+        """Queries, all answered from one state."""
         request = decode_query(data)
         deadline_ms = self.member.clock.now_ms() + request.timeout_ms
         call = Call(deadline_ms, lambda answer: reply(QUERY_ANSWER.encode(answer)), fail)
         self.calls[call] = None
-        if not request.linearizable:
+        if request.consistency == "stale":
             self._query(call, request.requests, LogIndex(0))
+            return
+        if request.consistency == "lease" and (index := self._leased_index()) is not None:
+            self._world.watch.count("read answered under a read lease")
+            self._query(call, request.requests, index)
             return
 
         def known(verdict: application_messages.ReadAnswer | None) -> None:
@@ -297,6 +311,37 @@ class ServerProcess(Process):
         self._read_index(known)
         if call in self.calls:
             self._timeline.after(self.member.clock.until_us(deadline_ms), self, self._read_index_is_late, call)
+
+    def _leased_index(self) -> LogIndex | None:
+        if self.host is None:
+            return None
+        lease, now_ms = self.host.read_lease, self.member.clock.now_ms()
+        lease.want(now_ms)
+        self._renew_read_lease()
+        if not self._renewing:
+            self._keep_renewing()
+        return lease.index_at(now_ms)
+
+    def _keep_renewing(self) -> None:
+        self._renewing = self.host is not None and self.host.read_lease.is_wanted(self.member.clock.now_ms())
+        if self._renewing:
+            self._renew_read_lease()
+            self._timeline.after(EXPIRE_MS * 1000, self, self._keep_renewing)
+
+    def _renew_read_lease(self) -> None:
+        host, link, clock = self.host, self._link, self.member.clock
+        if host is None or host.epoch is None or link is None or not host.read_lease.begin_renewal(clock.now_ms()):
+            return
+        lease = host.read_lease
+
+        def ended(answer: application_messages.ReadAnswer | None) -> None:
+            lease.end_renewal(answer)
+            self._world.checks.read_leases.granted(self.name, host, lease, clock)
+
+        self._numbers += 1
+        self._renewals[self._numbers] = ended
+        request = application_messages.AskReadLease(epoch=host.epoch)
+        link.to_peer(link.peer.application_reads, link, self._numbers, request)
 
     def _read_index_is_late(self, call: Call) -> None:
         if call in self.calls and call not in self._waiting.values():
@@ -329,11 +374,13 @@ class ServerProcess(Process):
         else:
             self._numbers += 1
             self._read_number = self._numbers
-            link.to_peer(link.peer.application_reads, link, self._numbers)
+            link.to_peer(link.peer.application_reads, link, self._numbers, application_messages.Read())
 
     def read_answered(self, link: Link, number: int, answer: application_messages.ReadAnswer | None) -> None:
-        """The peer's answer to the question under way."""
-        if link is self._link and number == self._read_number:
+        """The peer's answer to the question under way, or to a request for a read lease."""
+        if number in self._renewals:
+            self._renewals.pop(number)(answer)
+        elif link is self._link and number == self._read_number:
             self._read_index_known(answer)
 
     def _read_index_known(self, answer: application_messages.ReadAnswer | None) -> None:

@@ -32,6 +32,7 @@ SOURCES = (
     "nemesis",
     "member",
     "peer",
+    "server",
     "disk_daemon",
     "snapshot_writer",
     "transfers",

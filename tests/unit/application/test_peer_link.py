@@ -179,8 +179,8 @@ class TestReads:
         async def story() -> None:
             async with connected() as pair:
                 ended: dict[str, object] = {}
-                pair.link.read(lambda answer: ended.update(one=answer))
-                pair.link.read(lambda answer: ended.update(two=answer))
+                pair.link.read(application_messages.Read(), lambda answer: ended.update(one=answer))
+                pair.link.read(application_messages.Read(), lambda answer: ended.update(two=answer))
                 one, two = await pair.peer.take(IpcKind.READ), await pair.peer.take(IpcKind.READ)
                 await pair.peer.send(
                     (IpcKind.READ_ANSWER, two.number, application_messages.READ_ANSWER.encode(NotLeader(leader=None))),
@@ -195,7 +195,7 @@ class TestReads:
         async def story() -> None:
             async with connected() as pair:
                 ended: list[object] = []
-                pair.link.read(ended.append)
+                pair.link.read(application_messages.Read(), ended.append)
                 await pair.peer.send((IpcKind.READ_ANSWER, (await pair.peer.take(IpcKind.READ)).number, b""))
                 assert await pair.peer.apply(apply_request(1)) == APPLIED
                 assert ended == [None]
@@ -208,7 +208,7 @@ class TestReads:
         async def story() -> None:
             async with connected() as pair:
                 ended: list[object] = []
-                pair.link.read(ended.append)
+                pair.link.read(application_messages.Read(), ended.append)
                 number = (await pair.peer.take(IpcKind.READ)).number
                 await pair.peer.send(
                     (IpcKind.READ_ANSWER, number + 1, application_messages.READ_ANSWER.encode(READ_AT)),
@@ -228,7 +228,7 @@ class TestEnd:
         async def story() -> None:
             async with connected() as pair:
                 told = pair.application.told
-                pair.link.read(told.append)
+                pair.link.read(application_messages.Read(), told.append)
                 pair.peer.close()
                 await pair.gone()
                 assert told == ["gone", None]
@@ -241,7 +241,7 @@ class TestEnd:
                 pair.link.close()
                 await pair.gone()
                 ended: list[object] = []
-                pair.link.read(ended.append)
+                pair.link.read(application_messages.Read(), ended.append)
                 assert ended == [None]
 
         on_a_loop(story())
@@ -282,7 +282,7 @@ class TestEnd:
         async def story() -> None:
             async with connected() as pair:
                 ended: list[object] = []
-                pair.link.read(ended.append)
+                pair.link.read(application_messages.Read(), ended.append)
                 number = (await pair.peer.take(IpcKind.READ)).number
                 await pair.peer.send((IpcKind.READ_ANSWER, number, b"no answer"))
                 await pair.gone()

@@ -73,7 +73,7 @@ class Host:
     def application_proposes(self, data: bytes, link: ApplicationLink, number: int, write_class: WriteClass) -> None:
         self.asked.put(("proposes", data, number))
 
-    def application_reads(self, link: ApplicationLink, number: int) -> None:
+    def application_reads(self, request: application_messages.ReadRequest, link: ApplicationLink, number: int) -> None:
         self.asked.put(("reads", number))
 
     def slice_arrived(self, job: int, slice_: Slice, data: memoryview) -> None:
@@ -193,7 +193,7 @@ class TestQuestionsOfTheApplication:
     def test_they_reach_the_host_and_their_answers_carry_their_numbers(self, house: House) -> None:
         client, link = house.attach()
         client.send(IpcKind.PROPOSE, 7, b"batch")
-        client.send(IpcKind.READ, 8)
+        client.send(IpcKind.READ, 8, application_messages.READ.encode(application_messages.Read()))
         assert house.host.asked.get(timeout=LONG_S) == ("proposes", b"batch", 7)
         assert house.host.asked.get(timeout=LONG_S) == ("reads", 8)
         refusal, read_at = LogFull(is_disk=False, why="a long log"), ReadAt(index=LogIndex(1))
@@ -290,7 +290,7 @@ class TestEntries:
         here, there = socket.socketpair()
         host, client = Host(), Client(there)
         connection = ApplicationConnection(Silent(fileno=here.detach()), host.running, Failures())
-        client.send(IpcKind.READ, 1)
+        client.send(IpcKind.READ, 1, application_messages.READ.encode(application_messages.Read()))
         assert host.asked.get(timeout=LONG_S) == ("reads", 1)
         client.close()
         connection.join(LONG_S)

@@ -179,7 +179,7 @@ class TestApplication:
         assert isinstance(answer, Done)
         runtime_of(peer).application_proposes(bytes(QUICK.proposal_bytes_max + 1), link, 41, WriteClass.ORDINARY)
         assert link.answered.get(timeout=LONG_S) == (41, Overloaded())
-        runtime_of(peer).application_reads(link, 42)
+        runtime_of(peer).application_reads(application_messages.Read(), link, 42)
         number, read_at = link.answered.get(timeout=LONG_S)
         assert number == 42
         assert isinstance(read_at, ReadAt)
@@ -198,6 +198,6 @@ class TestApplication:
             runtime_of(peer).application_attaches(ATTACH, link)
             assert link.ready.wait(LONG_S)
         runtime_of(peer).application_gone(earlier)
-        runtime_of(peer).application_reads(present, 1)  # a question behind it
+        runtime_of(peer).application_reads(application_messages.Read(), present, 1)  # a question behind it
         assert present.answered.get(timeout=LONG_S) == (1, NotLeader(leader=None))
         assert peer.status()["application"]

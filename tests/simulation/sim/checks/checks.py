@@ -30,6 +30,7 @@ from tests.simulation.sim.checks.machines import Machines
 from tests.simulation.sim.checks.peers import Peers
 from tests.simulation.sim.checks.primitives import Primitives
 from tests.simulation.sim.checks.queues import Queues
+from tests.simulation.sim.checks.read_leases import ReadLeases
 from tests.simulation.sim.checks.snapshots import Snapshots
 from tests.simulation.sim.checks.tree import Node, Tree
 from tests.simulation.sim.checks.violation import SimMember, Violation, name_of
@@ -53,6 +54,8 @@ class Checks:
         """To be told what clients ask, and what they are told."""
         self.leases = Leases()
         """To be told who holds one, and which ended by time."""
+        self.read_leases = ReadLeases()
+        """Learns of each grant."""
         self.queues = Queues()
         """To be told what consumers do."""
         self.primitives = Primitives()
@@ -129,6 +132,7 @@ class Checks:
         if member.engine is not None:
             self.after_peer_event(member.member_id)
         if member.host is not None:
+            self.read_leases.applied(member.host.applied_index)
             self.primitives.require_agreement()
             self._machines.after_event(member.member_id, member.host)
 

@@ -109,7 +109,7 @@ class Peers:
             elif peer.role is not Role.LEADER:
                 self._commits.leads(peer.log, peer.term, peer.directory_id, peer.name)
             leading = state.leading
-            peer.transfer = None if leading is None else leading.transfer
+            peer.transfer = leading.transfer if leading is not None and leading.is_log_closed else None
         elif changed:
             self._log_changed(peer, state, log)
         if role is not peer.role:

@@ -1,0 +1,52 @@
+"""While a read lease runs, no application is ahead of its holder (docs/internals/adr/0034).
+
+Here:   `ReadLeases`.
+Never:  what clients saw (clients.py): this rule breaks long before a read happens to show it.
+
+A lease counts until it runs out, also if its server has ended or dropped it: a peer cannot tell that from a pause.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raft_actors.application.host import ApplicationHost
+from raft_actors.application.reads import ReadLease
+from raft_actors.clock import Clock
+from tests.simulation.sim.checks.violation import Violation
+
+
+class _Holder(NamedTuple):
+    name: str
+    host: ApplicationHost
+    clock: Clock
+
+
+class ReadLeases:
+    """The read leases of one world that may still run."""
+
+    def __init__(self) -> None:
+        self._holders: dict[ReadLease, _Holder] = {}
+        self._applied_index = 0
+        """The highest that any application has applied."""
+
+    def granted(self, name: str, host: ApplicationHost, lease: ReadLease, clock: Clock) -> None:
+        """A server has got or renewed its lease."""
+        self._holders[lease] = _Holder(name, host, clock)
+        self._check()
+
+    def applied(self, index: int) -> None:
+        """Some application has applied the entries up to `index`."""
+        self._applied_index = max(self._applied_index, index)
+        self._check()
+
+    def _check(self) -> None:
+        for lease, (name, host, clock) in list(self._holders.items()):
+            index = lease.index_at(clock.now_ms())
+            if index is None:
+                del self._holders[lease]
+            elif (shown := max(index, host.applied_index)) < self._applied_index:
+                raise Violation(
+                    "a read lease misses nothing",
+                    f"{name} would answer from index {shown}, and another has applied {self._applied_index}",
+                )
