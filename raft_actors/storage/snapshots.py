@@ -60,8 +60,8 @@ from raft_actors.storage.reserve import SNAPSHOT_LEAVES_SHARE, reserve_of
 HEADER_BYTES_MAX: Final = 4 * 1024 * 1024
 """Longest header: two configurations of at most 65,535 members of 21 bytes, the genesis's and its own, and settings."""
 
-_HEADER: Final = Struct("<16sIqIQQIIB")
-"""Directory id, member id, stamp, read lease, configuration's index and term; three lengths."""
+_HEADER: Final = Struct("<16sIqQQIIB")  # directory id, member id, stamp, configuration's index, term; three lengths
+_READ_LEASE: Final = Struct("<I")  # ends a header, unless it is 0
 _END: Final = Struct("<Q")  # bytes of the state
 _SNAPSHOT_NAME: Final = re.compile(r"snap-(\d{20})-(\d{8})\.snap", re.ASCII)
 
@@ -110,10 +110,10 @@ def encode_header(header: SnapshotHeader) -> tuple[bytes, int]:
     configuration = encode_configuration(meta.configuration)
     at = meta.configuration_id
     lengths = len(configuration), len(genesis), len(name)
-    fixed = _HEADER.pack(
-        identity.directory_id, identity.member_id, meta.stamp_ms, meta.read_lease_ms, at.index, at.term, *lengths
-    )
+    fixed = _HEADER.pack(identity.directory_id, identity.member_id, meta.stamp_ms, at.index, at.term, *lengths)
     body = fixed + configuration + genesis + name
+    if meta.read_lease_ms:
+        body += _READ_LEASE.pack(meta.read_lease_ms)
     assert len(body) <= HEADER_BYTES_MAX, f"settings of {len(header.genesis.settings)} bytes: no start could read them"
     return encode_frame(SNAPSHOT_HEADER, meta.last, body, 0)
 
@@ -123,14 +123,16 @@ def decode_header(frame: RecordFrame) -> SnapshotHeader:
     if frame.kind != SNAPSHOT_HEADER or frame.version != FORMAT_VERSION:
         raise ImpossibleRecord("not the header of a snapshot of a known version")
     try:
-        directory_id, member_id, stamp_ms, read_lease_ms, index, term, *lengths = _HEADER.unpack_from(frame.body)
+        directory_id, member_id, stamp_ms, index, term, *lengths = _HEADER.unpack_from(frame.body)
         begin = _HEADER.size
         behind_configuration = begin + lengths[0]
         behind_genesis = behind_configuration + lengths[1]
+        behind_name = behind_genesis + lengths[2]
+        (read_lease_ms,) = _READ_LEASE.unpack(frame.body[behind_name:]) if len(frame.body) > behind_name else (0,)
         return SnapshotHeader(
             identity=Identity(
                 directory_id=DirectoryId(directory_id),
-                group=read_name(frame.body[behind_genesis:], lengths[2]),
+                group=read_name(frame.body[behind_genesis:behind_name], lengths[2]),
                 member_id=MemberId(member_id),
             ),
             genesis=decode_genesis(frame.body[behind_configuration:behind_genesis]),

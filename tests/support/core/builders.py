@@ -23,6 +23,7 @@ from raft_actors.core.events import (
     HelloReceived,
     IncarnationEnded,
     Proposed,
+    ReadLeaseRequested,
     ReadRequested,
     ReplyReceived,
     RequestFailed,
@@ -178,6 +179,9 @@ class Peer:
 
     def read(self, read_id: int = 1) -> list[Effect]:
         return self.do(ReadRequested(now_ms=self.now_ms, read_id=read_id))
+
+    def ask_read_lease(self, read_id: int = 1) -> list[Effect]:
+        return self.do(ReadLeaseRequested(now_ms=self.now_ms, read_id=read_id))
 
     def stored(self, snapshot: SnapshotMeta) -> list[Effect]:
         """A snapshot is durable in a file."""

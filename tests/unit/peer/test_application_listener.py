@@ -383,7 +383,9 @@ class TestLife:
             predecessor.close()
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as visitor:
                 wait_for(lambda: visitor.connect_ex(address) == 0)
-                visitor.sendall(encode_frame(IpcKind.READ, 1, b""))
+                visitor.sendall(
+                    encode_frame(IpcKind.READ, 1, application_messages.READ.encode(application_messages.Read()))
+                )
                 assert host.asked.get(timeout=LONG_S) == ("reads", 1)
 
     def test_a_name_that_stays_taken_is_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -205,6 +205,7 @@ GOLDEN = [
             snapshot=SnapshotMeta(
                 last=EntryId(4, 9),
                 stamp_ms=-2,
+                read_lease_ms=500,
                 configuration_id=EntryId(3, 7),
                 configuration=Configuration(members=(Member(member_id=1, directory_id=b"D" * 16, voter=True),)),
             ),
@@ -215,6 +216,7 @@ GOLDEN = [
         "0400000000000000"
         "0900000000000000"
         "feffffffffffffff"
+        "f4010000"
         "0300000000000000"
         "0700000000000000"
         "0600000000000000"
