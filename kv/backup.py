@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from itertools import chain
 from typing import Any, Final, Self
 
 from raft_actors.application.host import STATE_FORMAT, ApplicationHost
@@ -41,6 +42,7 @@ from raft_actors.kv.protocol.values import encode
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queue_entries import ITEM_STATES, EntryState, QueueEntry, is_index, parse_entry
+from raft_actors.kv.server.records import to_rope
 from raft_actors.kv.server.snapshot import read_snapshot
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.head import note_change
@@ -384,7 +386,8 @@ class SavedStore:
             content = read_snapshot(machine.chunks)
         self.write_count: Final = content.write_count
         """Number of the newest write: no version is above it."""
-        self._items = content.items
+        blocks = (zip(block.keys, map(to_rope, block.records), strict=True) for block in content.blocks)
+        self._items = chain.from_iterable(blocks)
 
     def items(self) -> Iterator[tuple[str, Versioned[Encoded]]]:
         """Yields keys and values in UTF-8 order, then the items of each queue, then lasting settings: a `maxsize` must

@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
-from raft_actors.kv.protocol.encoded import Rope
 from raft_actors.kv.protocol.watch import (
     HOLD_MS,
     Gone,
@@ -31,6 +30,7 @@ from raft_actors.kv.protocol.watch import (
     decode_call,
     encode_answer,
 )
+from raft_actors.kv.server.records import Record, read_numbers, to_rope
 
 BYTES_MAX: Final = 16 * 1024 * 1024
 """Limit on the memory of a change log, in bytes."""
@@ -50,14 +50,14 @@ class Changed(NamedTuple):
     before: int
     """The version that the key had; 0: it was missing."""
     kind: Kind
-    stored: Rope | None
+    record: Record | None
     """None: the key is gone."""
     size_bytes: int
     """Bytes of the key, and of the part of the value that no older change of it holds."""
 
     def as_sent(self) -> Row:
         """Returns the change as `News` lists it. The value is joined only here, because most changes are never sent."""
-        value = None if self.stored is None else self.stored.join().parts[0]
+        value = None if self.record is None else to_rope(self.record).join().parts[0]
         return self.number, self.key, self.before, self.kind, value
 
 
@@ -242,5 +242,5 @@ def _answer(waiting: _Waiting, state: Watched, matched: int | None = None) -> Wa
                 until, has_more = changes[-1].number, True
                 break
             changes.append(change)
-            size_bytes += len(change.key) + (0 if change.stored is None else change.stored.size_bytes)
+            size_bytes += len(change.key) + (0 if change.record is None else read_numbers(change.record)[3])
     return News(until, [change.as_sent() for change in changes], has_more)

@@ -9,7 +9,8 @@ See also: commands and limits (machine.py), when a lease ends (leases.py).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Final
 from weakref import ReferenceType, ref
 
@@ -21,11 +22,22 @@ from raft_actors.kv.protocol.watch import WAIT_QUEUE, Kind
 from raft_actors.kv.server.change_log import Changed, ChangeLog, Watched
 from raft_actors.kv.server.leases import LeaseTable
 from raft_actors.kv.server.past import KeyView, Past, PastView
+from raft_actors.kv.server.records import (
+    BODY_AT,
+    HEAD,
+    LONG_BYTES,
+    Block,
+    Record,
+    make_record,
+    read_numbers,
+    to_record,
+    to_rope,
+)
 
 NUMBER_MAX: Final = 2**53 - 1
 """Skips stop at this number: larger numbers are not exact as floats, which JavaScript and pandas use."""
 
-KEY_OVERHEAD_BYTES: Final = 330
+KEY_OVERHEAD_BYTES: Final = 200
 """The memory that a key takes beyond its bytes and its value's: Python's objects, and the slots in the dict and the
 order. `python -m tests.benchmarks.state_size` compares it with a process's growth."""
 EXPIRY_OVERHEAD_BYTES: Final = 90
@@ -46,30 +58,37 @@ def counted_bytes(key_bytes: int, body_bytes: int, *, expires: bool = False) -> 
 class Keyspace:
     """Values by key. Used by one thread at a time."""
 
-    def __init__(self, leases: LeaseTable, write_count: int = 0, values: dict[bytes, Rope] | None = None) -> None:
-        """`values` must be in key order, and their leases in `leases`. Registers each leased key with its lease."""
-        self.values: Final = values or {}
-        self.order: Final = SortedKeys(list(self.values))
+    def __init__(self, leases: LeaseTable, write_count: int = 0, blocks: Iterable[Block] = ()) -> None:
+        """`blocks` must be in key order, and their leases in `leases`. Registers each leased key with its lease."""
+        self.records: Final[dict[bytes, Record]] = {}
         self.write_count = write_count
         """Number of the newest write, or the last one that was skipped; 0 before the first."""
-        self.size_bytes = sum(map(_counted, self.values, self.values.values()))
+        self.size_bytes = 0
         """The sum of `counted_bytes` over all keys."""
         self.size_bytes_max = STATE_BYTES_LARGEST
         """The quota, which the machine sets."""
-        self._expiries: Final = SortedKeys(
-            sorted(_expiry(key, stored.expires_ms) for key, stored in self.values.items() if stored.expires_ms)
-        )
-        """One entry for each key that expires, the earliest first. A write or a removal takes the key's entry out."""
         self._leases = leases
-        for key, stored in self.values.items():
-            if stored.lease_id:
-                leases.move(key, 0, stored.lease_id)
+        expiries = sorted(chain.from_iterable(map(self._load, blocks)))
+        self._expiries: Final = SortedKeys(expiries)
+        """One entry for each key that expires, the earliest first. A write or a removal takes the key's entry out."""
+        self.order: Final = SortedKeys(list(self.records))
         self._changes = ChangeLog(write_count)
         """Recent changes, for this replica's watchers."""
         self._past: Past | None = None
         """Replaced values, for this replica's transactions; None while none can need them."""
-        self._frozen: list[ReferenceType[Frozen[Rope]]] = []
+        self._frozen: list[ReferenceType[Frozen[Record]]] = []
         """Weak references to the snapshots being read; some may be dead."""
+
+    def _load(self, block: Block) -> list[bytes]:
+        """Adds the keys of a snapshot's block. Returns their entries for the index of expiries."""
+        self.records.update(zip(block.keys, block.records, strict=True))
+        self.size_bytes += len(block.keys) * (KEY_OVERHEAD_BYTES - BODY_AT) + sum(map(len, block.keys + block.records))
+        if max(map(len, block.records)) >= HEAD.size + LONG_BYTES:
+            self.records.update(zip(block.keys, map(to_record, map(to_rope, block.records)), strict=True))
+        for key, lease_id in block.leased:
+            self._leases.move(key, 0, lease_id)
+        self.size_bytes += sum(EXPIRY_OVERHEAD_BYTES + len(key) for key, _ in block.expiring)
+        return [_expiry(key, expires_ms) for key, expires_ms in block.expiring]
 
     def next_number(self) -> int:
         """Assigns a number to a write that changes no key."""
@@ -89,9 +108,11 @@ class Keyspace:
     def growth_bytes(self, key: bytes, value: bytes | None, *, expires: bool = False) -> int:
         """Returns by how much `size_bytes` would change if the key got this encoded value, or with None were
         removed."""
-        stored = self.values.get(key)
         after = 0 if value is None else counted_bytes(len(key), len(value) - 1, expires=expires)
-        return after if stored is None else after - _counted(key, stored)
+        if (record := self.records.get(key)) is None:
+            return after
+        _, _, expires_ms, body_bytes = read_numbers(record)
+        return after - counted_bytes(len(key), body_bytes, expires=expires_ms > 0)
 
     def require_room(self, growth_bytes: int) -> None:
         """Raises `StoreFull` if a command with this net effect would grow the state beyond the quota."""
@@ -107,24 +128,24 @@ class Keyspace:
         if self._frozen:
             self._before_change(key)
         version = self.write_count = self.write_count + 1
-        body_bytes = len(value) - 1
-        before = self.values.get(key)
+        before = self.records.get(key)
         if before is None:
+            version_before = lease_before = 0
             self.order.add(key)
-            self.size_bytes += KEY_OVERHEAD_BYTES + len(key) + body_bytes
+            self.size_bytes += KEY_OVERHEAD_BYTES + len(key) + len(value) - 1
         else:
-            self.size_bytes += body_bytes - before.size_bytes
-            if before.expires_ms:
-                self._remove_expiry(key, before.expires_ms)
+            version_before, lease_before, expires_before_ms, bytes_before = read_numbers(before)
+            self.size_bytes += len(value) - 1 - bytes_before
+            if expires_before_ms:
+                self._remove_expiry(key, expires_before_ms)
         if expires_ms:
             self._expiries.add(_expiry(key, expires_ms))
             self.size_bytes += EXPIRY_OVERHEAD_BYTES + len(key)
-        if lease_id or (before is not None and before.lease_id):
-            self._leases.move(key, 0 if before is None else before.lease_id, lease_id)
-        self.values[key] = stored = Rope(version, body_bytes, (value,), lease_id, expires_ms)
+        if lease_id or lease_before:
+            self._leases.move(key, lease_before, lease_id)
+        self.records[key] = record = make_record(value, version, lease_id, expires_ms)
         if key < INTERNAL:
-            version_before = 0 if before is None else before.version
-            self._changes.add(Changed(version, key, version_before, Kind.PUT, stored, len(key) + len(value)))
+            self._changes.add(Changed(version, key, version_before, Kind.PUT, record, len(key) + len(value)))
             if self._past is not None:
                 self._keep(self._past, key, before)
         return version
@@ -132,37 +153,39 @@ class Keyspace:
     def append(self, key: bytes, body: bytes, lease_id: int) -> int:
         """Appends `body` to an existing key's value. The key keeps its expiry. Returns the new version."""
         self._before_change(key)
-        stored = self.values[key]
+        stored = to_rope(self.records[key])
         self.write_count += 1
         self.size_bytes += len(body)
         if stored.lease_id != lease_id:
             self._leases.move(key, stored.lease_id, lease_id)
-        self.values[key] = grown = stored.append(body, self.write_count, lease_id)
-        # The new value shares all parts but the last with the old value, unless a read has joined that one.
+        grown = stored.append(body, self.write_count, lease_id)
+        self.records[key] = record = to_record(grown)
+        # The new value shares all parts but the last with the old value, unless that one is in one part.
         fresh_bytes = grown.size_bytes if len(stored.parts) == 1 else len(grown.parts[-1])
-        self._changes.add(Changed(self.write_count, key, stored.version, Kind.PUT, grown, len(key) + fresh_bytes))
+        self._changes.add(Changed(self.write_count, key, stored.version, Kind.PUT, record, len(key) + fresh_bytes))
         if self._past is not None:
             self._keep(self._past, key, stored)
         return self.write_count
 
     def remove(self, key: bytes, kind: Kind = Kind.DELETED) -> int:
         """Removes the key. Returns the number of this write, or 0 if the key is missing."""
-        stored = self.values.get(key)
-        if stored is None:
+        record = self.records.get(key)
+        if record is None:
             return 0
         self._before_change(key)
         self.write_count += 1
-        self.size_bytes -= KEY_OVERHEAD_BYTES + len(key) + stored.size_bytes
-        if stored.expires_ms:
-            self._remove_expiry(key, stored.expires_ms)
-        del self.values[key]
+        version, lease_id, expires_ms, body_bytes = read_numbers(record)
+        self.size_bytes -= KEY_OVERHEAD_BYTES + len(key) + body_bytes
+        if expires_ms:
+            self._remove_expiry(key, expires_ms)
+        del self.records[key]
         self.order.remove(key)
-        if stored.lease_id:
-            self._leases.move(key, stored.lease_id, 0)
+        if lease_id:
+            self._leases.move(key, lease_id, 0)
         if key < INTERNAL:
-            self._changes.add(Changed(self.write_count, key, stored.version, kind, None, len(key)))
+            self._changes.add(Changed(self.write_count, key, version, kind, None, len(key)))
             if self._past is not None:
-                self._keep(self._past, key, stored)
+                self._keep(self._past, key, record)
         return self.write_count
 
     def remove_prefix(self, prefix: bytes, after: bytes | None, newest: int) -> tuple[int, bytes | None]:
@@ -173,10 +196,10 @@ class Keyspace:
         doomed: list[bytes] = []
         room, last = STEP_WORK_MAX, None
         for key in self.walk(prefix, after):
-            stored = self.values[key]
-            if stored.version <= newest:
+            version, _, _, body_bytes = read_numbers(self.records[key])
+            if version <= newest:
                 doomed.append(key)
-            room -= _work(key, stored)
+            room -= _work(key, body_bytes)
             if room <= 0:
                 last = key
                 break
@@ -195,16 +218,17 @@ class Keyspace:
         not_due = _expiry(b"", now_ms + 1)
         while room > 0 and (entry := self._expiries.first()) is not None and entry < not_due:
             key = entry[_TIME_BYTES:]
-            room -= _work(key, self.values[key])
+            *_, body_bytes = read_numbers(self.records[key])
+            room -= _work(key, body_bytes)
             self.remove(key, Kind.EXPIRED)
 
     def _remove_expiry(self, key: bytes, expires_ms: int) -> None:
         self._expiries.remove(_expiry(key, expires_ms))
         self.size_bytes -= EXPIRY_OVERHEAD_BYTES + len(key)
 
-    def _keep(self, past: Past, key: bytes, before: Rope | None) -> None:
+    def _keep(self, past: Past, key: bytes, before: Record | None) -> None:
         """Keeps what the last write has replaced."""
-        past.add(self.write_count, key, before, is_removal=key not in self.values)
+        past.add(self.write_count, key, None if before is None else to_rope(before), is_removal=key not in self.records)
         if past.complete_from > past.newest_point:
             self._past = None
 
@@ -227,16 +251,22 @@ class Keyspace:
         key = WAIT_QUEUE + wait_queue
         self._changes.add(Changed(self.write_count, key, 0, Kind.DELETED, None, len(key)))
 
-    def freeze(self) -> Frozen[Rope]:
+    def freeze(self) -> Frozen[Record]:
         """Returns a view of the current keys and values, which stays unchanged for as long as it is referenced."""
-        frozen = Frozen(self.order, self.values.get)
+        frozen = Frozen(self.order, self.records.get)
         self._frozen.append(ref(frozen))
         return frozen
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> Rope | None:
-        return self.values.get(key)
+        record = self.records.get(key)
+        return None if record is None else to_rope(record)
+
+    def value(self, key: bytes) -> bytes:
+        """Returns the encoded value of a key that is there."""
+        record = self.records[key]
+        return record[HEAD.size :] if isinstance(record, bytes) else b"".join(record.parts)
 
     def pin(self) -> int:
         """Returns the present point, and keeps it readable for as long as the limit of past.py allows."""
@@ -253,8 +283,8 @@ class Keyspace:
 
     def version(self, key: bytes) -> int:
         """Returns the key's version, or 0 if it is missing."""
-        stored = self.values.get(key)
-        return 0 if stored is None else stored.version
+        record = self.records.get(key)
+        return 0 if record is None else read_numbers(record)[0]
 
     def count(self, prefix: bytes) -> int:
         """Returns the number of clients' keys with this prefix, without visiting them. No byte of UTF-8 is as high as
@@ -263,10 +293,10 @@ class Keyspace:
 
     def joined(self, key: bytes) -> Rope | None:
         """Returns the value in one part, and stores it that way, so that the next read need not join it again."""
-        stored = self.values.get(key)
+        stored = self.get(key)
         if stored is None or len(stored.parts) == 1:
             return stored
-        joined = self.values[key] = stored.join()
+        joined = self.records[key] = stored.join()
         return joined
 
     def walk(self, prefix: bytes, after: bytes | None) -> Iterator[bytes]:
@@ -278,13 +308,9 @@ class Keyspace:
                 yield key
 
 
-def _counted(key: bytes, stored: Rope) -> int:
-    return counted_bytes(len(key), stored.size_bytes, expires=stored.expires_ms > 0)
-
-
-def _work(key: bytes, stored: Rope) -> int:
+def _work(key: bytes, body_bytes: int) -> int:
     """Returns the cost of removing the key: 1 for a small one (hazards.md#million-at-once)."""
-    return 1 + (len(key) + stored.size_bytes) // WORK_BYTES
+    return 1 + (len(key) + body_bytes) // WORK_BYTES
 
 
 def _expiry(key: bytes, expires_ms: int) -> bytes:

@@ -56,7 +56,7 @@ from raft_actors.kv.server.past import KeyView
 from raft_actors.kv.server.queue_entries import QueueEntry
 from raft_actors.kv.server.queues import CONSUMERS, PRODUCERS, QueuePlan, QueueTable
 from raft_actors.kv.server.rate_limits import Bucket, RateTable
-from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, bucket_fields, read_snapshot
+from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, bucket_fields, pack_keys, read_snapshot
 from raft_actors.kv.server.wait_queues import WaitQueues
 from raft_actors.protocol.codec import Malformed, pack_fields
 
@@ -92,19 +92,18 @@ class KVMachine:
         """What is left of that entry's budget."""
         self._ended_key_count = 0
         """The keys that its commands have removed by ending their leases."""
-        self._hold(limits, LeaseTable(), [], [], 0, {})
+        leases = LeaseTable()
+        self._hold(limits, Keyspace(leases), leases, [], [])
 
     def _hold(
         self,
         limits: Limits,
+        keys: Keyspace,
         leases: LeaseTable,
         lease_rows: list[LeaseRow],
         buckets: list[tuple[bytes, Bucket]],
-        write_count: int,
-        values: dict[bytes, Rope],
     ) -> None:
-        self._limits, self._leases = limits, leases
-        self._keys = Keyspace(leases, write_count, values)
+        self._limits, self._keys, self._leases = limits, keys, leases
         self._keys.size_bytes_max = limits.state_bytes_max
         self._queues = QueueTable(self._keys, leases)
         self._rates = RateTable(self._keys, buckets)
@@ -151,7 +150,7 @@ class KVMachine:
 
     def __len__(self) -> int:
         """Number of keys, and of items in queues."""
-        return len(self._keys.values)
+        return len(self._keys.records)
 
     def gauges(self) -> dict[str, int]:
         """Returns counts for monitoring."""
@@ -229,7 +228,7 @@ class KVMachine:
     def _append(self, command: bytes) -> bytes:
         key, value, lease_id = commands.decode_append(command)
         self._check(key, value)
-        stored = self._keys.values.get(key)
+        stored = self._keys.get(key)
         given = value[0]
         if given not in APPENDABLE or (stored is not None and stored.kind_byte != given):
             before = "missing" if stored is None else _label(stored.kind_byte)
@@ -348,7 +347,7 @@ class KVMachine:
             if scanned.until is not None and key > scanned.until:
                 break
             count += 1
-            newest = max(newest, self._keys.values[key].version)
+            newest = max(newest, self._keys.version(key))
             if count > scanned.key_count or newest > scanned.newest:
                 return False
         return count == scanned.key_count and newest == scanned.newest
@@ -385,7 +384,7 @@ class KVMachine:
         return results.encode_number(number)
 
     def _check(self, key: bytes, value: bytes) -> None:
-        if key not in self._keys.values or key >= INTERNAL:  # a stored key of a client was checked when it was new
+        if key not in self._keys.records or key >= INTERNAL:  # a stored key of a client was checked when it was new
             self._limits.check_key(key)
         if len(value) > self._limits.value_bytes_max:  # saves a call for each put
             self._limits.check_value(len(value) - 1)
@@ -688,13 +687,10 @@ class KVMachine:
         """
         frozen = self._keys.freeze()
         leases, rates = self._waits.rows(), self._rates.rows()
-        counts = self._leases.paused_until_ms, len(leases), len(rates), len(self._keys.values)
-        header: list[Any] = [SNAPSHOT_FORMAT, encode_settings(self._limits), self._keys.write_count, *counts]
-        keys = (
-            (key, stored.version, stored.lease_id, stored.expires_ms, stored.join().parts[0])
-            for key, stored in frozen.items()
-        )
-        return pack_fields(chain.from_iterable(chain((header,), leases, map(bucket_fields, rates), keys)))
+        header: list[Any] = [SNAPSHOT_FORMAT, encode_settings(self._limits), self._keys.write_count, self.now_ms]
+        header += [self._leases.paused_until_ms, len(leases), len(rates), len(self._keys.records)]
+        tables = chain.from_iterable(chain((header,), leases, map(bucket_fields, rates)))
+        return chain(pack_fields(tables), pack_keys(frozen.runs()))
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
         """Replaces the state, limits included, with a snapshot's. Changes nothing if it raises.
@@ -703,14 +699,15 @@ class KVMachine:
         """
         try:
             state = read_snapshot(chunks)
-            values = dict(state.items)
+            leases = LeaseTable(state.leases, state.paused_until_ms)
+            keys = Keyspace(leases, state.write_count, state.blocks)
         except Malformed as broken:
             raise SnapshotMalformed(
                 f"these bytes are not a snapshot of the store ({broken}): restore another one"
             ) from broken
         # Snapshots in progress keep reading the old keyspace, which no longer changes.
-        leases = LeaseTable(state.leases, state.paused_until_ms)
-        self._hold(state.limits, leases, state.leases, state.rates, state.write_count, values)
+        self._hold(state.limits, keys, leases, state.leases, state.rates)
+        self.now_ms = state.now_ms
 
 
 def _refuse(machine: KVMachine, request: bytes) -> bytes:

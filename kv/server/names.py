@@ -58,7 +58,7 @@ class NameTable:
 
     def get(self, name: bytes) -> Settings | None:
         """Returns the lasting settings, which may be empty; None: the name has no key."""
-        stored = self._keys.values.get(self._prefix + name)
+        stored = self._keys.get(self._prefix + name)
         return None if stored is None else decode_settings(self._kind, stored.parts[0][1:])
 
     def update(self, name: bytes, changes: Settings) -> None:

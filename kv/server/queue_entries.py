@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from raft_actors.kv.protocol.encoded import ITEM, ValueKind
 from raft_actors.kv.protocol.names import decode_name
 from raft_actors.kv.server.keyspace import Keyspace, counted_bytes
+from raft_actors.kv.server.records import read_numbers
 
 _END: Final = b"\xff"
 """Ends a queue's name, which is UTF-8 and so has no such byte."""
@@ -147,14 +148,15 @@ class Entries:
         return list(map(parse_entry, islice(keys, count)))
 
     def value(self, entry: QueueEntry) -> bytes:
-        return self._keys.values[entry.key()].parts[0]
+        return self._keys.value(entry.key())
 
     def lease_id(self, entry: QueueEntry) -> int:
-        return self._keys.values[entry.key()].lease_id
+        _, lease_id, _, _ = read_numbers(self._keys.records[entry.key()])
+        return lease_id
 
     def is_taken(self, name: bytes, key: bytes) -> bool:
         """Whether an unfinished item has this `key=`."""
-        return _TAKEN + name + _END + key in self._keys.values
+        return _TAKEN + name + _END + key in self._keys.records
 
     @property
     def next_due_ms(self) -> int | None:
@@ -167,7 +169,7 @@ class Entries:
             index_key = next(self._keys.walk(_DUE, None))
             self._keys.remove(index_key)
             key = index_key[len(_DUE) + 8 :]
-            if key.startswith(ITEM) and not is_index(key) and key in self._keys.values:  # else a forged snapshot
+            if key.startswith(ITEM) and not is_index(key) and key in self._keys.records:  # else a forged snapshot
                 return parse_entry(key)
         return None
 
@@ -182,7 +184,7 @@ class Entries:
     def remove(self, entry: QueueEntry) -> bytes:
         """Removes the entry, and returns its value."""
         key = entry.key()
-        value = self._keys.values[key].parts[0]
+        value = self._keys.value(key)
         self._keys.remove(key)
         for key in entry.index_keys():
             self._keys.remove(key)
@@ -190,9 +192,9 @@ class Entries:
         return value
 
     def move(self, entry: QueueEntry, changed: QueueEntry, lease_id: int = 0) -> bytes:
-        """Replaces the entry, and returns the value that they share. An index key that both have stays."""
+        """Replaces the entry, and returns their value. An index key that both have stays."""
         key, before, after = entry.key(), entry.index_keys(), changed.index_keys()
-        value = self._keys.values[key].parts[0]
+        value = self._keys.value(key)
         self._keys.remove(key)
         self._keys.write(changed.key(), value, lease_id)
         if before != after:

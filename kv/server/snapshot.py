@@ -8,21 +8,26 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import pairwise
-from typing import Final
+from itertools import chain, compress, pairwise
+from operator import itemgetter, lt
+from typing import Any, Final
 
+from raft_actors.application.frozen import BLOCK_KEYS_MAX
 from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv.config import Limits, decode_settings
 from raft_actors.kv.protocol import names
 from raft_actors.kv.protocol.commands import is_count
-from raft_actors.kv.protocol.encoded import INT64_MAX, INTERNAL, ITEM, SETTINGS, Rope, is_encoded, pack, unpack
+from raft_actors.kv.protocol.encoded import INT64_MAX, INTERNAL, ITEM, KIND_BYTES, SETTINGS, Rope, pack, unpack
 from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
 from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queue_entries import is_well_formed
 from raft_actors.kv.server.rate_limits import LIMITERS_MAX, Bucket
-from raft_actors.protocol.codec import FieldReader, Malformed
+from raft_actors.kv.server.records import BODY_AT, HEAD, Block, Record, record_parts
+from raft_actors.protocol.codec import FieldReader, Malformed, bytes_head, pack_byte_fields
 
 SNAPSHOT_FORMAT: Final = "raft-actors kv 4"
+PIECE_BYTES_MAX: Final = 256 * 1024
+"""Most bytes of keys and records that are packed in one step."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,12 +36,13 @@ class SnapshotContent:
 
     limits: Limits
     write_count: int
+    now_ms: int
     paused_until_ms: int
     leases: list[LeaseRow]
     rates: list[tuple[bytes, Bucket]]
     """Rows of `RateTable`."""
-    items: Iterator[tuple[bytes, Rope]]
-    """Keys and values, ascending, read lazily; iteration may raise `Malformed`."""
+    blocks: Iterator[Block]
+    """Keys and records, ascending, read lazily; iteration may raise `Malformed`."""
 
 
 def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
@@ -54,7 +60,8 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
         limits = decode_settings(reader.read(bytes))
     except ConfigError as broken:
         raise Malformed("the limits are invalid") from broken
-    write_count, paused_until_ms = reader.read(int), reader.read_count(INT64_MAX)
+    write_count, now_ms = reader.read_count(INT64_MAX), reader.read_count(INT64_MAX)
+    paused_until_ms = reader.read_count(INT64_MAX)
     lease_count, rate_count = reader.read_count(LEASES_MAX), reader.read_count(LIMITERS_MAX)
     key_count = reader.read_count(write_count)  # every key took at least one write
     leases = [_read_lease(reader, write_count) for _ in range(lease_count)]
@@ -63,10 +70,11 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
     return SnapshotContent(
         limits=limits,
         write_count=write_count,
+        now_ms=now_ms,
         paused_until_ms=paused_until_ms,
         leases=leases,
         rates=[_read_bucket(reader) for _ in range(rate_count)],
-        items=_read_items(reader, write_count, {lease.lease_id for lease in leases}, key_count),
+        blocks=_read_blocks(reader, write_count, {lease.lease_id for lease in leases}, key_count),
     )
 
 
@@ -99,28 +107,60 @@ def _read_bucket(reader: FieldReader) -> tuple[bytes, Bucket]:
     raise Malformed("a rate limiter is invalid")
 
 
-def _read_items(reader: FieldReader, write_count: int, lease_ids: set[int], count: int) -> Iterator[tuple[bytes, Rope]]:
+def pack_keys(runs: Iterable[list[tuple[bytes, Record]]]) -> Iterator[bytes]:
+    """Yields each key and its record as two fields. The bytes do not depend on where the runs end."""
+    for run in filter(None, runs):
+        fields: list[Any] = list(chain.from_iterable(run))
+        if Rope not in map(type, fields) and sum(map(len, fields)) <= PIECE_BYTES_MAX:
+            yield pack_byte_fields(fields)
+            continue
+        for key, record in run:
+            head, *rest = parts = record_parts(record)
+            yield b"".join((bytes_head(len(key)), key, bytes_head(sum(map(len, parts))), head))
+            yield from rest
+
+
+def _read_blocks(reader: FieldReader, write_count: int, lease_ids: set[int], count: int) -> Iterator[Block]:
     before = b""
-    for _ in range(count):
-        key, version, lease_id = reader.read(bytes), reader.read(int), reader.read(int)
-        expires_ms, value = reader.read(int), reader.read(bytes)
-        if expires_ms < 0 or (expires_ms and key >= INTERNAL):
-            raise Malformed("a key's expiry is invalid")
-        if lease_id and lease_id not in lease_ids:
-            raise Malformed("a key belongs to a lease that is not there")
-        if key <= before:
+    while count:
+        fields = reader.read_byte_fields(2 * min(count, BLOCK_KEYS_MAX))
+        if len(fields) % 2:
+            fields.append(reader.read(bytes))
+        keys = fields[::2]
+        if not all(map(lt, [before, *keys], keys)):
             raise Malformed("the keys are not in order")
-        if not 0 < version <= write_count:
-            raise Malformed("a version is beyond the last write")
-        if not is_encoded(value):
-            raise Malformed("a value is of no known kind")
+        block = _check_records(keys, fields[1::2], write_count)
+        if any(lease_id not in lease_ids for _, lease_id in block.leased):
+            raise Malformed("a key belongs to a lease that is not there")
+        if keys[-1] >= INTERNAL:
+            _check_internal_keys(block)
+        yield block
+        count, before = count - len(keys), keys[-1]
+    reader.require_end()
+
+
+def _check_records(keys: list[bytes], records: list[bytes], write_count: int) -> Block:
+    """Checks column by column, which takes a third of the time of a loop over the keys."""
+    if min(map(len, records)) < BODY_AT:
+        raise Malformed("a record is cut off")
+    versions, lease_ids, expiries = zip(*map(HEAD.unpack_from, records), strict=True)
+    if min(versions) == 0 or max(versions) > write_count:
+        raise Malformed("a version is beyond the last write")
+    if not KIND_BYTES.issuperset(map(itemgetter(HEAD.size), records)):
+        raise Malformed("a value is of no known kind")
+    leased, expiring = (list(compress(zip(keys, column, strict=True), column)) for column in (lease_ids, expiries))
+    return Block(keys, records, leased, expiring)
+
+
+def _check_internal_keys(block: Block) -> None:
+    for key, record in zip(block.keys, block.records, strict=True):
+        _, lease_id, expires_ms = HEAD.unpack_from(record)
+        if expires_ms and key >= INTERNAL:
+            raise Malformed("a key's expiry is invalid")
         if key.startswith(ITEM) and not is_well_formed(key, is_leased=lease_id > 0):
             raise Malformed("an item that is in no queue")
         if key.startswith(SETTINGS):
             try:
-                parse_settings(key, value)
+                parse_settings(key, record[HEAD.size :])
             except ValueError:
                 raise Malformed("the settings of a name are invalid") from None
-        yield key, Rope.of(value, version, lease_id, expires_ms)
-        before = key
-    reader.require_end()

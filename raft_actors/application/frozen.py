@@ -123,9 +123,9 @@ class Frozen(Generic[V]):
 
     def items(self) -> Iterator[tuple[bytes, V]]:
         """Yields the frozen keys and values, ascending. The owner may change anything between two items."""
-        return chain.from_iterable(self._runs())
+        return chain.from_iterable(self.runs())
 
-    def _runs(self) -> Iterator[list[tuple[bytes, V]]]:
+    def runs(self) -> Iterator[list[tuple[bytes, V]]]:
         """Yields the items block by block, which costs a quarter of reading key by key."""
         keys = self._block_from(b"")
         while keys:

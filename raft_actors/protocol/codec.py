@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
+from itertools import islice
 from types import NoneType, UnionType
 from typing import (
     Any,
@@ -322,6 +323,22 @@ def pack_fields(fields: Iterable[int | bytes | str]) -> Iterator[bytes]:
     yield packer.bytes()
 
 
+def pack_byte_fields(fields: list[bytes]) -> bytes:
+    """Returns the bytes of `pack_fields` in one piece, several times as fast."""
+    packer = msgpack.Packer()
+    packed: bytes = packer.pack(fields)
+    return packed[len(packer.pack_array_header(len(fields))) :]
+
+
+def bytes_head(length: int) -> bytes:
+    """Returns what msgpack puts before bytes of this length, so that a long field need not be copied into a packer."""
+    if length < 2**8:
+        return b"\xc4" + length.to_bytes(1, "big")
+    if length < 2**16:
+        return b"\xc5" + length.to_bytes(2, "big")
+    return b"\xc6" + length.to_bytes(4, "big")
+
+
 class FieldReader:
     """The fields at the beginning of a stream, then whatever follows them."""
 
@@ -339,6 +356,17 @@ class FieldReader:
         if type(value) is not kind:
             raise Malformed(f"a {type(value).__name__} where a {kind.__name__} belongs")
         return value
+
+    def read_byte_fields(self, most: int) -> list[bytes]:
+        """Returns the next field, and those behind it in the same chunk: 1 to `most`. Raises as `read(bytes)`."""
+        fields = [self._next()]
+        try:
+            fields += islice(self._unpacker, most - 1)
+        except (ValueError, msgpack.UnpackException) as broken:
+            raise Malformed("a field cannot be decoded") from broken
+        if not _ONLY_BYTES.issuperset(map(type, fields)):
+            raise Malformed("another field where bytes belong")
+        return fields
 
     def read_count(self, most: int) -> int:
         """A number from 0 to `most`. Raises `Malformed`."""

@@ -21,7 +21,7 @@ from raft_actors.protocol.entries import CHUNK_BYTES_MAX
 
 INLINE_BYTES_MAX: Final = 64 * 1024
 """Longest slice that travels within a Ray call. A longer answer would need the object store, which may be full."""
-STEP_BYTES: Final = 256 * 1024
+STEP_BYTES: Final = 64 * 1024
 """Bytes of state that one step gathers, or slightly more: about a millisecond of work."""
 STEP_PIECES: Final = 50
 """Most pieces that one step gathers; this bounds the step when each piece holds only a few keys."""

@@ -773,7 +773,7 @@ class TestHistory:
         for index in range(2, 200):
             machine.apply(index, encode_append("a", encode("y", value_bytes_max=10**6), limits=limits))
             machine.query(encode_get("a", limits=limits))
-        ropes = [change.stored for change in changes.after(0) if change.stored is not None]
+        ropes = [change.record for change in changes.after(0) if change.record is not None]
         held = {id(part): len(part) for rope in ropes for part in rope.parts}
         assert sum(held.values()) <= change_log.BYTES_MAX
 

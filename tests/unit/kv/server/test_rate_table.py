@@ -97,7 +97,9 @@ class TestABucket:
         limiters.pass_time(100)
         limiters.take(name="c")
         limiters.pass_time(1000)
-        assert (limiters.snapshot(), limiters.machine.next_due_ms) == (Store().snapshot(), None)
+        unused = Store()
+        unused.pass_time(1000)
+        assert (limiters.snapshot(), limiters.machine.next_due_ms) == (unused.snapshot(), None)
 
 
 class TestSettings:

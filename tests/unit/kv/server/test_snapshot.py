@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import os
 import subprocess
@@ -16,11 +17,12 @@ from raft_actors.errors import VersionDiffers
 from raft_actors.kv.config import MACHINE_VERSION, Limits, encode_settings
 from raft_actors.kv.errors import SnapshotMalformed
 from raft_actors.kv.protocol.commands import Opcode
-from raft_actors.kv.protocol.encoded import pack_many
+from raft_actors.kv.protocol.encoded import pack_many, unpack_many
 from raft_actors.kv.protocol.leases import encode_enter, encode_for_lease
 from raft_actors.kv.protocol.results import WaitPosition, decode_position
 from raft_actors.kv.server.machine import KVMachine
-from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT
+from raft_actors.kv.server.records import HEAD, LONG_BYTES
+from raft_actors.kv.server.snapshot import PIECE_BYTES_MAX, SNAPSHOT_FORMAT
 from tests.support.kv.store import Store
 from tests.support.kv.waiters import entry
 
@@ -72,8 +74,8 @@ class TestRoundTrip:
         limits = Limits(key_bytes_max=1, value_bytes_max=2, batch_bytes_max=99)
         store = Store(limits)
         store.put("k", "v")
-        header = pack_many([SNAPSHOT_FORMAT, encode_settings(limits), 1, 0, 0, 0, 1])
-        assert b"".join(store.snapshot()) == header + b"\xc4\x01k\x01\x00\x00\xc4\x02\x01v"
+        header = pack_many([SNAPSHOT_FORMAT, encode_settings(limits), 1, 0, 0, 0, 0, 1])
+        assert b"".join(store.snapshot()) == header + b"\xc4\x01k\xc4\x1a\x01" + bytes(23) + b"\x01v"
 
     def test_how_a_value_was_built_does_not_show(self) -> None:
         one, other = Store(), Store()
@@ -82,6 +84,43 @@ class TestRoundTrip:
         other.put("a", "xy")
         other.append("a", "z")
         assert one.snapshot() == other.snapshot()
+
+    @pytest.mark.parametrize("size", [229, 230, 231, LONG_BYTES - 2, LONG_BYTES - 1, 65_510, 65_511, 300_000])
+    def test_a_value_of_any_length_has_one_form(self, size: int) -> None:
+        """Whether it was put, grown or restored, and whatever shares its block."""
+        put, grown = Store(), Store()
+        put.put_many({"a": b"", "z": 1})
+        put.put("a", bytes(size))
+        grown.put_many({"a": bytes(size - 1), "z": 1})
+        grown.append("a", b"\0")
+        whole = b"".join(put.snapshot())
+        assert b"".join(grown.snapshot()) == b"".join(restored([whole]).snapshot()) == whole
+        assert pack_many(unpack_many(whole)) == whole
+        assert restored([whole]).size_bytes == put.machine.size_bytes
+
+    def test_a_long_value_is_not_copied_and_a_short_one_is_no_object_of_the_collector(self) -> None:
+        store = Store()
+        store.put_many({"long": bytes(100_000), "short": 1})
+        for machine in (store.machine, restored(store.snapshot())):
+            records = machine._keys.records
+            assert any(piece is records[b"long"].parts[0] for piece in machine.snapshot())
+            assert not gc.is_tracked(records[b"short"])
+
+    def test_small_keys_are_packed_by_block_and_long_keys_in_short_pieces(self) -> None:
+        store = Store()
+        store.put_many({f"{number:04}": number for number in range(2_000)})
+        assert len(store.snapshot()) <= 5
+        store.put_many({f"{number:060000}": number for number in range(20)})
+        assert max(map(len, store.snapshot())) <= PIECE_BYTES_MAX
+
+    def test_a_restored_machine_knows_the_log_time_before_its_next_entry(self) -> None:
+        store = Store()
+        store.pass_time(50_000)
+        store.apply(encode_enter(entry("x", 10_000, b"me"), limits=Limits()))
+        store.pass_time(54_000)
+        contenders = bytes((Opcode.CONTENDERS,))
+        assert 6_000 in unpack_many(store.machine.query(contenders)[1:])
+        assert restored(store.snapshot()).query(contenders) == store.machine.query(contenders)
 
     def test_it_may_be_cut_anywhere(self) -> None:
         store = filled()
@@ -100,13 +139,20 @@ class TestRoundTrip:
         assert list(chunks) == before
 
 
+def record(version: int, lease_id: int, value: bytes, expires_ms: int = 0) -> bytes:
+    return HEAD.pack(version, lease_id, expires_ms) + value
+
+
 GOOD = [
-    *(SNAPSHOT_FORMAT, encode_settings(Limits()), 3, 0, 1, 1, 2),
+    *(SNAPSHOT_FORMAT, encode_settings(Limits()), 3, 7, 0, 1, 1, 2),
     *(1, 5_000, 9, b"me", b"line", 1, 0, 0),
     *(b"limiter", msgpack.packb((msgpack.packb({"per_s": 2}), 7, 9))),
-    *(b"a", 2, 1, 0, b"\x00\xc0"),
-    *(b"b", 3, 0, 0, b"\x01x"),
+    *(b"a", record(2, 1, b"\x00\xc0")),
+    *(b"b", record(3, 0, b"\x01x", expires_ms=9)),
 ]
+
+
+INTERNAL_NONSENSE = (b"\xffqueue", b"\xff" + bytes(10), b"\xfesettings")
 
 
 def with_field(at: int, field: object) -> bytes:
@@ -129,35 +175,36 @@ class TestDamageChangesNothing:
             with_field(2, "2"),
             with_field(2, 2),
             with_field(3, -1),
-            with_field(4, 0),
-            with_field(4, 100_001),
-            with_field(6, 4),
-            with_field(7, 0),
+            with_field(4, -1),
+            with_field(5, 0),
+            with_field(5, 100_001),
             with_field(7, 4),
-            with_field(8, -1),
+            with_field(8, 0),
+            with_field(8, 4),
             with_field(9, -1),
-            with_field(10, "me"),
-            with_field(11, b""),
-            with_field(12, -1),
+            with_field(10, -1),
+            with_field(11, "me"),
+            with_field(12, b""),
             with_field(13, -1),
-            with_field(14, 4),
-            with_field(14, 2),
-            with_field(15, "x"),
-            with_field(16, None),
-            with_field(17, "a"),
-            with_field(17, b"b"),
-            with_field(18, 0),
-            with_field(19, 2),
+            with_field(14, -1),
+            with_field(15, 4),
+            with_field(15, 2),
+            with_field(16, "x"),
+            with_field(17, None),
+            with_field(18, "a"),
+            with_field(18, b"b"),
+            with_field(19, record(0, 1, b"\x01")),
+            with_field(19, record(4, 1, b"\x01")),
+            with_field(19, record(2, 2, b"\x01")),
+            with_field(19, record(2, 1, b"")),
+            with_field(19, record(2, 1, b"\x09")),
+            with_field(19, b"short"),
             with_field(19, None),
-            with_field(20, -1),
-            with_field(21, b""),
-            with_field(21, b"\x09"),
-            with_field(22, b"0"),
-            with_field(22, b"\xffqueue"),
-            with_field(22, b"\xff" + bytes(10)),
-            with_field(23, None),
-            with_field(26, [1]),
-            with_field(26, b"\x01x") + b"\x01",
+            with_field(20, b"0"),
+            with_field(20, b"\xf8expires"),
+            *(with_field(20, key)[:-28] + msgpack.packb(record(3, 0, b"\x01x")) for key in INTERNAL_NONSENSE),
+            with_field(21, [1]),
+            with_field(0, GOOD[0]) + b"\x01",
         ],
     )
     def test_each_field(self, snapshot: bytes) -> None:
