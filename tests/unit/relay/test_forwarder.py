@@ -117,8 +117,9 @@ class TestBundles:
             await until(lambda: b"renewal" in node.server.replies)
             node.server.replies[b"renewal"](b"renewed")
             assert await renewal == b"renewed"
-            for answer in held:
-                assert answer.cancel()
+            for data in (b"a", b"b"):
+                node.server.replies[data](data)
+            assert await asyncio.gather(*held) == [b"a", b"b"]
 
         run(test)
 
@@ -156,7 +157,8 @@ class TestBundles:
             (held,) = await node.bundle(b"first")
             with pytest.raises(NoAnswer):
                 await node.call(b"second")
-            assert held.cancel()
+            node.server.replies[b"first"](b"1")
+            assert await held == b"1"
 
         run(test)
 
@@ -185,11 +187,10 @@ class TestEnding:
 
     def test_a_connection_without_calls_does_not_keep_it(self) -> None:
         async def test(node: Node) -> None:
-            assert await node.call(b"", IpcKind.PING) == b""
-            node.forwarder._used_s -= 2 * LONG_S
+            await asyncio.wrap_future(node.link.ended)
             await node.life
 
-        run(test, idle_s=1.0)
+        run(test, idle_s=0.2)
 
 
 class TestTheServersSide:
