@@ -114,6 +114,8 @@ class Capacity:
         self.disk: DiskBudget | None = None
         self.room: Room | None = None
         self.pressure = Pressure.OK
+        self.ample_while = range(0)
+        """Sizes of the log files at which the room stays ample, so that an entry needs no `update`."""
 
     def update(
         self, *, log_bytes: int, unwritten: int, behind: int, grown: int, declined: int, snapshot_error: str | None
@@ -132,6 +134,8 @@ class Capacity:
             rooms = list(map(min, rooms, (disk.for_growth, disk.for_exempt, disk.for_entries)))
             pressure = Pressure.FULL if declined > max(0, rooms[2]) else max(pressure, disk.pressure)
         self.pressure, self.room = pressure, None
+        spare_bytes = rooms[0] - self._ample_bytes if pressure is Pressure.OK else 0
+        self.ample_while = range(log_bytes, log_bytes + spare_bytes // 2)
         if pressure is not Pressure.OK or rooms[0] < self._ample_bytes:
             self.room = Room(
                 ordinary_bytes=max(0, rooms[0]),

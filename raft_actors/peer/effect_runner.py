@@ -5,15 +5,13 @@ See also: the daemons (runtime.py), decisions (engine.py).
 
 from __future__ import annotations
 
-import contextlib
 import queue
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future, InvalidStateError
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from raft_actors.core.effects import Answer, Compact, Persist
 from raft_actors.core.entries import Entry, Genesis
@@ -41,11 +39,12 @@ from raft_actors.protocol.entries import CodecError
 from raft_actors.protocol.peer_messages import Join, decode_envelope, encode_envelope, encode_join
 from raft_actors.protocol.slices import SLICE, SLICE_REQUEST, SliceRequest
 
-T = TypeVar("T")
+Mailbox: TypeAlias = "queue.SimpleQueue[Any]"
+"""Takes one value to a waiting thread, at a tenth of the cost of a future."""
 
 
 class PendingReplies:
-    """Threads that wait for the owner. Thread-safe. A number is resolved at most once; a late result is dropped."""
+    """Callers that wait for the owner. Thread-safe. A number is resolved at most once; a late result is dropped."""
 
     def __init__(self) -> None:
         self._waits: Waits[Any] = Waits()
@@ -55,16 +54,20 @@ class PendingReplies:
         self._lock = threading.Lock()
         """Guards the deadlines."""
 
-    def begin(self, *, deadline_ms: int | None = None) -> tuple[int, Future[Any]]:
-        """Returns a new number and its future. `take_overdue` reports the number once `deadline_ms` has passed."""
-        future: Future[Any] = Future()
-        number = self._waits.begin(partial(resolve, future))
+    def begin(self, *, deadline_ms: int | None = None) -> tuple[int, Mailbox]:
+        """Like `register`, for a thread that will `wait`."""
+        mailbox: Mailbox = queue.SimpleQueue()
+        return self.register(mailbox.put, deadline_ms=deadline_ms), mailbox
+
+    def register(self, resolved: Callable[[Any], None], *, deadline_ms: int | None = None) -> int:
+        """Returns a new number, whose value goes to `resolved`. `take_overdue` reports it after `deadline_ms`."""
+        number = self._waits.begin(resolved)
         if deadline_ms is not None:
             with self._lock:
                 self._deadlines_ms[number] = deadline_ms
                 if not self.has_deadlines.is_set():
                     self.has_deadlines.set()
-        return number, future
+        return number
 
     def resolve(self, number: int, value: object) -> None:
         """Deliver `value` to the caller that waits for `number`, if it still waits."""
@@ -72,10 +75,10 @@ class PendingReplies:
             self._deadlines_ms.pop(number, None)
         self._waits.end(number, value)
 
-    def wait(self, number: int, future: Future[Any], timeout_ms: int) -> Any:
+    def wait(self, number: int, mailbox: Mailbox, timeout_ms: int) -> Any:
         """Returns the value, or None on timeout. The number is forgotten either way."""
         try:
-            return result(future, timeout_ms)
+            return result(mailbox, timeout_ms)
         finally:
             self._waits.forget(number)
 
@@ -96,17 +99,11 @@ class PendingReplies:
         self._waits.end_all()
 
 
-def resolve(future: Future[T], value: T) -> None:
-    """Set the future's result, unless it is already done or cancelled."""
-    with contextlib.suppress(InvalidStateError):
-        future.set_result(value)
-
-
-def result(future: Future[T], timeout_ms: int) -> T | None:
-    """The result, or None when there is none within `timeout_ms`."""
+def result(mailbox: Mailbox, timeout_ms: int) -> Any:
+    """The value, or None when there is none within `timeout_ms`."""
     try:
-        return future.result(max(0, timeout_ms) / 1000)
-    except TimeoutError:
+        return mailbox.get(timeout=max(0, timeout_ms) / 1000)
+    except queue.Empty:
         return None
 
 

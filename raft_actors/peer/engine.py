@@ -140,7 +140,7 @@ class PeerEngine:
         """The disk has finished everything up to write `seq`."""
         self.log_bytes = log_bytes
         self.handle(events.Durable(now_ms=self._clock.now_ms(), seq=seq))
-        self._update_room()
+        self._update_room_unless_ample()
 
     def measured(self, usage: DiskUsage) -> None:
         """Record a measurement of the disk."""
@@ -246,6 +246,11 @@ class PeerEngine:
 
     # -- room ---------------------------------------------------------------------------------------------------------
 
+    def _update_room_unless_ample(self) -> None:
+        """Every entry passes here. Ticks and measurements of the disk always update the room."""
+        if self.log_bytes not in self.capacity.ample_while:
+            self._update_room()
+
     def _update_room(self) -> None:
         """Recompute this member's room, tell the core, log a change of pressure, and drop what the disk can spare."""
         state, capacity, snapshots = self.state, self.capacity, self.snapshots
@@ -279,7 +284,7 @@ class PeerEngine:
         """Returns why this leader cannot append such an entry, or None. Clients retry after `Overloaded`."""
         if self.state.leading is None:
             return None
-        self._update_room()
+        self._update_room_unless_ample()
         if rooms := room.shortage(self.state, self.state.leading, write_class, size_bytes, now_ms):
             why = "; ".join(each.cause for each in rooms)[:TEXT_CHARS_MAX]
             return application_messages.LogFull(is_disk=any(each.is_disk for each in rooms), why=why)

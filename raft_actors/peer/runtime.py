@@ -9,11 +9,11 @@ entries and apply command daemons, which do the slow work: encode, write, call. 
 
 from __future__ import annotations
 
+import queue
 import random
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
 from functools import partial
 from typing import Final, TypedDict, TypeVar
 
@@ -27,7 +27,7 @@ from raft_actors.core.state import State
 from raft_actors.core.types import RequestId, Role, WriteClass
 from raft_actors.errors import DaemonFailed, SnapshotDamaged, StorageFailed
 from raft_actors.peer.disk import Disk
-from raft_actors.peer.effect_runner import OWNER, TICK_S, EffectRunner, Note, Queues, resolve, result
+from raft_actors.peer.effect_runner import OWNER, TICK_S, EffectRunner, Mailbox, Note, Queues, result
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import ApplicationLink, Transport
 from raft_actors.peer.membership import Membership, membership_of
@@ -154,19 +154,19 @@ class Runtime:
         envelope = self._decoded(decode_envelope, data)
         if envelope is None:
             return None
-        number, future = self._queues.waiting.begin()
+        number, mailbox = self._queues.waiting.begin()
         request_id = RequestId(number)
         event = RequestReceived(now_ms=self._clock.now_ms(), request_id=request_id, envelope=envelope)
 
         def write() -> None:
             """Write in this thread, unless the reply is ready: the queued writes then belong to other requests."""
-            if future.done():
-                self._queues.wake_disk()
-            else:
+            if mailbox.empty():
                 self._disk.write_here()
+            else:
+                self._queues.wake_disk()
 
         self._queues.inbox.put_and_work(lambda engine: engine.handle(event), write)
-        reply: Envelope | None = self._queues.waiting.wait(number, future, self._config.rpc_deadline_ms)
+        reply: Envelope | None = self._queues.waiting.wait(number, mailbox, self._config.rpc_deadline_ms)
         if reply is not None:
             return encode_envelope(reply)
         self._queues.inbox.put(lambda engine: engine.abandon_request(request_id))
@@ -214,9 +214,9 @@ class Runtime:
 
     def propose(self, data: bytes, timeout_ms: int) -> application_messages.ProposeAnswer | None:
         """Propose one entry (Ruaft's `start`). None means an unknown outcome: the owner did not answer in time."""
-        proposal_id, future = self._queues.waiting.begin()
+        proposal_id, mailbox = self._queues.waiting.begin()
         self._queues.inbox.put_and_work(lambda engine: engine.propose(proposal_id, data))
-        answer: application_messages.ProposeAnswer | None = self._queues.waiting.wait(proposal_id, future, timeout_ms)
+        answer: application_messages.ProposeAnswer | None = self._queues.waiting.wait(proposal_id, mailbox, timeout_ms)
         return answer
 
     def read(self, timeout_ms: int) -> application_messages.ReadAnswer | None:
@@ -224,9 +224,9 @@ class Runtime:
 
         This works even while the state chains are in doubt, because resolving that may take a membership change.
         """
-        read_id, future = self._queues.waiting.begin(deadline_ms=self._clock.now_ms() + timeout_ms)
+        read_id, mailbox = self._queues.waiting.begin(deadline_ms=self._clock.now_ms() + timeout_ms)
         self._queues.inbox.put_and_work(lambda engine: engine.verify_authority(read_id))
-        answer: application_messages.ReadAnswer | None = self._queues.waiting.wait(read_id, future, timeout_ms)
+        answer: application_messages.ReadAnswer | None = self._queues.waiting.wait(read_id, mailbox, timeout_ms)
         return answer
 
     def application_attaches(self, request: application_messages.Attach, link: ApplicationLink) -> None:
@@ -254,8 +254,7 @@ class Runtime:
 
     def application_proposes(self, data: bytes, link: ApplicationLink, number: int, write_class: WriteClass) -> None:
         """Handle the application's proposal. Only a refusal is answered; an apply call names appended proposals."""
-        proposal_id, future = self._queues.waiting.begin()
-        future.add_done_callback(lambda ended: self._proposal_ended(link, number, ended.result()))
+        proposal_id = self._queues.waiting.register(partial(self._proposal_ended, link, number))
         self._queues.inbox.put_and_work(lambda engine: engine.propose(proposal_id, data, write_class))
 
     def _proposal_ended(
@@ -272,11 +271,9 @@ class Runtime:
 
     def application_reads(self, link: ApplicationLink, number: int) -> None:
         """The application reads; `link.read_answered(number, ...)` follows, within `ASK_TIMEOUT_MS` or so."""
-        read_id, future = self._queues.waiting.begin(deadline_ms=self._clock.now_ms() + ASK_TIMEOUT_MS)
-        future.add_done_callback(
-            lambda ended: self._queues.applies.put(
-                lambda: link.read_answered(number, ended.result()), direct=link.has_room
-            )
+        read_id = self._queues.waiting.register(
+            lambda answer: self._queues.applies.put(lambda: link.read_answered(number, answer), direct=link.has_room),
+            deadline_ms=self._clock.now_ms() + ASK_TIMEOUT_MS,
         )
         self._queues.inbox.put_and_work(lambda engine: engine.read(read_id))
 
@@ -296,9 +293,9 @@ class Runtime:
 
     def save_snapshot(self, timeout_ms: int) -> SaveAnswer | None:
         """Ensure that a snapshot covers what is committed here. Returns None on timeout; the work continues."""
-        number, future = self._queues.waiting.begin()
+        number, mailbox = self._queues.waiting.begin()
         self._queues.inbox.put(lambda engine: engine.save_snapshot(number))
-        answer: SaveAnswer | None = self._queues.waiting.wait(number, future, timeout_ms)
+        answer: SaveAnswer | None = self._queues.waiting.wait(number, mailbox, timeout_ms)
         return answer
 
     def read_snapshot(self, data: bytes) -> tuple[Slice, bytes] | None:
@@ -335,16 +332,17 @@ class Runtime:
 
     def ask(self, question: Callable[..., Question], timeout_ms: int) -> Answer | None:
         """Returns the core's answer to another process's question, or None on timeout; the request continues."""
-        number, future = self._queues.waiting.begin()
+        number, mailbox = self._queues.waiting.begin()
         self._queues.inbox.put_and_work(lambda engine: engine.ask(number, question))
-        answer: Answer | None = self._queues.waiting.wait(number, future, timeout_ms)
+        answer: Answer | None = self._queues.waiting.wait(number, mailbox, timeout_ms)
         return answer
 
     def query(self, question: Callable[[PeerEngine], object], timeout_ms: int) -> object | None:
         """Run `question` on the engine in the owner's turn. Returns its result, or None on timeout."""
-        future: Future[object] = Future()
-        self._queues.inbox.put(lambda engine: resolve(future, question(engine)))
-        return result(future, timeout_ms)
+        mailbox: Mailbox = queue.SimpleQueue()
+        self._queues.inbox.put(lambda engine: mailbox.put(question(engine)))
+        answer: object | None = result(mailbox, timeout_ms)
+        return answer
 
     def gauges(self) -> Gauges:
         """Returns the thread metrics for `status`. Needs no turn, so it works even when the owner hangs."""

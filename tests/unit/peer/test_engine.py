@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from unittest import mock
 
 import pytest
 
@@ -356,6 +357,19 @@ class TestTaking:
             bench.engine.filed(FileOrderResult(job=job, step=step))
         bench.engine.propose(2, b"x")
         assert isinstance(bench.ports.proposed[2], Started)
+
+    def test_entries_cost_no_computation_of_the_room_until_it_may_be_short(self) -> None:
+        bench = Bench(leader_of_all(log=TEN))
+        engine = bench.engine
+        engine.tick()
+        with mock.patch.object(engine.capacity, "update", wraps=engine.capacity.update) as update:
+            for number in range(10):
+                engine.propose(number, b"x")
+                engine.written(engine.state.write_seq, 100 * number)
+        assert update.call_count == 0
+        engine.propose(10, b"x")
+        engine.written(engine.state.write_seq, CONFIG.log_bytes_max)
+        assert "no room for growth" in (engine.capacity.warning or "")
 
     def test_a_follower_that_is_sent_too_much_declines_it_and_lives(self) -> None:
         bench = Bench(restored(log=TEN), log_bytes=2 * CONFIG.log_bytes_max + CONFIG.uncommitted_bytes_max)

@@ -9,7 +9,7 @@ from concurrent.futures import Future
 import pytest
 
 from raft_actors.errors import DaemonFailed
-from raft_actors.peer.effect_runner import PendingReplies, resolve, result
+from raft_actors.peer.effect_runner import PendingReplies
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.turn import Daemon, Inbox
 
@@ -89,23 +89,23 @@ class TestWaiting:
 
     def test_without_a_value_the_wait_ends_at_its_timeout(self) -> None:
         waiting = PendingReplies()
-        number, future = waiting.begin()
-        assert waiting.wait(number, future, 0) is None
+        number, mailbox = waiting.begin()
+        assert waiting.wait(number, mailbox, 0) is None
         waiting.resolve(number, "late")
-        assert not future.done()
+        assert mailbox.empty()
 
     def test_a_second_value_is_dropped(self) -> None:
         waiting = PendingReplies()
-        number, future = waiting.begin()
+        number, mailbox = waiting.begin()
         waiting.resolve(number, "first")
         waiting.resolve(number, "second")
-        assert waiting.wait(number, future, 0) == "first"
+        assert waiting.wait(number, mailbox, 0) == "first"
 
     def test_deadlines_are_named_once_when_they_pass_also_if_nobody_waits_any_more(self) -> None:
         waiting = PendingReplies()
-        number, future = waiting.begin(deadline_ms=100)
+        number, mailbox = waiting.begin(deadline_ms=100)
         waiting.begin(deadline_ms=200)
-        assert waiting.wait(number, future, 0) is None
+        assert waiting.wait(number, mailbox, 0) is None
         assert waiting.take_overdue(99) == []
         assert waiting.take_overdue(100) == [number]
         assert waiting.take_overdue(100) == []
@@ -131,18 +131,9 @@ class TestWaiting:
         before = waiting.begin(deadline_ms=100)
         waiting.end_all()
         after = waiting.begin()
-        assert before[1].result(0) is None
-        assert after[1].result(0) is None
+        assert before[1].get_nowait() is None
+        assert after[1].get_nowait() is None
         assert waiting.take_overdue(10**9) == []
-
-    def test_resolving_a_future_that_was_given_up_is_no_error(self) -> None:
-        future: Future[int] = Future()
-        future.cancel()
-        resolve(future, 1)
-        assert future.cancelled()
-
-    def test_result_is_none_in_time(self) -> None:
-        assert result(Future(), 0) is None
 
 
 class TestInbox:
