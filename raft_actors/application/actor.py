@@ -345,7 +345,7 @@ class ApplicationActor:
         self._reads.expire(monotonic_ms())
         if self._host is not None:
             self._host.expire(monotonic_ms())
-            self._deliver()
+            self._go_on()
 
     async def _give_memory_back_for_ever(self) -> None:
         """Return freed memory to the system. All members free it at the same entries, so the leader waits."""

@@ -280,7 +280,7 @@ class ApplicationHost:
         self._proposals.submit(ticket, attempt, deadline_ms)
 
     def next_proposal(self, preface: bytes | None = None, *, now_ms: int = 0) -> Proposal | None:
-        """Returns the next proposal for the peer, or None. Call it again whenever a proposal may have ended.
+        """Returns the next proposal for the peer, or None. Call it whenever one may have ended, and after `expire`.
 
         `preface`: a command for the machine that has to be applied right before those of the callers. `now_ms`
         times the rounds; without it they count as fast.

@@ -19,6 +19,9 @@ from raft_actors.core.types import WriteClass
 ROUNDS_REMEMBERED: Final = 64
 WORK_MS_MIN: Final = 5
 """The work of a round on members that are not busy."""
+LATE_MS: Final = 200
+"""No batch waits for a round that is older. It may be stuck, as when no majority has room for its entry, and only the
+peer can refuse the later batches with that reason."""
 LARGE_COMMANDS: Final = 128
 LARGE_BYTES: Final = 128 * 1024
 """So much work costs more than its round does, and gains little by waiting for more."""
@@ -41,13 +44,13 @@ class Pipeline:
         """Rounds that have ended since the last `measure`."""
         self._took_ms: deque[int] = deque(maxlen=ROUNDS_REMEMBERED)
 
-    def in_flight(self, write_class: WriteClass) -> int:
-        return sum(each.write_class is write_class for each in self._rounds.values())
-
-    def has_room(self, write_class: WriteClass, command_count: int, size_bytes: int) -> bool:
+    def has_room(self, write_class: WriteClass, command_count: int, size_bytes: int, now_ms: int) -> bool:
         """Whether a proposal of this class may leave now, with so much work queued."""
+        ages_ms = [now_ms - each.began_ms for each in self._rounds.values() if each.write_class is write_class]
+        if len(ages_ms) >= self._depth_max:
+            return False
         is_large = command_count >= LARGE_COMMANDS or size_bytes >= LARGE_BYTES
-        return self.in_flight(write_class) < (self._depth_max if is_large else self._depth)
+        return is_large or sum(age_ms < LATE_MS for age_ms in ages_ms) < self._depth
 
     def begin(self, number: int, write_class: WriteClass, now_ms: int) -> None:
         self._rounds[number] = _Round(write_class, now_ms)

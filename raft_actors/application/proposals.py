@@ -191,7 +191,9 @@ class Proposals:
         it. `preface`: a command without a session, applied right before the clients' commands.
         """
         self._pipeline.measure(now_ms)
-        if not self._queue or not self._pipeline.has_room(self._first_class, self._queued_commands, self._queued_bytes):
+        if not self._queue:
+            return None
+        if not self._pipeline.has_room(self._first_class, self._queued_commands, self._queued_bytes, now_ms):
             return None
         before = [] if preface is None else [raw_batch([preface])]
         entry: list[_Waiting] = []

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from raft_actors.application.host import ApplicationHost, ApplicationStopped
+from raft_actors.application.pipeline import LATE_MS
 from raft_actors.application.settings import Ticket, decode_settings
 from raft_actors.core.state import State
 from raft_actors.core.types import LogIndex
@@ -386,12 +387,14 @@ class ServerProcess(Process):
     def _expire_later(self, deadline_ms: int) -> None:
         if self._waiting and not self._expiring:
             self._expiring = True
-            self._timeline.after(self.member.clock.until_us(deadline_ms + EXPIRE_MS), self, self._expire)
+            due_ms = min(deadline_ms, self.member.clock.now_ms() + LATE_MS)
+            self._timeline.after(self.member.clock.until_us(due_ms + EXPIRE_MS), self, self._expire)
 
     def _expire(self) -> None:
         self._expiring = False
         if self.host is not None:
             self.host.expire(self.member.clock.now_ms())
+            self._pump_proposals()
             self._deliver()
         if self.calls:
             nearest_ms = min(call.deadline_ms for call in self.calls)

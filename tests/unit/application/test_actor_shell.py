@@ -315,6 +315,25 @@ class TestCommands:
 
         story(told)
 
+    def test_what_waits_for_a_late_round_is_proposed_though_nothing_happens(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("raft_actors.application.pipeline.LATE_MS", 20)
+        monkeypatch.setattr("raft_actors.application.pipeline.WORK_MS_MIN", LONG_MS)
+
+        async def scenario(pair: Pair) -> None:
+            peer, request = await pair.attached()
+            submitted = [pair.submit(b"times a round")]
+            first = await peer.take(IpcKind.PROPOSE)
+            timed = Committed(Command(data=first.payload), proposal=first.number)
+            await peer.apply(apply_request(1, timed, epoch=request.epoch))
+            submitted += [pair.submit(b"is stuck"), pair.submit(b"waits")]
+            assert [(await peer.take(IpcKind.PROPOSE)).number - first.number for _ in range(2)] == [1, 2]
+            peer.close()
+            await asyncio.gather(*submitted)
+
+        story(scenario)
+
     def test_a_refusal_of_the_peer_is_the_answer(self) -> None:
         async def told(pair: Pair) -> None:
             peer, _ = await pair.attached()

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.application.pipeline import LARGE_BYTES, LARGE_COMMANDS, ROUNDS_REMEMBERED
+from raft_actors.application.pipeline import LARGE_BYTES, LARGE_COMMANDS, LATE_MS, ROUNDS_REMEMBERED
 from raft_actors.application.proposals import Proposal
 from raft_actors.core.types import WriteClass
 from raft_actors.protocol.application_messages import Overloaded
@@ -69,6 +69,15 @@ def test_rounds_overlap_only_if_they_are_steadily_slow(rounds_ms: list[int], dep
     server = Server(*rounds_ms)
     server.arrive(count=16)
     assert len(server.in_flight) == depth
+
+
+def test_a_late_round_holds_up_no_batch() -> None:
+    """Else a store without room would answer with timeouts, and never with the peer's refusal."""
+    server = Server(FAST_MS)
+    server.arrive(count=3)
+    server.now_ms += LATE_MS
+    server.propose()
+    assert server.batches_in_flight() == [1, 2]
 
 
 def test_a_refusal_is_no_fast_round() -> None:
