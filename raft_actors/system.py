@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 import psutil
+import xxhash
 
 from raft_actors.errors import UnsupportedSystem
 from raft_actors.failures import describe
@@ -68,5 +69,6 @@ def _read_own_process() -> None:
 _NEEDS: Final[Mapping[str, Callable[[], object]]] = {
     "Unix sockets with abstract names, SO_PEERCRED and poll": _connect_locally,
     "the hash BLAKE2b": lambda: hashlib.blake2b(digest_size=16, person=b"raft-actors"),
+    "the hash XXH3 of the package xxhash": lambda: xxhash.xxh3_128(b""),
     "their own entries in /proc": _read_own_process,
 }

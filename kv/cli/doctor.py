@@ -34,7 +34,7 @@ from raft_actors.network.names import peer_name, server_name, shell_command
 from raft_actors.storage.inspection import member_path
 from raft_actors.system import require_calls
 
-LIBRARIES: Final = ("ray", "msgpack")
+LIBRARIES: Final = ("ray", "msgpack", "xxhash")
 
 FSYNC_COUNT: Final = 9
 FSYNC_BYTES: Final = 150

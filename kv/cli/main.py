@@ -60,7 +60,7 @@ STATUS_COLUMNS: Final = (
 MEMBER_COLUMNS: Final = ("id", "is", "leads", "node", "state", "lag", "silent_ms", "directory_id", "error")
 LIST_COLUMNS: Final = ("name", "members", "running", "leader", "has_quorum")
 DOCTOR_COLUMNS: Final[Mapping[str, Sequence[str]]] = {
-    "nodes": ("node", "python", "ray", "raft_actors", "msgpack", "fsync_ms", "metrics", "data_root"),
+    "nodes": ("node", "python", "ray", "raft_actors", "msgpack", "xxhash", "fsync_ms", "metrics", "data_root"),
     "members": (
         "member",
         "node",

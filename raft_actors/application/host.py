@@ -19,8 +19,9 @@ import traceback
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from hashlib import blake2b
 from typing import Final
+
+from xxhash import xxh3_128
 
 from raft_actors.application.machine import BatchMachine, StateMachine, contained
 from raft_actors.application.proposals import EndedAttempts, Proposal, Proposals
@@ -57,7 +58,10 @@ _KINDS: Final[dict[type[Payload], int]] = {Command: 0, Noop: 1, Configuration: 2
 
 
 class StateChain:
-    """h = blake2b(h, index, term, stamp, kind, payload, encoded results), 16 bytes, entry by entry."""
+    """h = XXH3(h, index, term, stamp, kind, payload, encoded results), 16 bytes, entry by entry.
+
+    The hash finds accidents, not enemies: whoever can propose can also choose bytes that collide.
+    """
 
     def __init__(self, checkpoints_max: int) -> None:
         self._checkpoints_max = checkpoints_max
@@ -72,7 +76,7 @@ class StateChain:
 
     def extend(self, entry: Entry, batches: bytes, results: bytes) -> None:
         """The next entry was applied; `results` are its encoded outcomes."""
-        chain = blake2b(self.value, digest_size=CHAIN_BYTES)
+        chain = xxh3_128(self.value)
         kind = _KINDS[type(entry.payload)]
         chain.update(_ENTRY_HEAD.pack(entry.index, entry.term, entry.stamp_ms, kind, len(batches)))
         chain.update(batches)

@@ -32,7 +32,6 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Final, NamedTuple, TypeAlias
 from weakref import ReferenceType, ref
-from zlib import crc32
 
 from raft_actors.application.frozen import Frozen, SortedKeys
 from raft_actors.application.settings import SessionLimits
@@ -48,6 +47,7 @@ from raft_actors.protocol.batches import (
     SessionExpired,
     Unreadable,
     WindowExceeded,
+    checksum_commands,
 )
 from raft_actors.protocol.codec import FieldReader, Malformed, join_pieces, split_pieces
 
@@ -64,7 +64,7 @@ class AppliedBatch(NamedTuple):
 
     sequence: int
     checksum: int
-    """CRC32 of the commands, which distinguishes a retry from a different batch."""
+    """`checksum_commands`, which distinguishes a retry from a different batch."""
     command_count: int
     results: bytes
 
@@ -223,8 +223,7 @@ class Sessions:
         session.acknowledge(batch.acked_below)
         if batch.sequence < session.acked_below:
             return Fenced()
-        commands = batch.commands
-        checksum = crc32(commands[0] if len(commands) == 1 else join_pieces(commands))
+        checksum = checksum_commands(batch.commands)
         applied = session.find(batch.sequence)
         if applied is not None:
             return Computed(results=applied.results) if applied.checksum == checksum else SequenceTaken()

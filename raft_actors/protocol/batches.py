@@ -12,11 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from struct import Struct
+from struct import Struct, pack
 from typing import Final, NamedTuple, NewType, TypeAlias
-from zlib import crc32
 
-from raft_actors.protocol.codec import Malformed, count_pieces, join_pieces, split_pieces
+from xxhash import xxh3_64_intdigest
+
+from raft_actors.protocol.codec import Malformed, checksum_of, count_pieces, join_pieces, split_pieces
 
 ClientId = NewType("ClientId", bytes)
 """16 random bytes, drawn by a client for one session and never used for another."""
@@ -31,7 +32,7 @@ BATCH_VERSION: Final = 2
 _HEAD: Final = Struct("<B16sqqq")
 """Version, client id, sequence, acked_below, opens (-1: none). The commands follow, as pieces."""
 _FRAME: Final = Struct("<II")
-"""The prefix of each batch in an entry: its length and its CRC32."""
+"""The prefix of each batch in an entry: its length and its checksum."""
 FRAME_BYTES: Final = _FRAME.size
 
 BATCH_OVERHEAD_BYTES: Final = FRAME_BYTES + _HEAD.size + 5
@@ -71,15 +72,23 @@ def read_head(data: bytes) -> tuple[ClientId, int, int]:
     return client_id, sequence, count_pieces(data, _HEAD.size)
 
 
-def decode_batch(data: bytes) -> Batch:
-    """The reverse of `encode_batch`. Raises `Malformed`; anyone may have proposed these bytes."""
-    client_id, sequence, acked_below, opens = _read_numbers(data)
-    return Batch(client_id, sequence, acked_below, None if opens < 0 else opens, split_pieces(data, _HEAD.size))
+def decode_batch(data: bytes, start: int = 0, end: int | None = None) -> Batch:
+    """The reverse of `encode_batch`, for `data[start:end]`. Raises `Malformed`; anyone may have proposed these
+    bytes."""
+    client_id, sequence, acked_below, opens = _read_numbers(memoryview(data)[start:end])
+    commands = split_pieces(data, start + _HEAD.size, end)
+    return Batch(client_id, sequence, acked_below, None if opens < 0 else opens, commands)
 
 
-def _read_numbers(data: bytes) -> tuple[ClientId, int, int, int]:
+def checksum_commands(commands: Sequence[bytes]) -> int:
+    """Returns a checksum that distinguishes one batch's commands from another's. It copies none of them."""
+    return checksum_of(pack(f"<{len(commands)}Q", *map(xxh3_64_intdigest, commands)))
+
+
+def _read_numbers(data: bytes | memoryview) -> tuple[ClientId, int, int, int]:
     if len(data) < _HEAD.size or data[0] != BATCH_VERSION:
-        raise Malformed(f"expected a batch of version {BATCH_VERSION}, got {data[:1]!r} in front of {len(data)} bytes")
+        first = bytes(data[:1])
+        raise Malformed(f"expected a batch of version {BATCH_VERSION}, got {first!r} in front of {len(data)} bytes")
     _, client_id, sequence, acked_below, opens = _HEAD.unpack_from(data)
     if sequence < 0 or acked_below < 0 or opens < -1:
         raise Malformed("a batch has a negative number in its header")
@@ -94,7 +103,7 @@ def join_batches(batches: Iterable[bytes]) -> bytes:
     dictate where the next begins (hazards.md#malformed-batch)."""
     parts: list[bytes] = []
     for batch in batches:
-        parts += (_FRAME.pack(len(batch), crc32(batch)), batch)
+        parts += (_FRAME.pack(len(batch), checksum_of(batch)), batch)
     return b"".join(parts)
 
 
@@ -112,16 +121,16 @@ def split_batches(payload: bytes) -> list[Batch | None]:
         at += _FRAME.size
         if length > len(payload) - at:
             return [*batches, None]
-        batches.append(_read_framed(payload[at : at + length], checksum))
+        batches.append(_read_framed(payload, at, at + length, checksum))
         at += length
     return batches
 
 
-def _read_framed(data: bytes, checksum: int) -> Batch | None:
-    if len(data) < _HEAD.size:  # an entry of zeros has a million such frames; raising for each would be slow
+def _read_framed(payload: bytes, start: int, end: int, checksum: int) -> Batch | None:
+    if end - start < _HEAD.size:  # an entry of zeros has a million such frames; raising for each would be slow
         return None
     try:
-        return decode_batch(data) if crc32(data) == checksum else None
+        return decode_batch(payload, start, end) if checksum_of(memoryview(payload)[start:end]) == checksum else None
     except Malformed:
         return None
 

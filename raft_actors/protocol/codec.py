@@ -32,6 +32,7 @@ from typing import (
 )
 
 import msgpack
+from xxhash import xxh3_64_intdigest
 
 from raft_actors.errors import RefusedError
 
@@ -58,6 +59,11 @@ class Malformed(RefusedError, ValueError):
 _Pack: TypeAlias = Callable[[Any], Any]
 _Unpack: TypeAlias = Callable[[Any], Any]
 _Pair: TypeAlias = tuple[_Pack, _Unpack]
+
+
+def checksum_of(data: bytes | memoryview) -> int:
+    """Returns the low 32 bits of the XXH3 hash, which takes a tenth of the time of a CRC-32."""
+    return xxh3_64_intdigest(data) & 0xFFFF_FFFF
 
 
 def require_whole(data: bytes, start: int = 0) -> None:
@@ -236,6 +242,8 @@ def _shape(value: Any) -> str:
 PIECE_OVERHEAD_BYTES: Final = 5
 """Largest encoding overhead of one piece."""
 _ONLY_BYTES: Final = frozenset({bytes})
+NESTING_MAX: Final = 1_024
+"""Depth of lists at which msgpack gives up."""
 
 
 def join_pieces(pieces: Sequence[bytes]) -> bytes:
@@ -247,14 +255,13 @@ def join_pieces(pieces: Sequence[bytes]) -> bytes:
 def count_pieces(data: bytes, start: int = 0) -> int:
     """Count the pieces that fill `data` from `start` to its end. The pieces are skipped, not decoded, so their type is
     not checked. Raises `Malformed`."""
-    unpacker = msgpack.Unpacker(max_buffer_size=len(data) + PIECE_OVERHEAD_BYTES)
+    unpacker = msgpack.Unpacker(max_buffer_size=len(data))
     try:
         unpacker.feed(memoryview(data)[start:])
         unpacker.skip()
         if unpacker.tell() != len(data) - start:
             raise msgpack.ExtraData(None, None)
-        unpacker.feed(data[start : start + PIECE_OVERHEAD_BYTES])  # reread the head: `skip` returns no count
-        count: int = unpacker.read_array_header()
+        count = _announced_count(memoryview(data)[start:])
     except (ValueError, msgpack.UnpackException) as failure:
         raise Malformed(f"{len(data) - start} bytes are no pieces: {type(failure).__name__}") from failure
     if count > ITEMS_MAX:
@@ -262,12 +269,13 @@ def count_pieces(data: bytes, start: int = 0) -> int:
     return count
 
 
-def split_pieces(data: bytes, start: int = 0) -> list[bytes]:
-    """Returns copies of the pieces that fill `data` from `start` to its end. Raises `Malformed`.
+def split_pieces(data: bytes, start: int = 0, end: int | None = None) -> list[bytes]:
+    """Returns copies of the pieces that fill `data[start:end]`. Raises `Malformed`.
 
     Decoding stops at a second list, or at the first map or extension. Every member decodes each batch in the log, and
     again at each restart, so malformed data must not cost much more than valid data.
     """
+    view = memoryview(data)[start:end]
     lists: list[list[Any]] = []
 
     def only_list(found: list[Any]) -> list[Any]:
@@ -275,10 +283,12 @@ def split_pieces(data: bytes, start: int = 0) -> list[bytes]:
         return found if len(lists) == 1 else _no_piece()
 
     try:
-        require_whole(data, start)
+        count = _announced_count(view)
+        if count * NESTING_MAX > len(view):  # else all nested lists together have fewer elements than the data bytes
+            require_whole(data[start:end])
         pieces: list[bytes] = msgpack.unpackb(
-            memoryview(data)[start:],
-            max_array_len=min(ITEMS_MAX, len(data)),
+            view,
+            max_array_len=min(count, ITEMS_MAX, len(view)),
             max_map_len=0,
             max_ext_len=0,
             max_str_len=0,
@@ -287,10 +297,22 @@ def split_pieces(data: bytes, start: int = 0) -> list[bytes]:
             ext_hook=_no_piece,
         )
     except (ValueError, msgpack.UnpackException) as failure:
-        raise Malformed(f"{len(data) - start} bytes are no pieces: {type(failure).__name__}") from failure
+        raise Malformed(f"{len(view)} bytes are no pieces: {type(failure).__name__}") from failure
     if type(pieces) is not list or not _ONLY_BYTES.issuperset(map(type, pieces)):
         raise Malformed("pieces that are no byte strings")
     return pieces
+
+
+def _announced_count(data: memoryview) -> int:
+    """Returns the length of the msgpack list that begins here. Raises ValueError if none does."""
+    match data[:1].tolist():
+        case [first] if 0x90 <= first <= 0x9F:
+            return first - 0x90
+        case [0xDC]:
+            return int.from_bytes(data[1:3], "big")
+        case [0xDD]:
+            return int.from_bytes(data[1:5], "big")
+    raise ValueError("no list")
 
 
 def _no_piece(*_: object) -> NoReturn:

@@ -77,23 +77,31 @@ def encode_frame(kind: IpcKind, number: int, *payload: bytes) -> bytes:
 
 
 class FrameReader:
-    """Finds frames in a stream that arrives in pieces."""
+    """Finds frames in a stream that arrives in pieces. It copies a long payload once."""
 
     def __init__(self) -> None:
-        self._held = bytearray()
+        self._head: tuple[IpcKind, int] | None = None
+        """Kind and number of the frame whose payload is awaited; None while a head is."""
+        self._parts: list[bytes] = []
+        """What has arrived of that payload or head."""
+        self._missing_bytes = _HEAD.size
 
     def feed(self, data: bytes) -> Iterator[IpcFrame]:
         """Yields the frames that are now complete. Raises `Malformed`, after which the stream is unusable."""
-        self._held += data
         at = 0
-        while len(self._held) - at >= _HEAD.size:
-            length, kind, number = _HEAD.unpack_from(self._held, at)
-            if kind not in _KINDS or length > _BYTES_MAX[kind]:
-                raise Malformed(f"no frame: kind {kind}, length {length}")
-            end = at + _HEAD.size + length
-            if end > len(self._held):
-                break
-            payload = bytes(memoryview(self._held)[at + _HEAD.size : end])
-            at = end
-            yield IpcFrame(_KINDS[kind], number, payload)
-        del self._held[:at]
+        while (end := at + self._missing_bytes) <= len(data):
+            whole, at = data[at:end], end
+            if self._parts:
+                whole, self._parts = b"".join((*self._parts, whole)), []
+            if self._head is None:
+                length, kind, number = _HEAD.unpack(whole)
+                if kind not in _KINDS or length > _BYTES_MAX[kind]:
+                    raise Malformed(f"no frame: kind {kind}, length {length}")
+                self._head, self._missing_bytes = (_KINDS[kind], number), length
+            else:
+                frame = IpcFrame(*self._head, whole)
+                self._head, self._missing_bytes = None, _HEAD.size
+                yield frame
+        if at < len(data):
+            self._parts.append(data[at:])
+            self._missing_bytes -= len(data) - at

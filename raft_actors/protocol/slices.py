@@ -13,10 +13,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
-from zlib import crc32
 
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, Term
-from raft_actors.protocol.codec import Codec, Malformed
+from raft_actors.protocol.codec import Codec, Malformed, checksum_of
 from raft_actors.protocol.entries import CHUNK_BYTES_MAX
 
 INLINE_BYTES_MAX: Final = 64 * 1024
@@ -41,7 +40,7 @@ class Slice:
     size: int
     """Length in bytes; 0 only at the end."""
     checksums: tuple[int, ...]
-    """CRC-32 of each 4 MiB, the last one shorter."""
+    """Checksum of each 4 MiB, the last one shorter."""
     ends: bool
     """Whether this is the last slice."""
 
@@ -112,7 +111,7 @@ def describe(last: EntryId, offset: int, data: bytes | memoryview, *, ends: bool
         index=last.index,
         offset=offset,
         size=len(data),
-        checksums=tuple(crc32(piece) for piece in _cut(memoryview(data))),
+        checksums=tuple(map(checksum_of, _cut(memoryview(data)))),
         ends=ends,
     )
 
@@ -122,7 +121,7 @@ def checked(slice_: Slice, data: memoryview) -> Iterator[memoryview]:
     if len(data) != slice_.size or len(slice_.checksums) != -(-slice_.size // CHUNK_BYTES_MAX):
         raise Malformed(f"{len(data)} bytes of a slice of {slice_.size} with {len(slice_.checksums)} checksums")
     for piece, checksum in zip(_cut(data), slice_.checksums, strict=True):
-        if crc32(piece) != checksum:
+        if checksum_of(piece) != checksum:
             raise Malformed(f"a slice at offset {slice_.offset} whose checksum does not fit")
         yield piece
 

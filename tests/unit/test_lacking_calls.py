@@ -35,7 +35,12 @@ def take_away(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize(
     ("call", "named"),
-    [("select.poll", "poll"), ("hashlib.blake2b", "BLAKE2b"), ("psutil.Process.cpu_times", "/proc")],
+    [
+        ("select.poll", "poll"),
+        ("hashlib.blake2b", "BLAKE2b"),
+        ("xxhash.xxh3_128", "xxhash"),
+        ("psutil.Process.cpu_times", "/proc"),
+    ],
 )
 def test_what_a_member_needs_is_refused_by_name(take_away: Any, call: str, named: str) -> None:
     require_calls()

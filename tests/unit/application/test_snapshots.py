@@ -8,7 +8,6 @@ import subprocess
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from zlib import crc32
 
 import pytest
 
@@ -16,7 +15,7 @@ from raft_actors.application.host import ApplicationHost, ApplicationStopped
 from raft_actors.application.settings import SessionLimits
 from raft_actors.core.types import DirectoryId, LogIndex
 from raft_actors.protocol.application_messages import Applied, Checkpoint, Provenance
-from raft_actors.protocol.batches import Batch
+from raft_actors.protocol.batches import Batch, checksum_commands
 from raft_actors.protocol.codec import FieldReader, Malformed, join_pieces, pack_fields
 from tests.support.application.builders import (
     EPOCH,
@@ -170,7 +169,11 @@ class TestTheStream:
                 + "ff01"  # -1: nothing dropped
                 "010701"  # one last use, at index 1, stamp 7, of one client
                 "c410" + (b"c" + b"-" * 15).hex() + "0001"  # it acknowledged nothing, one result
-                "01" + "ce" + f"{crc32(b'x'):08x}" + "c404" + "91c40131"  # of sequence 1: checksum, [b"1"]
+                "01"
+                + "ce"
+                + f"{checksum_commands([b'x']):08x}"
+                + "c404"
+                + "91c40131"  # of sequence 1: checksum, [b"1"]
                 "01000000" + "78"  # the machine's own: b"x"
             )
         )
