@@ -11,11 +11,13 @@ after a read index, every `HOLD_MS`, so that a partitioned server is not mistake
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
+from operator import itemgetter
+from typing import Final, NamedTuple, TypeAlias
 
 from raft_actors.kv.protocol.watch import (
     HOLD_MS,
@@ -34,6 +36,8 @@ from raft_actors.kv.server.records import Record, read_numbers, to_rope
 
 BYTES_MAX: Final = 16 * 1024 * 1024
 """Limit on the memory of a change log, in bytes."""
+DROPPED_SHARE: Final = 64
+"""A full change log drops this share of its limit at once, so that most writes drop nothing."""
 CHANGE_BYTES: Final = 300
 """Memory of a change beyond the bytes of its key and value."""
 ANSWER_BYTES_MAX: Final = 1024 * 1024
@@ -49,16 +53,21 @@ class Changed(NamedTuple):
     key: bytes
     before: int
     """The version that the key had; 0: it was missing."""
-    kind: Kind
+    kind: int
+    """The number of a `Kind`."""
     record: Record | None
     """None: the key is gone."""
-    size_bytes: int
-    """Bytes of the key, and of the part of the value that no older change of it holds."""
 
     def as_sent(self) -> Row:
         """Returns the change as `News` lists it. The value is joined only here, because most changes are never sent."""
         value = None if self.record is None else to_rope(self.record).join().parts[0]
-        return self.number, self.key, self.before, self.kind, value
+        return self.number, self.key, self.before, Kind(self.kind), value
+
+
+_Kept: TypeAlias = tuple[int, bytes, int, int, Record | None, int]
+"""The fields of a `Changed`, then the memory of all changes that were added up to it. Every write makes one on every
+member, and a plain tuple is made in a tenth of the time."""
+_NUMBER, _KEY, _ADDED_BYTES = itemgetter(0), itemgetter(1), itemgetter(-1)
 
 
 class ChangeLog:
@@ -68,8 +77,8 @@ class ChangeLog:
         self.complete_from = complete_from
         self._skipped = range(0)
         """Numbers from other lives of the store. A watcher at one may have seen writes that this life lacks."""
-        self._changes: deque[Changed] = deque()
-        self._size_bytes = 0
+        self._changes: list[_Kept] = []
+        self._added_bytes = self._dropped_bytes = 0
 
     def skip(self, before: int, after: int) -> None:
         """Records that write numbers jump from `before` to above `after` (docs/internals/adr/0016)."""
@@ -78,26 +87,34 @@ class ChangeLog:
         self._skipped = range(before + 1, after)
 
     def knows(self, number: int) -> bool:
-        """Whether a watcher that has seen everything up to `number` can resume with `after(number)`."""
+        """Whether a watcher that has seen everything up to `number` can resume with `after`."""
         return self.complete_from <= number and number not in self._skipped
 
-    def add(self, change: Changed) -> None:
-        """Appends a change, and drops the oldest changes beyond the limit."""
-        self._changes.append(change)
-        self._size_bytes += change.size_bytes + CHANGE_BYTES
-        while self._size_bytes > BYTES_MAX:
-            oldest = self._changes.popleft()
-            self._size_bytes -= oldest.size_bytes + CHANGE_BYTES
-            self.complete_from = max(self.complete_from, oldest.number)
+    def add(self, number: int, key: bytes, before: int, kind: int, record: Record | None, value_bytes: int) -> None:
+        """Appends a `Changed`. `value_bytes`: the part of the value that no older change of the key holds."""
+        self._added_bytes = added_bytes = self._added_bytes + len(key) + value_bytes + CHANGE_BYTES
+        self._changes.append((number, key, before, kind, record, added_bytes))
+        if added_bytes - self._dropped_bytes > BYTES_MAX:
+            self._drop_oldest()
 
-    def after(self, number: int) -> Iterator[Changed]:
-        """Returns the changes above this number, oldest first."""
-        newer = []
-        for change in reversed(self._changes):
-            if change.number <= number:
-                break
-            newer.append(change)
-        return reversed(newer)
+    def _drop_oldest(self) -> None:
+        """Drops the changes beyond the limit, and a `DROPPED_SHARE` of the limit more."""
+        drop_bytes = self._added_bytes - BYTES_MAX + BYTES_MAX // DROPPED_SHARE
+        last = bisect_left(self._changes, drop_bytes, key=_ADDED_BYTES)
+        self.complete_from = max(self.complete_from, _NUMBER(self._changes[last]))
+        self._dropped_bytes = _ADDED_BYTES(self._changes[last])
+        del self._changes[: last + 1]
+
+    def keys_after(self, number: int) -> set[bytes]:
+        """Returns the keys of the changes above this number."""
+        return set(map(_KEY, self._after(number)))
+
+    def after(self, number: int, is_wanted: Callable[[bytes], bool] = lambda _: True) -> Iterator[Changed]:
+        """Returns the changes of the wanted keys above this number, oldest first."""
+        return (Changed(*change[:-1]) for change in self._after(number) if is_wanted(_KEY(change)))
+
+    def _after(self, number: int) -> list[_Kept]:
+        return self._changes[bisect_right(self._changes, number, key=_NUMBER) :]
 
 
 # -- waiting calls -----------------------------------------------------------------------------------------------------
@@ -204,7 +221,7 @@ class Watchers:
         if not self._waiting or (state := self._state()).write_count == self._matched:
             return
         matched, self._matched = self._matched, state.write_count
-        keys = {change.key for change in state.changes.after(matched)}
+        keys = state.changes.keys_after(matched)
         for process, waiting in list(self._waiting.items()):
             if not state.knows(matched) or any(map(waiting.topics.concern, keys)):
                 del self._waiting[process]
@@ -235,12 +252,11 @@ def _answer(waiting: _Waiting, state: Watched, matched: int | None = None) -> Wa
         matched = min(waiting.positions, default=state.write_count)
     changes: list[Changed] = []
     until, size_bytes, has_more = state.write_count, 0, False
-    for change in state.changes.after(matched):
-        if waiting.topics.concern(change.key):
-            # Notifications may share a number, and the next answer starts after `until`.
-            if size_bytes >= ANSWER_BYTES_MAX and change.number > changes[-1].number:
-                until, has_more = changes[-1].number, True
-                break
-            changes.append(change)
-            size_bytes += len(change.key) + (0 if change.record is None else read_numbers(change.record)[3])
+    for change in state.changes.after(matched, waiting.topics.concern):
+        # Notifications may share a number, and the next answer starts after `until`.
+        if size_bytes >= ANSWER_BYTES_MAX and change.number > changes[-1].number:
+            until, has_more = changes[-1].number, True
+            break
+        changes.append(change)
+        size_bytes += len(change.key) + (0 if change.record is None else read_numbers(change.record)[3])
     return News(until, [change.as_sent() for change in changes], has_more)

@@ -19,7 +19,7 @@ from raft_actors.kv.config import STATE_BYTES_LARGEST
 from raft_actors.kv.errors import HistoryGone, StoreFull
 from raft_actors.kv.protocol.encoded import INTERNAL, Rope
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, Kind
-from raft_actors.kv.server.change_log import Changed, ChangeLog, Watched
+from raft_actors.kv.server.change_log import ChangeLog, Watched
 from raft_actors.kv.server.leases import LeaseTable
 from raft_actors.kv.server.past import KeyView, Past, PastView
 from raft_actors.kv.server.records import (
@@ -48,6 +48,8 @@ STEP_WORK_MAX: Final = 10_000
 WORK_BYTES: Final = 4096
 """Hashing or freeing this many bytes takes about as long as removing a small key."""
 _TIME_BYTES: Final = 8
+_PUT: Final = Kind.PUT.value
+"""As a plain int, so that the garbage collector ignores the change that holds it."""
 
 
 def counted_bytes(key_bytes: int, body_bytes: int, *, expires: bool = False) -> int:
@@ -145,7 +147,7 @@ class Keyspace:
             self._leases.move(key, lease_before, lease_id)
         self.records[key] = record = make_record(value, version, lease_id, expires_ms)
         if key < INTERNAL:
-            self._changes.add(Changed(version, key, version_before, Kind.PUT, record, len(key) + len(value)))
+            self._changes.add(version, key, version_before, _PUT, record, len(value))
             if self._past is not None:
                 self._keep(self._past, key, before)
         return version
@@ -162,7 +164,7 @@ class Keyspace:
         self.records[key] = record = to_record(grown)
         # The new value shares all parts but the last with the old value, unless that one is in one part.
         fresh_bytes = grown.size_bytes if len(stored.parts) == 1 else len(grown.parts[-1])
-        self._changes.add(Changed(self.write_count, key, stored.version, Kind.PUT, record, len(key) + fresh_bytes))
+        self._changes.add(self.write_count, key, stored.version, _PUT, record, fresh_bytes)
         if self._past is not None:
             self._keep(self._past, key, stored)
         return self.write_count
@@ -183,7 +185,7 @@ class Keyspace:
         if lease_id:
             self._leases.move(key, lease_id, 0)
         if key < INTERNAL:
-            self._changes.add(Changed(self.write_count, key, version, kind, None, len(key)))
+            self._changes.add(self.write_count, key, version, kind, None, 0)
             if self._past is not None:
                 self._keep(self._past, key, record)
         return self.write_count
@@ -248,8 +250,7 @@ class Keyspace:
 
     def notify(self, wait_queue: bytes) -> None:
         """Notifies those who wait under this name. The command must have taken a write number before."""
-        key = WAIT_QUEUE + wait_queue
-        self._changes.add(Changed(self.write_count, key, 0, Kind.DELETED, None, len(key)))
+        self._changes.add(self.write_count, WAIT_QUEUE + wait_queue, 0, Kind.DELETED, None, 0)
 
     def freeze(self) -> Frozen[Record]:
         """Returns a view of the current keys and values, which stays unchanged for as long as it is referenced."""

@@ -99,7 +99,7 @@ def log_bytes_per_item(consumer_count: int) -> float:
     for item in range(BATCH):
         since = store.machine.write_count
         store.enqueue(item)
-        notified = {change.key for change in store.machine.watched().changes.after(since)}
+        notified = store.machine.watched().changes.keys_after(since)
         for process, waiter in enumerate(waiters):
             if WAIT_QUEUE + turn_news(waiter) in notified:
                 granted = store.claim(wait=Wait(waiter, process.to_bytes(8), goes_on=True))

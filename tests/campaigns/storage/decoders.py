@@ -296,7 +296,7 @@ _READS_AT: Final = (
 _TRANSACT: Final = transactions.encode_transact(
     transactions.Transact(_NO_COMMIT, [_ADD], [], [_ENQUEUE]), limits=_LIMITS
 )
-_CHANGED: Final = change_log.Changed(8, b"k", 7, watch_messages.Kind.PUT, Rope.of(b"\x01x", 8), 3)
+_CHANGED: Final = change_log.Changed(8, b"k", 7, watch_messages.Kind.PUT, Rope.of(b"\x01x", 8))
 
 _REFUSED: Final = (StoreRefusal, AnswerMalformed)
 _RESULTS: Final = (

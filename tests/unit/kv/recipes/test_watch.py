@@ -777,6 +777,15 @@ class TestHistory:
         held = {id(part): len(part) for rope in ropes for part in rope.parts}
         assert sum(held.values()) <= change_log.BYTES_MAX
 
+    def test_loses_only_its_oldest_changes_and_knows_which(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(change_log, "BYTES_MAX", 1_000 * change_log.CHANGE_BYTES)
+        changes = change_log.ChangeLog(0)
+        for number in range(1, 1_100):
+            changes.add(number, b"", 0, 0, None, 0)
+            kept = [change.number for change in changes.after(0)] if number % 7 == 0 else None
+            assert kept in (None, list(range(changes.complete_from + 1, number + 1)))
+            assert min(number, 980) <= number - changes.complete_from <= 1_000
+
     def test_appends_alone_cost_what_they_append(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(change_log, "BYTES_MAX", 100_000)
         limits = Limits()

@@ -117,7 +117,7 @@ def test_a_semaphore_against_a_plain_model(steps: list[tuple[str, int]]) -> None
         model.admit()
         assert holders(store) == list(model.holding)
         assert store.machine.gauges()["locks"] == bool(model.holding or model.waiting)
-        notified = {change.key for change in store.machine.watched().changes.after(count_before)}
+        notified = store.machine.watched().changes.keys_after(count_before)
         assert {each for each in waited if WAIT_QUEUE + turn_name(each) in notified} == waited & model.holding.keys()
 
 
