@@ -19,12 +19,13 @@ import traceback
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from hashlib import blake2b
 from typing import Final
+
+from xxhash import xxh3_128
 
 from raft_actors.application.machine import BatchMachine, StateMachine, contained
 from raft_actors.application.proposals import EndedAttempts, Proposal, Proposals
-from raft_actors.application.reads import Reads
+from raft_actors.application.reads import ReadLease, Reads
 from raft_actors.application.sessions import Sessions
 from raft_actors.application.settings import CHECKPOINT_INTERVAL, HostLimits, SessionLimits, Ticket
 from raft_actors.core.entries import Command, Configuration, Entry, Noop, Payload
@@ -57,7 +58,10 @@ _KINDS: Final[dict[type[Payload], int]] = {Command: 0, Noop: 1, Configuration: 2
 
 
 class StateChain:
-    """h = blake2b(h, index, term, stamp, kind, payload, encoded results), 16 bytes, entry by entry."""
+    """h = XXH3(h, index, term, stamp, kind, payload, encoded results), 16 bytes, entry by entry.
+
+    The hash finds accidents, not enemies: whoever can propose can also choose bytes that collide.
+    """
 
     def __init__(self, checkpoints_max: int) -> None:
         self._checkpoints_max = checkpoints_max
@@ -72,7 +76,7 @@ class StateChain:
 
     def extend(self, entry: Entry, batches: bytes, results: bytes) -> None:
         """The next entry was applied; `results` are its encoded outcomes."""
-        chain = blake2b(self.value, digest_size=CHAIN_BYTES)
+        chain = xxh3_128(self.value)
         kind = _KINDS[type(entry.payload)]
         chain.update(_ENTRY_HEAD.pack(entry.index, entry.term, entry.stamp_ms, kind, len(batches)))
         chain.update(batches)
@@ -134,6 +138,8 @@ class ApplicationHost:
         self._reads = Reads(limits)
         self.epoch: Epoch | None = None
         """The epoch of the current attachment; None while detached."""
+        self.read_lease = ReadLease()
+        """Replaced with the epoch, so that no grant outlives its attachment."""
         self.applied_index = LogIndex(0)
         """The last entry applied; 0 before the first."""
         self._applied_term = Term(0)
@@ -188,7 +194,7 @@ class ApplicationHost:
         """
         self._raise_if_stopped()
         assert epoch != self.epoch, "an epoch is drawn anew for every attachment"
-        self.epoch = epoch
+        self.epoch, self.read_lease = epoch, ReadLease()
         self._proposals.attach()
 
     def detach(self) -> None:
@@ -367,7 +373,7 @@ class ApplicationHost:
         return self._stop_error(self.stopped)
 
     def _end_epoch(self, answer: Unknown) -> None:
-        self.epoch = None
+        self.epoch, self.read_lease = None, ReadLease()
         self._proposals.detach(answer)
         self._reads.end_all(answer)
 
