@@ -348,7 +348,7 @@ class ApplicationActor:
                 self._schedule_check(EXPIRE_S)
                 self._renew_read_lease(now_ms)
             self._host.expire(monotonic_ms())
-            self._deliver()
+            self._go_on()
 
     async def _give_memory_back_for_ever(self) -> None:
         """Return freed memory to the system. All members free it at the same entries, so the leader waits."""
