@@ -52,7 +52,7 @@ class ServerLink:
         self.address: Final = address
         self.ended: Final[Future[None]] = Future()
         self._sending = threading.Lock()
-        """Only a wire with faults sends from a second thread."""
+        """A wire with faults sends from a second thread, and so do pings. A call that finds it taken is not sent."""
         self._calls: Waits[IpcFrame] = Waits()
         self._rests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         """Bytes that did not fit into the socket, and the frames after them. None stops the writer thread."""
@@ -80,11 +80,15 @@ class ServerLink:
         """Returns a future of the answer, `LinkEnded` or `NoAnswer`. Raises `LinkEnded` if nothing was sent."""
         answer: Future[bytes] = Future()
         number = self._calls.begin(partial(_settle, answer))  # on a link that has ended, it is settled at once
-        with self._sending:
-            is_sent = not answer.done() and self._send(encode_frame(kind, number, payload))
+        is_sent = False
+        if self._sending.acquire(blocking=False):
+            try:
+                is_sent = not answer.done() and self._send(encode_frame(kind, number, payload))
+            finally:
+                self._sending.release()
         if not is_sent:
             self._calls.forget(number)
-            raise LinkEnded("the server's process has ended: nothing was sent")
+            raise LinkEnded("the server's process has ended, or another thread is sending: nothing was sent")
         return answer
 
     def close(self) -> None:

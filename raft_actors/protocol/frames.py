@@ -50,7 +50,7 @@ class IpcKind(IntEnum):
     COLLECT = 20
     """Between a relay and a server: the call of this number is answered by a later reply (bundles.py)."""
     PING = 21
-    """From a client to a relay, which answers at once."""
+    """From a client to a relay, which answers at once; `NO_ANSWER` if it gets nothing from the server."""
 
 
 PROPOSE_KINDS: Final = {
@@ -92,7 +92,7 @@ class FrameReader:
 
     @property
     def is_within_frame(self) -> bool:
-        return bool(self._held)
+        return self._head is not None or bool(self._parts)
 
     def feed(self, data: bytes) -> Iterator[IpcFrame]:
         """Yields the frames that are now complete. Raises `Malformed`, after which the stream is unusable."""

@@ -29,6 +29,8 @@ GATHER_S_MAX: Final = 0.01
 """The longest that a call waits for others to join its bundle."""
 GATHER_SHARE: Final = 2
 """Nor does it wait longer than half of the last response time."""
+STALLED_S: Final = 0.1
+"""If calls are open and no reply has come for this long, pings fail. The fault may be the relay's own."""
 REPLY_S_MAX: Final = 10.0
 """A server holds a call for two seconds at most. One that is silent for this long is given up."""
 
@@ -49,7 +51,8 @@ class Forwarder:
         """The calls that were open when the last bundle left. Their callers are likely to call again."""
         self._response_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        self._used_s = time.monotonic()
+        self._used_s = self._progress_s = time.monotonic()
+        """When a client last sent anything; when a reply last came, or a call that found none open."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._has_failed = asyncio.Event()
 
@@ -73,13 +76,15 @@ class Forwarder:
 
     def _answer_ping(self, data: bytes, reply: Reply) -> None:
         self._used_s = time.monotonic()
-        reply(b"")
+        reply(None if self._open and self._used_s - self._progress_s >= STALLED_S else b"")
 
     def _take(self, kind: IpcKind, data: bytes, reply: Reply) -> None:
         self._used_s = time.monotonic()
         if len(self._open) >= CALLS_MAX or len(data) > CALL_BYTES_MAX:
             reply(None)
             return
+        if not self._open:
+            self._progress_s = self._used_s
         number = next(self._numbers)
         self._open[number] = reply
         self._bundle.append(IpcFrame(kind, number, data))
@@ -102,7 +107,8 @@ class Forwarder:
         began_s = time.monotonic()
         async with asyncio.timeout(REPLY_S_MAX):
             reply = await self._call_server(self._id + encode_frames(bundle))
-        self._response_s = time.monotonic() - began_s
+        self._progress_s = time.monotonic()
+        self._response_s = self._progress_s - began_s
         running = {frame.number for frame in bundle}
         for frame in decode_frames(reply):
             running.remove(frame.number)

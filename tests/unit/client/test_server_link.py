@@ -109,6 +109,12 @@ class TestCalls:
         assert failure(link.call(IpcKind.WATCH, b"")) is NoAnswer
         assert link.call(IpcKind.SUBMIT, b"ab").result(LONG_S) == b"ba"
 
+    def test_none_waits_for_another_thread_that_sends(self, link: ServerLink) -> None:
+        """That thread may be in a user's `__del__`, and wait for this call."""
+        with link._sending, pytest.raises(LinkEnded):
+            link.call(IpcKind.SUBMIT, b"")
+        assert link.call(IpcKind.SUBMIT, b"ab").result(LONG_S) == b"ba"
+
     def test_none_waits_for_a_server_that_reads_nothing(self) -> None:
         """It is stopped, or takes a snapshot; the thread that calls it serves all other servers too."""
         payload = bytes(3_000_000)

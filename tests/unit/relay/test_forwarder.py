@@ -164,6 +164,20 @@ class TestBundles:
 
 
 class TestEnding:
+    def test_pings_fail_while_the_server_does_not_reply(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Otherwise a relay that cannot reach the server would attract all retries of its node."""
+        monkeypatch.setattr(forwarder, "STALLED_S", 0.0)
+
+        async def test(node: Node) -> None:
+            (held,) = await node.bundle(b"a")
+            with pytest.raises(NoAnswer):
+                await node.call(b"", IpcKind.PING)
+            node.server.replies[b"a"](b"1")
+            await held
+            assert await node.call(b"", IpcKind.PING) == b""
+
+        run(test)
+
     def test_a_failed_call_to_the_server_is_not_repeated_and_ends_all_connections(self) -> None:
         async def test(node: Node) -> None:
             node.server.failure = RuntimeError("the actor died")
