@@ -30,7 +30,7 @@ from raft_actors.client.futures import TURN_BYTES_MAX, DecodedFuture
 from raft_actors.client.operation import Request
 from raft_actors.client.records import Records
 from raft_actors.client.sender import SENT, GroupClient, Observe, check_timeout
-from raft_actors.client.shared_client import Requester, SharedClient
+from raft_actors.client.shared_client import WAIT_GRACE_S, Requester, SharedClient
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.errors import UseAio, WriteInTransaction
 from raft_actors.kv.protocol.encoded import Encoded
@@ -41,8 +41,6 @@ T = TypeVar("T")
 
 POLL_S: Final = 1.0
 """Seconds between two checks of whether a wait should go on."""
-WAIT_GRACE_S: Final = 5.0
-"""Seconds that a blocking call waits beyond its operation's timeout. Only a bug in this library lets them run out."""
 KEEP_CPU_S: Final = 0.02
 """Seconds that a task waits before it gives its CPU back, but at most a tenth of the wait. Giving it back costs about a
 millisecond of processor time, and may make Ray start another worker."""
@@ -180,8 +178,7 @@ class Calls(Requester):
 
     def wait(self, request: Request[T], timeout_s: float | None) -> T:
         self.require_thread()
-        # No variable holds the future: it would form a cycle with the traceback of its error.
-        return self.submit(request, timeout_s).result(WAIT_GRACE_S + (timeout_s or self.timeout_s))
+        return Requester.wait(self, request, timeout_s)
 
     def release_cpu(self, source: object, is_ready: Callable[[], bool], until_s: float) -> None:
         """Like `task_cpu.release_until`, with this store's servers."""
@@ -222,9 +219,7 @@ class Calls(Requester):
 
 def _in_event_loop() -> bool:
     """Whether blocking here would stall an event loop. Notebook cells also run in a loop, but may block."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
+    if asyncio._get_running_loop() is None:  # exported by asyncio; its twin would raise at every blocking call
         return False
     notebook = sys.modules.get("IPython")
     return notebook is None or notebook.get_ipython() is None
@@ -286,6 +281,10 @@ class Waiter(ABC):
         """Sends the request and returns its result. A request that is cancelled before it is sent is withdrawn."""
 
     @abstractmethod
+    def submit(self, request: Request[T], timeout_s: float | None = None) -> Future[T]:
+        """Begins the request, for logic that has to keep its future. The logic must wait with `result` next."""
+
+    @abstractmethod
     async def result(
         self, future: Future[T], until_s: float = math.inf, check: Callable[[], object] | None = None
     ) -> T:
@@ -310,14 +309,20 @@ class ThreadWaiter(Waiter):
         if not task_cpu.can_release():
             return self.calls.wait(request, timeout_s)
         self.calls.require_thread()
-        future = self.calls.submit(request, timeout_s)
-        if not _ends_within(future, KEEP_CPU_IN_CALL_S):
+        future, keep_until_s = self.calls.submit_direct(request, timeout_s), time.monotonic() + KEEP_CPU_IN_CALL_S
+        future.attempt(KEEP_CPU_IN_CALL_S)
+        if not _ends_within(future, left_s(keep_until_s)):
             await self.result(future, time.monotonic() + WAIT_GRACE_S + (timeout_s or self.calls.timeout_s))
         return future.result()
+
+    def submit(self, request: Request[T], timeout_s: float | None = None) -> Future[T]:
+        return self.calls.submit_direct(request, timeout_s)
 
     async def result(
         self, future: Future[T], until_s: float = math.inf, check: Callable[[], object] | None = None
     ) -> T:
+        if isinstance(future, DecodedFuture):
+            future.attempt(left_s(until_s))
         while not future.done():
             wait_s = min(POLL_S, left_s(until_s))
             poll_at_s = time.monotonic() + wait_s
@@ -343,6 +348,9 @@ class LoopWaiter(Waiter):
 
     async def call(self, request: Request[T], timeout_s: float | None = None) -> T:
         return await self.calls.perform(request, timeout_s)
+
+    def submit(self, request: Request[T], timeout_s: float | None = None) -> Future[T]:
+        return self.calls.submit(request, timeout_s)
 
     async def result(
         self, future: Future[T], until_s: float = math.inf, check: Callable[[], object] | None = None

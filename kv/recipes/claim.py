@@ -286,11 +286,11 @@ class HeldClaim(HeldLease):
         request = self.leases.requests.acknowledge(self.id, self.count)
         with self.acknowledging():
             try:
-                self._ack = self.leases.calls.submit(request, timeout_s)
+                self._ack = waiter.submit(request, timeout_s)
                 await waiter.result(self._ack)
             except Overloaded:  # other callers' load must not cause a second delivery (hazards.md#starved-renewal)
                 request.is_urgent = True
-                self._ack = self.leases.calls.submit(request, timeout_s)
+                self._ack = waiter.submit(request, timeout_s)
                 await waiter.result(self._ack)
 
     def put_again(self) -> None:

@@ -280,7 +280,7 @@ class HeldLease:
         self._sent_s = clock_s()
         self.mark_granted(await waiter.call(self.leases.grant(self.ttl_s), timeout_s))
 
-    def request(self, request: Request[T], until_s: float) -> Future[T]:
+    def request(self, waiter: Waiter, request: Request[T], until_s: float) -> Future[T]:
         """Requests a position in a wait queue, or a claim, for a caller that waits until `until_s`. The request may
         take `ttl_s` longer, so that a late grant can still be released. From now on a closing client releases it."""
         try:
@@ -288,7 +288,7 @@ class HeldLease:
             if self.leases.is_ending:
                 raise _closing()
             self._sent_s = clock_s()
-            self.granting = self.leases.calls.submit(request, min(left_s(until_s) + self.ttl_s, TIMEOUT_S_MAX))
+            self.granting = waiter.submit(request, min(left_s(until_s) + self.ttl_s, TIMEOUT_S_MAX))
         except BaseException:
             self.mark_settled()
             raise

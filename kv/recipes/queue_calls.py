@@ -112,7 +112,7 @@ class QueueCalls(NamedHandle):
         lease = contender.requested = HeldClaim(self._leases, ttl_s, encode_name(self._name))
         lease.count = request.count
         try:
-            granted = await self._waiter.result(lease.request(request, answer_until_s), answer_until_s)
+            granted = await self._waiter.result(lease.request(self._waiter, request, answer_until_s), answer_until_s)
         except Late:
             silence = Timeout(
                 "the store has not answered in time, and whatever it grants later is given back at once: see "

@@ -155,7 +155,7 @@ class WaitQueue(NamedHandle):
         not. The store has at least the client's timeout to answer, however short the caller's wait is."""
         answer_by_s = self._answer_by_s(attempt)
         request = self._requests.enter(self._entry(waits=waits))
-        entering = attempt.track(attempt.lease.request(request, answer_by_s))
+        entering = attempt.track(attempt.lease.request(self._waiter, request, answer_by_s))
         try:
             position = await self._waiter.result(entering, answer_by_s, partial(self._check, attempt))
         except GrantsPaused:
@@ -188,7 +188,7 @@ class WaitQueue(NamedHandle):
         """Asks until the store answers. Raises `Late` at the deadline."""
         while attempt.may_wait:
             try:
-                asking = attempt.track(self._calls.submit(self._position_request(attempt.lease.id), None))
+                asking = attempt.track(self._waiter.submit(self._position_request(attempt.lease.id), None))
                 return await self._waiter.result(asking, attempt.until_s, partial(self._check, attempt))
             except OUTAGES as outage:
                 await self._pause(attempt, outage)
@@ -197,7 +197,7 @@ class WaitQueue(NamedHandle):
     async def _give_up(self, attempt: Acquisition) -> WaitPosition | None:
         """Withdraws the contender, unless it was granted meanwhile. Raises `Late` if the store cannot be asked."""
         try:
-            withdrawing = attempt.track(self._calls.submit(self._requests.withdraw(attempt.lease.id), None))
+            withdrawing = attempt.track(self._waiter.submit(self._requests.withdraw(attempt.lease.id), None))
             position = await self._waiter.result(withdrawing, check=partial(self._check, attempt))
         except OUTAGES:
             raise Late from None

@@ -29,8 +29,8 @@ Reply: TypeAlias = Callable[[bytes | None], object]
 Method: TypeAlias = Callable[[bytes, Reply], None]
 """Begins a call, and replies now or later. A task for each call would cost three more turns of the event loop."""
 
-CONNECTIONS_MAX: Final = 1024
-"""Client processes served by socket; any further clients call through Ray."""
+CONNECTIONS_MAX: Final = 2048
+"""A client process has one or two; any further clients call through Ray."""
 CALLS_MAX: Final = 64
 """Concurrent calls per connection. Clients make fewer; any excess waits in the socket."""
 BACKLOG: Final = 128

@@ -22,6 +22,7 @@ from itertools import count
 from typing import Final, assert_never
 
 from raft_actors.client import outcomes
+from raft_actors.client.direct import DirectAttempt, Loan
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import (
     ClientSession,
@@ -143,13 +144,15 @@ class ClientEngine:
             self._deadlines = sorted((each.deadline_ms, number, number) for number, each in self._operations.items())
         if self._fence is not None and now_ms >= self._fence.last_deadline_ms:
             self._finish(self._fence)
-        for call in self._calls.values():
+        for call in tuple(self._calls.values()):
             if not call.silent and now_ms >= call.patient_until_ms:
                 call.silent = True
                 self._timeouts.ran_out()
                 self._route.silent(call.member_id, now_ms)
                 if call.batch is not None:
                     self._pending[call.kind].retry(call.batch)
+                if call.is_direct:  # its caller may be gone, and the call would keep its slot for ever
+                    self.answered(call.number, None, now_ms)
 
     def next_tick_ms(self, now_ms: int) -> int | None:
         """Returns when `tick` is next due if nothing else happens; None: no tick is needed.
@@ -184,6 +187,38 @@ class ClientEngine:
         )
         if batch is not None and now_ms >= batch.last_deadline_ms:
             self._give_up(batch, now_ms)
+
+    # -- direct attempts ------------------------------------------------------------------------------------------
+
+    def lend(self, now_ms: int) -> Loan | None:
+        """Returns a loan of the next call, if the engine is idle and the group is well. After a loan, the next use of
+        the engine must be `recall`."""
+        session, route = self._session, self._route
+        if self._operations or session.unfinished_count or session.owes_fence:
+            return None
+        if not self._timeouts.is_quick or self._timeouts.ms > self._limits.attempt_ms:
+            return None
+        if any(now_ms < max(each.backoff.until_ms, each.expected_until_ms) for each in self._pending.values()):
+            return None
+        readers = () if route.has_suspects else route.in_turn(now_ms)
+        used_ms = self._session_used_ms
+        commands_until_ms = used_ms + self._trusted_ms if session.is_open and used_ms is not None else now_ms
+        return Loan(route.leader, readers, session.client_id, session.next_sequence, commands_until_ms, now_ms)
+
+    def recall(self, loan: Loan) -> Operation | None:
+        """End the loan. If a caller has it, take its attempt over as an open call, and return its operation."""
+        last = loan.recall()
+        if last.sequence != self._session.next_sequence:
+            self._session.skip_to(last.sequence)
+            self._session_used_ms = loan.lent_ms
+        if not isinstance(last, DirectAttempt):
+            return None
+        operation = last.operation
+        self.begin([operation])
+        batch = self._new_batch(operation.kind, self._pending[operation.kind].cut(1))
+        call = self._call(operation.kind, last.member_id, batch, last.began_ms)
+        call.is_direct, last.call_number = True, call.number
+        return operation
 
     # -- calls ----------------------------------------------------------------------------------------------------
 
@@ -361,7 +396,7 @@ class ClientEngine:
         if call is None:
             return
         batch = call.batch
-        answer, results = outcomes.decode_answer(call, data)
+        answer, results = outcomes.decode_answer(call.kind, batch, data)
         if (answer is None or isinstance(answer, Unknown)) and call.kind in (
             OperationKind.CONTACT,
             OperationKind.STALE,

@@ -141,6 +141,9 @@ class DecodedFuture(Future[T], Generic[T]):
     _has_callbacks = False
     """Whether callbacks may still be queued, even after the future has ended. Later callbacks queue behind them."""
 
+    first_attempt: Callable[[float], None] | None = None
+    """Set if the thread that began the operation has to make its first attempt, by `attempt`."""
+
     _wakeups: list[threading.Lock] | None = None
     """One lock per waiting thread; `deliver` releases it to wake the thread."""
     _waiting: list[Any] | None = None
@@ -173,6 +176,12 @@ class DecodedFuture(Future[T], Generic[T]):
             self._invoke_callbacks()  # type: ignore[attr-defined]
 
     # -- threads that take the result ---------------------------------------------------------------------------------
+
+    def attempt(self, timeout_s: float) -> None:
+        """Make the first attempt, if it is this thread's to make, and wait at most `timeout_s` for its answer."""
+        first_attempt, self.first_attempt = self.first_attempt, None
+        if first_attempt is not None:
+            first_attempt(timeout_s)
 
     def done(self) -> bool:
         return self._state == FINISHED

@@ -73,7 +73,7 @@ class ClientSession:
     def cut(self, commands: list[bytes]) -> Batch:
         """The next batch. It is unfinished until `end`."""
         assert self.opens is not None, "nothing may be sent before an applied index is known"
-        sequence = self._acked_below + len(self._command_counts)
+        sequence = self.next_sequence
         self._command_counts.append(len(commands))
         self.unacknowledged_count += len(commands)
         self._unfinished[sequence] = self._acked_below
@@ -85,6 +85,15 @@ class ClientSession:
             commands=commands,
         )
 
+    @property
+    def next_sequence(self) -> int:
+        return self._acked_below + len(self._command_counts)
+
+    def skip_to(self, sequence: int) -> None:
+        """Record that callers have sent the batches below `sequence` themselves, and that each was answered."""
+        assert not self._unfinished, "the session was lent while a batch was unfinished"
+        self._acked_below = sequence
+
     def answered(self) -> None:
         """A batch of this session was applied, so the group knows the session."""
         self.is_open = True
@@ -95,7 +104,7 @@ class ClientSession:
         del self._unfinished[sequence]
         if needs_fence:
             self._to_fence.append(sequence)
-        ended_count = min(self._unfinished, default=self._acked_below + len(self._command_counts)) - self._acked_below
+        ended_count = min(self._unfinished, default=self.next_sequence) - self._acked_below
         self.unacknowledged_count -= sum(self._command_counts[:ended_count])
         del self._command_counts[:ended_count]
         self._acked_below += ended_count
@@ -298,6 +307,8 @@ class ServerCall:
     overdue_at_ms: int
     """When the server is late even by its own deadline."""
     silent: bool = False
+    is_direct: bool = False
+    """Whether the operation's caller makes this call (direct.py). It then gets no late answer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

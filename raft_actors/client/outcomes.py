@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final, TypeVar
 
-from raft_actors.client.operation import Operation, OperationKind, PendingBatch, Result, ServerCall
+from raft_actors.client.operation import Operation, OperationKind, PendingBatch, Result
 from raft_actors.errors import (
     ClientClosed,
     DiskFull,
@@ -53,17 +53,19 @@ def encode_call(kind: OperationKind, batch: PendingBatch | None, timeout_ms: int
     return encode_query(Query(timeout_ms=timeout_ms, linearizable=kind is not OperationKind.STALE, requests=requests))
 
 
-def decode_answer(call: ServerCall, data: bytes | None) -> tuple[Answer | QueryAnswer | None, list[Result]]:
+def decode_answer(
+    kind: OperationKind, batch: PendingBatch | None, data: bytes | None
+) -> tuple[Answer | QueryAnswer | None, list[Result]]:
     """Returns the answer and the results of the batch's first operations. A missing or malformed answer is None."""
-    codec: Codec[Any] = ANSWER if call.kind.is_command else QUERY_ANSWER
+    codec: Codec[Any] = ANSWER if kind.is_command else QUERY_ANSWER
     try:
         answer: Answer | QueryAnswer | None = None if data is None else codec.decode(data)
-        if call.batch is None or not isinstance(answer, Done | QueryDone):
+        if batch is None or not isinstance(answer, Done | QueryDone):
             return answer, []
         results: list[Result] = [*split_pieces(answer.results)]
     except Malformed:
         return None, []
-    operations = call.batch.operations
+    operations = batch.operations
     if isinstance(answer, QueryDone):  # it may hold fewer results than queries, but at least one
         for failed in answer.failed:
             if failed.place < len(results):

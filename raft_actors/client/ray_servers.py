@@ -24,6 +24,7 @@ from typing import Any, Final, TypeAlias
 
 from ray.exceptions import ActorDiedError, PendingCallsLimitExceeded, RayError
 
+from raft_actors.client.direct import NotSent
 from raft_actors.client.server_link import LinkEnded, ServerLink
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable
@@ -202,6 +203,18 @@ class RayServers:
             self._lose(server)
             self._end(done, None)  # the call may or may not have been sent
         return True
+
+    def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> bytes | None:
+        server = self._servers.get(member_id)
+        # A wire with faults has to see every call, and takes locks.
+        if server is None or (link := server.link) is None or self._wire is not DIRECT:
+            raise NotSent
+        if connection() != server.connection:
+            raise NotSent
+        record = self._records.begin(member_id, method, len(data), operations=1)
+        answer = link.exchange(IpcKind[method.upper()], data, timeout_s)
+        record("unavailable" if answer is None else "ok")
+        return answer
 
     def close(self) -> None:
         self._closed = True

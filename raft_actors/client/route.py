@@ -56,6 +56,11 @@ class Route:
         turn = [*self.members[self._next :], *self.members[: self._next]]
         return sorted(turn, key=lambda member_id: now_ms < self._suspected_until_ms.get(member_id, 0))
 
+    @property
+    def has_suspects(self) -> bool:
+        """Whether some member has not answered since it was silent."""
+        return not self._suspected_until_ms.keys().isdisjoint(self.members)
+
     def was_asked(self, member_id: MemberId) -> None:
         """Pass the turn to the next member."""
         self._next = (self.members.index(member_id) + 1) % len(self.members)

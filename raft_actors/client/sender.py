@@ -4,7 +4,8 @@ Never:  decisions (engine.py), Ray (ray_servers.py), what a command means, users
 
 All clients of a process and group share one group client, and so one thread, one session and its batches. Sharing a
 session is safe, because it only tells commands apart: sequences are drawn in one place. The thread that calls encodes
-and queues; only the sender thread touches the engine (hazards.md#ctrl-c).
+and queues; only the sender thread touches the engine (hazards.md#ctrl-c). While the sender sleeps, a blocking caller
+may borrow the engine's next call, and make the first attempt itself (direct.py).
 """
 
 from __future__ import annotations
@@ -24,10 +25,11 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from raft_actors.client import outcomes
+from raft_actors.client.direct import DirectAttempt, Loan, NotSent
 from raft_actors.client.engine import ClientEngine
 from raft_actors.client.futures import Callbacks, DecodedFuture, Deliveries
 from raft_actors.client.limits import ClientLimits
-from raft_actors.client.operation import EndedOperations, Operation, OperationKind, OperationReport, Result
+from raft_actors.client.operation import EndedOperations, Operation, OperationKind, OperationReport, Request, Result
 from raft_actors.client.server_link import is_link_thread
 from raft_actors.clock import Clock, MonotonicClock
 from raft_actors.core.types import MemberId
@@ -37,7 +39,7 @@ from raft_actors.protocol.batches import CLIENT_ID_BYTES, ClientId
 
 
 class Servers(Protocol):
-    """The application actors of one group. Nothing here raises, and nothing but `handles` blocks."""
+    """The application actors of one group. Nothing here raises or blocks, unless it says so."""
 
     def members(self) -> tuple[MemberId, ...]:
         """Returns the known members in ascending order; empty while they are being looked up."""
@@ -61,6 +63,14 @@ class Servers(Protocol):
         """
         ...
 
+    def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> bytes | None:
+        """Call `method` with one operation, and block for the answer. None: the call failed, or `timeout_s` passed.
+
+        Runs in a user's thread, so it takes no lock and may be interrupted at any line. Raises `NotSent` if the server
+        can be called only by `begin`.
+        """
+        ...
+
     def cached_handles(self) -> list[Any]:
         """Returns the actor handles that are known now, and not known to be dead."""
         ...
@@ -68,7 +78,7 @@ class Servers(Protocol):
     def handles(self, timeout_s: float) -> list[Any]:
         """Returns the members' actor handles in order, for direct calls. Waits until all are found.
 
-        The one method that blocks, for at most `timeout_s` seconds; empty when no server was found.
+        Blocks for at most `timeout_s` seconds; empty when no server was found.
         """
         ...
 
@@ -112,6 +122,17 @@ class _Call:
     method: str
     data: bytes
     done: Callable[[bytes | None], None]
+    not_sent: Callable[[], None]
+    """Called instead of `done` if the call cannot begin."""
+    operation_count: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _HandedOver:
+    """A direct attempt whose caller leaves the rest to the sender."""
+
+    attempt: DirectAttempt
+    answer: bytes | NotSent | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +147,7 @@ class _Close:
     """No operation comes after this."""
 
 
-_Message: TypeAlias = Operation | _Answered | _Call | _Withdrawn | _Close
+_Message: TypeAlias = Operation | _Answered | _Call | _HandedOver | _Withdrawn | _Close
 
 
 _COMMANDS, _URGENT, _QUERIES = "commands", "urgent commands", "queries"
@@ -193,6 +214,8 @@ class GroupClient:
         self._delivering: list[EndedOperations] = []
         """Outcomes that are being delivered to their waiters."""
         self._deliveries = Deliveries()
+        self._loan: Loan | None = None
+        """Set while the sender sleeps and the engine is idle."""
         self.closed = False
         """Whether every further operation ends as `ClientClosed`."""
         self._callbacks = Callbacks(f"raft-callbacks-{group}")
@@ -237,6 +260,33 @@ class GroupClient:
         `is_exempt` and `keys` are those of a `Request`."""
         future = DecodedFuture(decode, self._callbacks)
         self._start(kind, request, timeout_s, future, observe, count, is_exempt, keys)
+        self._ring()
+        return future
+
+    def begin_direct(self, request: Request[T], timeout_s: float, observe: Observe | None = None) -> DecodedFuture[T]:
+        """Like `begin`, for a thread that will block for the result. It must call the future's `attempt` next."""
+        future = DecodedFuture(request.decode, self._callbacks)
+        loan = self._loan
+        if loan is not None and not self._inbox:  # else it might overtake an earlier operation of this thread
+            check_timeout(timeout_s)
+            now_ms, timeout_ms = self._clock.now_ms(), int(timeout_s * 1000) or 1
+            operation = Operation(
+                request.kind,
+                request.data,
+                timeout_ms,
+                now_ms + timeout_ms,
+                future,
+                observe,
+                request.count,
+                request.is_exempt,
+                request.keys,
+            )
+            if (attempt := loan.take(operation, now_ms)) is not None:
+                future.first_attempt = partial(self._attempt, attempt)
+                return future
+        self._start(
+            request.kind, request.data, timeout_s, future, observe, request.count, request.is_exempt, request.keys
+        )
         self._ring()
         return future
 
@@ -314,7 +364,7 @@ class GroupClient:
 
         The call goes through the sender thread: as the only thread that calls servers, it never waits for another.
         """
-        self._put(_Call(member_id, method, data, done))
+        self._put(_Call(member_id, method, data, done, partial(done, None)))
         if self.closed:
             self._refuse_the_rest()
 
@@ -329,6 +379,41 @@ class GroupClient:
         if not self.is_own_thread:
             self._thread.join(timeout_s)
             self._callbacks.join(max(0, until_ms - self._clock.now_ms()) / 1000)
+
+    # -- a direct attempt, in the caller's thread ---------------------------------------------------------------------
+
+    def _attempt(self, attempt: DirectAttempt, timeout_s: float) -> None:
+        """Make the attempt, and end its operation if it succeeds. In every other case the sender goes on with it."""
+        operation = attempt.operation
+        answer: bytes | NotSent | None = None
+        try:
+            answer = self._exchange(attempt, timeout_s)
+            if isinstance(answer, bytes) and attempt.finish(answer):
+                assert attempt.ended is not None, "a success has a result"
+                operation.waiter.deliver(result := attempt.ended.results[operation])
+                if operation.observe is not None:
+                    operation.observe(result, attempt.ended.report)
+        finally:
+            if not operation.waiter.done():
+                self._put(_HandedOver(attempt, answer))
+
+    def _exchange(self, attempt: DirectAttempt, timeout_s: float) -> bytes | NotSent | None:
+        """Returns the server's answer; None if the call fails, or has no answer in time."""
+        operation, method = attempt.operation, attempt.operation.kind.method
+        until_ms = attempt.began_ms + min(operation.timeout_ms, self._limits.attempt_ms)
+        timeout_s = min(timeout_s, (until_ms - self._clock.now_ms()) / 1000)
+        if timeout_s <= 0:
+            return NotSent()
+        data = attempt.encode(min(operation.timeout_ms, self._limits.call_ms))
+        try:
+            return self.servers.exchange(attempt.member_id, method, data, timeout_s)
+        except NotSent:  # a user's thread must not enter Ray, so the sender carries the call
+            answers: queue.SimpleQueue[bytes | NotSent | None] = queue.SimpleQueue()
+        self._put(_Call(attempt.member_id, method, data, answers.put, partial(answers.put, NotSent()), 1))
+        try:
+            return answers.get(timeout=timeout_s)
+        except queue.Empty:
+            return None
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
@@ -362,7 +447,7 @@ class GroupClient:
                 if isinstance(message, Operation):
                     self._deliver({message: outcomes.closed(None)})
                 elif isinstance(message, _Call):
-                    message.done(None)
+                    message.not_sent()
         self._deliveries.hand_over()
 
     def _answered(self, call_number: int, data: bytes | None) -> None:
@@ -414,10 +499,7 @@ class GroupClient:
             log.error("group %s: the sender failed; what was under way ended as unknown", self.group, exc_info=failure)
 
     def _step(self) -> None:
-        tick_ms = self._engine.next_tick_ms(self._clock.now_ms())
-        wait_s = IDLE_S if tick_ms is None else min(IDLE_S, max(0.0, (tick_ms - self._clock.now_ms()) / 1000))
-        with contextlib.suppress(queue.Empty):
-            self._wakeup.get(timeout=wait_s)
+        self._sleep()
         self._turns.clear()  # else a loop that lost its wake-up callback would never schedule another
         self._receive()
         now_ms = self._clock.now_ms()
@@ -432,6 +514,45 @@ class GroupClient:
                 self._engine.not_sent(call.number, now_ms)
         self._deliver_ended()
 
+    def _sleep(self) -> None:
+        """Wait until the engine has something to do, and lend out its next call meanwhile."""
+        now_ms = self._clock.now_ms()
+        tick_ms, until_ms = self._engine.next_tick_ms(now_ms), now_ms + round(IDLE_S * 1000)
+        if tick_ms is not None:
+            until_ms = min(until_ms, tick_ms)
+        self._loan = self._engine.lend(now_ms)
+        try:
+            while True:
+                self._wakeup.get(timeout=max(0, until_ms - self._clock.now_ms()) / 1000)
+                if self._loan is None or not self._inbox or not isinstance(call := self._inbox[0], _Call):
+                    return
+                self._inbox.popleft()
+                self._begin_call(call)
+                self._ring()
+        except queue.Empty:
+            pass
+        finally:
+            self._recall()
+
+    def _recall(self) -> None:
+        """Take the loan back. This comes before the inbox is emptied, so that no later call overtakes what is in it."""
+        loan, self._loan = self._loan, None
+        if loan is not None and (operation := self._engine.recall(loan)) is not None:
+            self._over.take_back(operation)  # it was never counted as begun
+
+    def _begin_call(self, call: _Call) -> None:
+        if not self.servers.begin(call.member_id, call.method, call.data, call.done, call.operation_count):
+            call.not_sent()
+
+    def _take_over(self, attempt: DirectAttempt, answer: bytes | NotSent | None) -> None:
+        if attempt.call_number is None:  # the caller had given the loan back when it was interrupted
+            assert attempt.ended is not None, "a loan is given back only with a result"
+            self._deliver(attempt.ended.results, attempt.ended.report)
+        elif isinstance(answer, NotSent):
+            self._engine.not_sent(attempt.call_number, self._clock.now_ms())
+        else:
+            self._engine.answered(attempt.call_number, answer, self._clock.now_ms())
+
     def _receive(self) -> None:
         """Take the messages queued so far, to be batched together. Taking later ones too could starve sending."""
         closes = False
@@ -443,8 +564,9 @@ class GroupClient:
                 case _Answered():
                     self._engine.answered(message.call_number, message.data, self._clock.now_ms())
                 case _Call():
-                    if not self.servers.begin(message.member_id, message.method, message.data, message.done):
-                        message.done(None)
+                    self._begin_call(message)
+                case _HandedOver():
+                    self._take_over(message.attempt, message.answer)
                 case _Withdrawn():
                     self._over.take_back(message.operation)  # it is counted as over when it ends
                     withdrawn.append(message.operation)

@@ -8,18 +8,23 @@ from __future__ import annotations
 
 import contextlib
 import queue
+import select
 import socket
 import threading
+import time
 from concurrent.futures import Future
 from functools import partial
 from typing import Final
 
+from raft_actors.client.direct import NotSent
 from raft_actors.network.pending import Waits
 from raft_actors.process import keep_from_forks, same_user
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 
 READ_BYTES: Final = 256 * 1024
+DIRECT_READ_BYTES: Final = 64 * 1024
+"""Python allocates this much for each read, and a larger block costs system calls."""
 
 
 class LinkEnded(Exception):
@@ -39,6 +44,57 @@ def is_link_thread() -> bool:
     return isinstance(threading.current_thread(), _LinkThread)
 
 
+class _Socket(socket.socket):
+    """Closes with its last reference: until then, some thread may still use the descriptor."""
+
+    __del__ = socket.socket.close
+
+
+def _connect(address: str) -> _Socket:
+    """Returns a non-blocking socket. Raises `OSError` where no server of this user listens."""
+    connected = _Socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    keep_from_forks(connected)
+    connected.setblocking(False)
+    connected.connect(address)
+    if not same_user(connected):
+        raise PermissionError(f"another user listens at {address!r}")
+    return connected
+
+
+class _DirectConnection:
+    """A connection without threads, for one call at a time."""
+
+    def __init__(self, address: str) -> None:
+        """Raises `NotSent`."""
+        try:
+            self._socket = _connect(address)
+        except OSError as failure:
+            raise NotSent from failure
+        self._reader = FrameReader()
+        self._poll = select.poll()
+        self._poll.register(self._socket, select.POLLIN)
+
+    def exchange(self, frame: bytes, timeout_s: float) -> IpcFrame | None:
+        """Returns the answer; None if it is late. Raises `NotSent`, `LinkEnded` and `Malformed`."""
+        until_s = time.monotonic() + timeout_s
+        try:
+            if self._socket.send(frame, socket.MSG_NOSIGNAL) < len(frame):
+                raise NotSent  # a server ignores half a frame
+        except OSError as failure:
+            raise NotSent from failure
+        while timeout_s > 0 and self._poll.poll(timeout_s * 1000):
+            try:
+                data = self._socket.recv(DIRECT_READ_BYTES)
+            except OSError as failure:
+                raise LinkEnded from failure
+            if not data:
+                raise LinkEnded
+            if frames := list(self._reader.feed(data)):
+                return frames[0]
+            timeout_s = until_s - time.monotonic()
+        return None
+
+
 class ServerLink:
     """One connection. A call never blocks on the server, even if the server has stopped.
 
@@ -48,7 +104,8 @@ class ServerLink:
 
     def __init__(self, address: str) -> None:
         """Connect at once. Raises `OSError` where no server listens, as for a server on another node."""
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self._socket = _connect(address)
+        self._socket.setblocking(True)
         self.address: Final = address
         self.ended: Final[Future[None]] = Future()
         self._sending = threading.Lock()
@@ -58,12 +115,9 @@ class ServerLink:
         """Bytes that did not fit into the socket, and the frames after them. None stops the writer thread."""
         self._rests_begun = self._rests_written = 0
         """Number of rests queued by callers, and sent by the writer thread. If both are equal, a caller may write."""
-        keep_from_forks(self._socket)
-        self._socket.setblocking(False)
-        self._socket.connect(address)
-        if not same_user(self._socket):
-            raise PermissionError(f"another user listens at {address!r}")
-        self._socket.setblocking(True)
+        self._spare: list[_DirectConnection] = []
+        """Connections for `exchange` that no thread uses, and that have no frame in them."""
+        self._takes_exchanges = True
         # Start both threads now: starting a thread needs a lock that another thread may hold.
         _LinkThread(target=self._write, name="raft-server-link-writer", daemon=True).start()
         try:
@@ -71,10 +125,6 @@ class ServerLink:
         except RuntimeError:  # this process has no thread left
             self._rests.put(None)
             raise
-
-    def __del__(self) -> None:
-        if hasattr(self, "_socket"):  # close only now: until here, any thread may still use the descriptor
-            self._socket.close()
 
     def call(self, kind: IpcKind, payload: bytes) -> Future[bytes]:
         """Returns a future of the answer, `LinkEnded` or `NoAnswer`. Raises `LinkEnded` if nothing was sent."""
@@ -87,8 +137,29 @@ class ServerLink:
             raise LinkEnded("the server's process has ended: nothing was sent")
         return answer
 
+    def exchange(self, kind: IpcKind, payload: bytes, timeout_s: float) -> bytes | None:
+        """Like `Servers.exchange`, on a connection that the calling thread has to itself. The connection is used again
+        only after a whole answer was read, so an interrupt leaves no half frame for the next call."""
+        if not self._takes_exchanges:
+            raise NotSent
+        try:
+            connection = self._spare.pop()
+        except IndexError:
+            connection = _DirectConnection(self.address)
+        try:
+            frame = connection.exchange(encode_frame(kind, 0, payload), timeout_s)
+        except (LinkEnded, Malformed):  # the server is gone, or has no room for a second connection
+            self._takes_exchanges = False
+            return None
+        if frame is None or frame.kind is not IpcKind.ANSWER:
+            return None
+        self._spare.append(connection)
+        return frame.payload
+
     def close(self) -> None:
         """Shut the connection down. The calls in flight fail soon after."""
+        self._takes_exchanges = False
+        self._spare.clear()
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 

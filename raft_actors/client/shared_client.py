@@ -10,13 +10,15 @@ client holds no caller.
 from __future__ import annotations
 
 import atexit
+import math
 import os
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
+from raft_actors.client.futures import DecodedFuture
 from raft_actors.client.operation import Request
 from raft_actors.client.ray_servers import RayServers
 from raft_actors.client.records import Records, client_name
@@ -26,6 +28,9 @@ from raft_actors.network.faulty_wire import subscribe
 from raft_actors.recording.calls import CallRecords
 
 T = TypeVar("T")
+
+WAIT_GRACE_S: Final = 5.0
+"""Seconds that a blocking call waits beyond its operation's timeout. Only a bug in this library lets them run out."""
 
 
 @dataclass(slots=True)
@@ -140,6 +145,20 @@ class Requester:
             is_exempt=request.is_exempt,
             keys=request.keys,
         )
+
+    def submit_direct(self, request: Request[T], timeout_s: float | None) -> DecodedFuture[T]:
+        """Like `submit`, for a thread that calls the future's `attempt` next, and then blocks for its result."""
+        client, timeout_s, record = self._prepare(request, timeout_s)
+        return client.begin_direct(request, timeout_s, record)
+
+    def wait(self, request: Request[T], timeout_s: float | None) -> T:
+        """Like `submit`, but blocks for the result."""
+        future = self.submit_direct(request, timeout_s)
+        try:
+            future.attempt(math.inf)
+            return future.result(WAIT_GRACE_S + (timeout_s or self.timeout_s))
+        finally:
+            del future  # or it would form a cycle with the traceback of its error
 
     def perform(
         self, request: Request[T], timeout_s: float | None, decode: Callable[[bytes], Any] | None = None

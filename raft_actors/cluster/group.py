@@ -253,7 +253,7 @@ class Group:
         Raises:
             OperationError: The call failed. Its `outcome` says whether the command may still be applied.
         """
-        return self._requester.submit(_Command(command, exempt), timeout_s).result()
+        return self._requester.wait(_Command(command, exempt), timeout_s)
 
     def query(
         self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency = "linearizable"
@@ -271,7 +271,7 @@ class Group:
         Raises:
             OperationError: The call failed.
         """
-        return self._requester.submit(_Query(request, consistency), timeout_s).result()
+        return self._requester.wait(_Query(request, consistency), timeout_s)
 
     @property
     def peers(self) -> list[Any]:

@@ -32,26 +32,44 @@ class CallRecords:
         operations: int | None = None,
     ) -> Callable[[Future[Any]], None]:
         """Starts timing a call. Returns a callback that records its row, if recording is on, and calls `ended`."""
-        recorder = self.recorder
-        if not recorder.enabled:
+        if not self.recorder.enabled:
             return ended
-        t_sent = recorder.now_ns()
+        record = self.begin(dst, method, size_bytes, term=term, entries=entries, operations=operations)
 
         def on_done(future: Future[Any]) -> None:
             failure = future.exception()
+            record("ok" if failure is None else "dropped" if isinstance(failure, CallLost) else "unavailable")
+            ended(future)
+
+        return on_done
+
+    def begin(
+        self,
+        dst: int,
+        method: str,
+        size_bytes: int,
+        *,
+        term: int | None = None,
+        entries: int | None = None,
+        operations: int | None = None,
+    ) -> Callable[[str], None]:
+        """Like `watch`, for a call without a future. Returns a function that records its row, given its outcome."""
+        recorder = self.recorder
+        t_sent = recorder.now_ns()
+
+        def record(outcome: str) -> None:
             row = {
                 "method": method,
                 "src": self._src,
                 "dst": dst,
                 "t_sent": t_sent,
                 "latency_ms": (recorder.now_ns() - t_sent) / 1e6,
-                "outcome": "ok" if failure is None else "dropped" if isinstance(failure, CallLost) else "unavailable",
+                "outcome": outcome,
                 "bytes": size_bytes,
                 "entries": entries,
                 "operations": operations,
                 "term": term,
             }
             recorder.record("rpcs", row)
-            ended(future)
 
-        return on_done
+        return record

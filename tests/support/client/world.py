@@ -18,6 +18,7 @@ from raft_actors.application.host import ApplicationHost
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.proposals import Proposal
 from raft_actors.application.settings import SessionLimits, Ticket
+from raft_actors.client.direct import NotSent
 from raft_actors.client.engine import ClientEngine
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind, OperationReport, Result, ServerCall
@@ -279,6 +280,10 @@ class FakeServers:
         elif self.answering:
             serve()
         return True
+
+    def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> bytes | None:
+        """As for a server on another node: the sender carries direct attempts, by `begin`."""
+        raise NotSent
 
     def release(self) -> None:
         """Answer the next call that is or will be held."""
