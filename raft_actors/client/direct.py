@@ -106,9 +106,10 @@ class Loan:
         self._state = LoanState(sequence)
         """The last state, or an earlier one if the caller that changed it was interrupted."""
 
-    def take(self, operation: Operation, now_ms: int) -> DirectAttempt | None:
+    def take(self, operation: Operation) -> DirectAttempt | None:
         """Returns the attempt that the caller must now make; None if the operation has to go through the engine."""
         free, kind = self._state, operation.kind
+        now_ms = operation.deadline_ms - operation.timeout_ms
         member_id = next(self._readers, None) if kind is OperationKind.STALE else self.leader
         if isinstance(free, DirectAttempt) or member_id is None or len(operation.request) > REQUEST_BYTES_MAX:
             return None

@@ -135,16 +135,7 @@ class Requester:
         """Send the request; its result is decoded in the thread that asks for it. Raises `ConfigError`, `ClientClosed`,
         and any error from connecting."""
         client, timeout_s, record = self._prepare(request, timeout_s)
-        return client.begin(
-            request.kind,
-            request.data,
-            timeout_s,
-            request.decode,
-            observe=record,
-            count=request.count,
-            is_exempt=request.is_exempt,
-            keys=request.keys,
-        )
+        return client.begin(request, timeout_s, record)
 
     def submit_direct(self, request: Request[T], timeout_s: float | None) -> DecodedFuture[T]:
         """Like `submit`, for a thread that calls the future's `attempt` next, and then blocks for its result."""
@@ -160,21 +151,10 @@ class Requester:
         finally:
             del future  # or it would form a cycle with the traceback of its error
 
-    def perform(
-        self, request: Request[T], timeout_s: float | None, decode: Callable[[bytes], Any] | None = None
-    ) -> Coroutine[Any, Any, T]:
-        """Like `submit`, to be awaited at once; `decode` runs in the coroutine."""
+    def perform(self, request: Request[T], timeout_s: float | None) -> Coroutine[Any, Any, T]:
+        """Like `submit`, to be awaited at once; the coroutine decodes the result."""
         client, timeout_s, record = self._prepare(request, timeout_s)
-        return client.perform(
-            request.kind,
-            request.data,
-            timeout_s,
-            decode or request.decode,
-            observe=record,
-            count=request.count,
-            is_exempt=request.is_exempt,
-            keys=request.keys,
-        )
+        return client.perform(request, timeout_s, record)
 
     def close(self) -> None:
         self.shared.close()

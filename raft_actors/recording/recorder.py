@@ -5,9 +5,9 @@ See also: what a row must hold (schema.py), the run's directory (writer.py), Ray
 
 from __future__ import annotations
 
-import threading
+import contextlib
 import time
-from collections import Counter
+from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache
@@ -160,18 +160,18 @@ class RecorderSilent(RunError, TimeoutError):
 
 
 class RowBuffer:
-    """Buffers up to `rows_max` rows; each key in a row's `parts` counts as a further row. The lock is held only for an
-    append or a swap, never during I/O."""
+    """Buffers up to `rows_max` rows; each key in a row's `parts` counts as a further row. Thread-safe without a
+    lock: a user's thread records its own operations, and may be interrupted at any line (hazards.md#ctrl-c)."""
 
     def __init__(self, rows_max: int) -> None:
         assert rows_max > 0, f"a buffer of {rows_max} rows holds nothing"
         self._rows_max = rows_max
-        self._lock = threading.Lock()
-        self._waiting: list[tuple[str, Row | Lines]] = []
-        """The buffered rows, each with the name of its frame."""
+        self._waiting: deque[tuple[str, Row | Lines, int]] = deque()
+        """The buffered rows, each with the name of its frame and its weight."""
         self._count = 0
+        """The sum of the weights. The interpreter switches no thread within a `+=` on an integer."""
         self._shut = False
-        self._dropped: Counter[str] = Counter()
+        self._dropped: defaultdict[str, int] = defaultdict(int)
 
     def offer(self, frame: str, row: Row) -> None:
         """Keep the row if there is room."""
@@ -183,23 +183,25 @@ class RowBuffer:
         self._offer(frame, lines, lines.row_count, lines.row_count)
 
     def _offer(self, frame: str, rows: Row | Lines, row_count: int, weight: int) -> None:
-        with self._lock:
-            if self._shut or self._count + weight > self._rows_max:
-                self._dropped[frame] += row_count
-                return
+        if self._shut or self._count + weight > self._rows_max:
+            self.count_dropped(frame, row_count)
+        else:
+            self._waiting.append((frame, rows, weight))
             self._count += weight
-            self._waiting.append((frame, rows))
 
     def count_dropped(self, frame: str, row_count: int) -> None:
         """Counts rows that were dropped before they reached this buffer."""
         if row_count:
-            with self._lock:
-                self._dropped[frame] += row_count
+            self._dropped[frame] += row_count
 
     def take(self) -> list[tuple[str, Lines]]:
         """Empties the buffer and returns its rows, encoded as lines."""
-        with self._lock:
-            taken, self._waiting, self._count = self._waiting, [], 0
+        taken: list[tuple[str, Row | Lines]] = []
+        with contextlib.suppress(IndexError):  # another thread may take some of them
+            for _ in range(len(self._waiting)):
+                frame, each, weight = self._waiting.popleft()
+                self._count -= weight
+                taken.append((frame, each))
         rows: dict[str, list[Row]] = {}
         written: list[tuple[str, Lines]] = []
         for frame, each in taken:
@@ -211,13 +213,11 @@ class RowBuffer:
 
     def shut(self) -> None:
         """Closes the buffer: later rows are dropped and counted. `take` still returns the buffered rows."""
-        with self._lock:
-            self._shut = True
+        self._shut = True
 
     def dropped(self) -> dict[str, int]:
         """Rows dropped so far, by frame; frames without a loss are not listed."""
-        with self._lock:
-            return dict(self._dropped)
+        return dict(self._dropped)
 
 
 class FetchedRecorder:
