@@ -53,35 +53,15 @@ class DirectAttempt(LoanState):
     call_number: int | None = None
     """The engine's number of the call, once it has taken the attempt over. Only for the engine's thread."""
     ended: EndedOperations | None = None
-    """The result, if the answer was a success."""
+    """The result, once the caller has read a success."""
 
-    def __init__(self, loan: Loan, sequence: int, operation: Operation, member_id: MemberId, began_ms: int) -> None:
+    def __init__(self, sequence: int, operation: Operation, member_id: MemberId) -> None:
         super().__init__(sequence)
         self.operation: Final = operation
         self.member_id: Final = member_id
-        self.began_ms: Final = began_ms
-        self._loan = loan
-        self._batch = PendingBatch(0, operation.kind, [operation], operation.deadline_ms, attempt_number=1)
-
-    def encode(self, listen_ms: int) -> bytes:
-        """Returns the call that the engine would have made. The server may hold it for `listen_ms`."""
-        operation = self.operation
-        if operation.kind.is_command:
-            batch = Batch(self._loan.client_id, self.sequence, self.sequence, None, [operation.request])
-            self._batch.data = encode_batch(batch)
-        return outcomes.encode_call(operation.kind, self._batch, listen_ms)
-
-    def finish(self, data: bytes | None) -> bool:
-        """Gives the loan back if this answer is a success. True: the caller ends the operation, with `ended`. False:
-        the engine does, and needs the answer."""
-        operation = self.operation
-        answer, results = outcomes.decode_answer(operation.kind, self._batch, data)
-        if not results:
-            return False
-        term = answer.term if isinstance(answer, Done) else None
-        report = OperationReport(attempts=1, server=self.member_id, leader=self._loan.leader, term=term)
-        self.ended = EndedOperations({operation: results[0]}, report)
-        return self._loan.advance(self, LoanState(self.sequence + operation.kind.is_command))
+        self.began_ms: Final = operation.deadline_ms - operation.timeout_ms
+        self.batch: Final = PendingBatch(0, operation.kind, [operation], operation.deadline_ms, attempt_number=1)
+        """Only for the caller: the engine cuts an equal one."""
 
 
 class Loan:
@@ -89,6 +69,7 @@ class Loan:
 
     def __init__(
         self,
+        *,
         leader: MemberId | None,
         readers: Sequence[MemberId],
         client_id: ClientId,
@@ -96,34 +77,44 @@ class Loan:
         commands_until_ms: int,
         lent_ms: int,
     ) -> None:
-        """`readers`: the members that get stale reads, in turn. `commands_until_ms`: the session takes commands until
-        then."""
-        self.leader: Final = leader
-        self.client_id: Final = client_id
+        """`readers` get the stale reads, in turn. The session takes commands until `commands_until_ms`."""
         self.lent_ms: Final = lent_ms
+        self._leader = leader
         self._readers = cycle(readers)
+        self._client_id = client_id
         self._commands_until_ms = commands_until_ms
         self._state = LoanState(sequence)
-        """The last state, or an earlier one if the caller that changed it was interrupted."""
+        """The last state, or the one before it if the caller that changed it was interrupted."""
 
     def take(self, operation: Operation) -> DirectAttempt | None:
         """Returns the attempt that the caller must now make; None if the operation has to go through the engine."""
         free, kind = self._state, operation.kind
-        now_ms = operation.deadline_ms - operation.timeout_ms
-        member_id = next(self._readers, None) if kind is OperationKind.STALE else self.leader
+        member_id = next(self._readers, None) if kind is OperationKind.STALE else self._leader
         if isinstance(free, DirectAttempt) or member_id is None or len(operation.request) > REQUEST_BYTES_MAX:
             return None
-        if kind.is_command and now_ms >= self._commands_until_ms:
+        attempt = DirectAttempt(free.sequence, operation, member_id)
+        if kind.is_command and attempt.began_ms >= self._commands_until_ms:
             return None
-        attempt = DirectAttempt(self, free.sequence, operation, member_id, now_ms)
-        return attempt if self.advance(free, attempt) else None
+        return attempt if self._advance(free, attempt) else None
 
-    def advance(self, state: LoanState, successor: LoanState) -> bool:
-        """Compare-and-set: returns whether `state` was the last state, and `successor` is now."""
-        if state.propose(successor) is not successor:
-            return False
-        self._state = successor
-        return True
+    def encode(self, attempt: DirectAttempt, listen_ms: int) -> bytes:
+        """Returns the call that the engine would have made. The server may hold it for `listen_ms`."""
+        batch, sequence = attempt.batch, attempt.sequence
+        if batch.kind.is_command:
+            batch.data = encode_batch(Batch(self._client_id, sequence, sequence, None, [attempt.operation.request]))
+        return outcomes.encode_call(batch.kind, batch, listen_ms)
+
+    def give_back(self, attempt: DirectAttempt, data: bytes) -> EndedOperations | None:
+        """Frees the loan if this answer is a success, and returns the result, which the caller must deliver. None: the
+        engine ends the operation, and needs the answer."""
+        kind = attempt.batch.kind
+        answer, results = outcomes.decode_answer(kind, attempt.batch, data)
+        if not results:
+            return None
+        term = answer.term if isinstance(answer, Done) else None
+        report = OperationReport(attempts=1, server=attempt.member_id, leader=self._leader, term=term)
+        attempt.ended = EndedOperations({attempt.operation: results[0]}, report)
+        return attempt.ended if self._advance(attempt, LoanState(attempt.sequence + kind.is_command)) else None
 
     def recall(self) -> LoanState:
         """Ends the loan, and returns its last state."""
@@ -131,3 +122,10 @@ class Loan:
         while (successor := state.propose(_RECALLED)) is not _RECALLED:
             state = successor
         return state
+
+    def _advance(self, state: LoanState, successor: LoanState) -> bool:
+        """Compare-and-set: returns whether `state` was the last state, and `successor` is now."""
+        if state.propose(successor) is not successor:
+            return False
+        self._state = successor
+        return True

@@ -203,7 +203,14 @@ class ClientEngine:
         readers = () if route.has_suspects else route.in_turn(now_ms)
         used_ms = self._session_used_ms
         commands_until_ms = used_ms + self._trusted_ms if session.is_open and used_ms is not None else now_ms
-        return Loan(route.leader, readers, session.client_id, session.next_sequence, commands_until_ms, now_ms)
+        return Loan(
+            leader=route.leader,
+            readers=readers,
+            client_id=session.client_id,
+            sequence=session.next_sequence,
+            commands_until_ms=commands_until_ms,
+            lent_ms=now_ms,
+        )
 
     def recall(self, loan: Loan) -> Operation | None:
         """End the loan. If a caller has it, take its attempt over as an open call, and return its operation."""

@@ -260,7 +260,7 @@ class GroupClient:
         loan = self._loan
         # The inbox may hold an earlier operation of this thread, which must not be overtaken.
         if loan is not None and not self._inbox and (attempt := loan.take(operation)) is not None:
-            future.first_attempt = partial(self._attempt, attempt)
+            future.first_attempt = partial(self._attempt, loan, attempt)
         else:
             self._enqueue(operation)
             self._wake()
@@ -345,29 +345,28 @@ class GroupClient:
 
     # -- a direct attempt, in the caller's thread ---------------------------------------------------------------------
 
-    def _attempt(self, attempt: DirectAttempt, timeout_s: float) -> None:
+    def _attempt(self, loan: Loan, attempt: DirectAttempt, timeout_s: float) -> None:
         """Make the attempt, and end its operation if it succeeds. In every other case the sender goes on with it."""
         operation = attempt.operation
         answer: bytes | NotSent | None = None
         try:
-            answer = self._exchange(attempt, timeout_s)
-            if isinstance(answer, bytes) and attempt.finish(answer):
-                assert attempt.ended is not None, "a success has a result"
-                operation.waiter.deliver(result := attempt.ended.results[operation])
+            answer = self._exchange(loan, attempt, timeout_s)
+            if isinstance(answer, bytes) and (ended := loan.give_back(attempt, answer)) is not None:
+                operation.waiter.deliver(result := ended.results[operation])
                 if operation.observe is not None:
-                    operation.observe(result, attempt.ended.report)
+                    operation.observe(result, ended.report)
         finally:
             if not operation.waiter.done():
                 self._put(_HandedOver(attempt, answer))
 
-    def _exchange(self, attempt: DirectAttempt, timeout_s: float) -> bytes | NotSent | None:
+    def _exchange(self, loan: Loan, attempt: DirectAttempt, timeout_s: float) -> bytes | NotSent | None:
         """Returns the server's answer; None if the call fails, or has no answer in time."""
         operation, method = attempt.operation, attempt.operation.kind.method
         until_ms = attempt.began_ms + min(operation.timeout_ms, self._limits.attempt_ms)
         timeout_s = min(timeout_s, (until_ms - self._clock.now_ms()) / 1000)
         if timeout_s <= 0:
             return NotSent()
-        data = attempt.encode(min(operation.timeout_ms, self._limits.call_ms))
+        data = loan.encode(attempt, min(operation.timeout_ms, self._limits.call_ms))
         try:
             return self.servers.exchange(attempt.member_id, method, data, timeout_s)
         except NotSent:  # a user's thread must not enter Ray, so the sender carries the call

@@ -81,7 +81,8 @@ def connected(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """As far as a fork can tell."""
     driver = SimpleNamespace(mode=None)
     context = SimpleNamespace(get_session_name=lambda: "session", get_worker_id=lambda: "worker", worker=driver)
-    ray = SimpleNamespace(is_initialized=lambda: True, get_runtime_context=lambda: context)
+    ray = SimpleNamespace(is_initialized=lambda: True)
+    monkeypatch.setattr(raft_actors.network.actors, "runtime_context", lambda: context)
     monkeypatch.setattr(raft_actors.network.actors, "ray", ray)
     yield
     shared_client.close_all()
