@@ -148,7 +148,10 @@ class ServerLink:
             connection = _DirectConnection(self.address)
         try:
             frame = connection.exchange(encode_frame(kind, 0, payload), timeout_s)
-        except (LinkEnded, Malformed):  # the server is gone, or has no room for a second connection
+        except NotSent:
+            self._takes_exchanges = False  # the server is gone, or has no room for a second connection
+            raise
+        except (LinkEnded, Malformed):
             self._takes_exchanges = False
             return None
         if frame is None or frame.kind is not IpcKind.ANSWER:

@@ -18,7 +18,8 @@ from types import SimpleNamespace
 from typing import Any, Final
 from unittest import mock
 
-from raft_actors.client.sender import GroupClient, Servers
+from raft_actors.client.operation import Operation
+from raft_actors.client.sender import GroupClient, Servers, _HandedOver
 from raft_actors.kv.recipes import lease, queue_calls, renewal, watch_hub
 from tests.support.kv.clocks import ByHand
 
@@ -95,6 +96,7 @@ class _Stepper:
 class SteppedClient(GroupClient):
     def __init__(self, group: str, servers: Servers, loop: VirtualLoop, rng: random.Random) -> None:
         super().__init__(group, servers, rng=rng, clock=loop)
+        self._loop, self._rng = loop, rng
         stepper = _Stepper(loop, self._step)
         self._wakeup = stepper  # type: ignore[assignment]
         self._callbacks = SimpleNamespace(  # type: ignore[assignment]
@@ -105,6 +107,34 @@ class SteppedClient(GroupClient):
 
     def _run(self) -> None:
         """The event loop runs the steps."""
+
+    def _step(self) -> None:
+        """The sender sleeps between two steps."""
+        self._recall()
+        super()._step()
+        self._loan = self._engine.lend(self._loop.now_ms())
+
+    def _enqueue(self, operation: Operation) -> None:
+        """Half of the operations that find a loan make their first attempt as a blocking caller does."""
+        loan = self._loan
+        if loan is None or self._inbox or self._rng.random() < 0.5 or (attempt := loan.take(operation)) is None:
+            super()._enqueue(operation)
+            return
+
+        def finish(answer: bytes | None) -> None:
+            if timer.cancelled():
+                return
+            timer.cancel()
+            if answer is not None and (ended := loan.give_back(attempt, answer)) is not None:
+                self._deliver(ended.results, ended.report)
+                self._deliveries.hand_over()
+            else:
+                self._put(_HandedOver(attempt, answer))
+
+        operation.claim()
+        timer = self._loop.call_later(min(operation.timeout_ms, self._limits.attempt_ms) / 1000, finish, None)
+        data = loan.encode(attempt, min(operation.timeout_ms, self._limits.call_ms))
+        self.servers.begin(attempt.member_id, operation.kind.method, data, finish)
 
 
 @contextlib.contextmanager

@@ -160,6 +160,7 @@ class Rig:
         self.calls: list[ServerCall] = []
         self.held: list[ServerCall] = []
         self.outcomes: dict[int, tuple[Result, OperationReport]] = {}
+        self.direct_count = 0
         self._numbers = 0
 
     def _draw(self) -> ClientId:
@@ -167,6 +168,30 @@ class Rig:
 
     def submit(self, command: bytes = b"x", timeout_ms: int = 5_000) -> int:
         return self._begin(OperationKind.COMMAND, command, timeout_ms)
+
+    def submit_directly(self, command: bytes, timeout_ms: int, *, is_recalled: bool) -> int:
+        """Like a blocking caller. `is_recalled`: the engine takes the attempt over before it is answered."""
+        self._numbers += 1
+        operation = Operation(OperationKind.COMMAND, command, timeout_ms, self.now_ms + timeout_ms, self._numbers)
+        loan = self.engine.lend(self.now_ms)
+        if loan is None or (attempt := loan.take(operation)) is None:
+            self.engine.begin([operation])
+            return self._numbers
+        self.direct_count += 1
+        data = loan.encode(attempt, min(timeout_ms, self.limits.call_ms))
+        answer = None if is_recalled else self.group.submit(attempt.member_id, data)
+        ended = answer and loan.give_back(attempt, answer)
+        self.engine.recall(loan)
+        if ended:
+            self.outcomes[self._numbers] = ended.results[operation], ended.report
+            return self._numbers
+        call = self.engine._calls[attempt.call_number or 0]
+        assert call.data == data, "the engine takes over another call than the caller has made"
+        if is_recalled:
+            self.carry(call, self.fate(call))
+        else:
+            self.engine.answered(call.number, answer, self.now_ms)
+        return self._numbers
 
     def read(self, request: bytes = b"?", timeout_ms: int = 5_000) -> int:
         return self._begin(OperationKind.READ, request, timeout_ms)

@@ -52,9 +52,12 @@ class Story:
             session_idle_ms=self.rng.choice((400, 3_000, 1_800_000)),
         )
 
-    def ask(self, rig: Rig, timeout_ms: int) -> int:
+    def ask(self, rig: Rig, timeout_ms: int, *, blocks: bool = False) -> int:
         command = b"%d" % len(self.asked)
-        number = rig.submit(command, timeout_ms)
+        if blocks:
+            number = rig.submit_directly(command, timeout_ms, is_recalled=self.rng.random() < 0.4)
+        else:
+            number = rig.submit(command, timeout_ms)
         self.asked.append((command, rig, number))
         return number
 
@@ -72,10 +75,16 @@ class Story:
 
     def go_on(self) -> None:
         rng, group, rig = self.rng, self.group, self.rng.choice(self.rigs)
-        match rng.choice(("ask", "ask", "ask", "elect", "wait", "refuse", "deliver", "copy", "suffer")):
+        match rng.choice(
+            ("ask", "ask", "ask", "block", "block", "elect", "wait", "refuse", "deliver", "copy", "suffer")
+        ):
             case "ask":
                 for _ in range(rng.choice((1, 1, 3, 12))):
                     self.ask(rig, rng.choice((200, 1_000, 5_000, 60_000)))
+            case "block":
+                for _ in range(3):
+                    self.ask(rig, rng.choice((200, 5_000)), blocks=True)
+                    rig.pass_time(rng.choice((1, 1_000)))
             case "elect":
                 group.elect(rng.choice([None, *group.members]))
             case "wait":
@@ -106,6 +115,7 @@ class Story:
 
 @pytest.mark.parametrize("first", range(0, 60, 20))
 def test_each_operation_ends_and_its_outcome_is_true(first: int) -> None:
+    direct_count = 0
     for seed in range(first, first + 20):
         story = Story(seed)
         for _ in range(STEPS):
@@ -124,3 +134,5 @@ def test_each_operation_ends_and_its_outcome_is_true(first: int) -> None:
             result = rig.result(number)
             expected = {1} if isinstance(result, bytes) else {0, 1} if result.outcome == "unknown" else {0}
             assert times[command] in expected, f"seed {seed}: {command!r} ended as {result!r}"
+        direct_count += sum(rig.direct_count for rig in story.rigs)
+    assert direct_count > 20

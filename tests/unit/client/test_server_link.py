@@ -3,77 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 import socket
 import threading
 import time
-from collections.abc import Coroutine, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import closing
-from typing import Any
+from unittest import mock
 
 import pytest
 
 from raft_actors.application import client_listener
-from raft_actors.application.client_listener import CALLS_MAX, ClientListener, Reply
+from raft_actors.application.client_listener import CALLS_MAX, ClientListener
 from raft_actors.client import server_link
+from raft_actors.client.direct import REQUEST_BYTES_MAX, NotSent
 from raft_actors.client.server_link import LinkEnded, NoAnswer, ServerLink, is_link_thread
 from raft_actors.protocol.frames import FrameReader, IpcKind, encode_frame
+from tests.support.client.sockets import Server
 from tests.support.peer.running import wait_for
 
 LONG_S = 30.0
-
-
-class Server:
-    """A listener on a loop of its own. SUBMIT answers at once, QUERY when `gate` opens, WATCH raises."""
-
-    def __init__(self) -> None:
-        self.loop = asyncio.new_event_loop()
-        self.begun: list[bytes] = []
-        self.gate = asyncio.Event()
-        self.listener = ClientListener(
-            {IpcKind.SUBMIT: self._echo, IpcKind.QUERY: self._wait, IpcKind.WATCH: self._fail}
-        )
-        self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
-        self._thread.start()
-        self._life = asyncio.run_coroutine_threadsafe(self.listener.listen_for_ever(), self.loop)
-
-    def do(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(LONG_S)
-
-    @property
-    def address(self) -> str:
-        return str(self.do(self.listener.address()))
-
-    def open_gate(self) -> None:
-        self.loop.call_soon_threadsafe(self.gate.set)
-
-    def close(self) -> None:
-        self.open_gate()
-        with closing(ServerLink(self.address)) as last:  # once it is served, nobody is just being accepted
-            last.call(IpcKind.SUBMIT, b"").result(LONG_S)
-        self._life.cancel()
-        self.do(self._end())
-        self.loop.call_soon_threadsafe(self.loop.stop)
-        self._thread.join(LONG_S)
-        self.loop.close()
-
-    async def _end(self) -> None:
-        for connection in tuple(self.listener._connections):
-            connection._transport.abort()
-        await asyncio.sleep(0)
-
-    def _echo(self, data: bytes, reply: Reply) -> None:
-        self.begun.append(data)
-        reply(data[::-1])
-
-    def _wait(self, data: bytes, reply: Reply) -> None:
-        self.begun.append(data)
-        self.loop.create_task(self.gate.wait()).add_done_callback(lambda _: reply(data))
-
-    def _fail(self, data: bytes, reply: Reply) -> None:
-        raise ValueError(data)
 
 
 @pytest.fixture
@@ -260,6 +212,36 @@ class TestListener:
             life.cancel()
 
         asyncio.run(story())
+
+
+class TestExchanges:
+    def test_share_one_connection(self, server: Server, link: ServerLink) -> None:
+        large = os.urandom(REQUEST_BYTES_MAX)
+        assert link.exchange(IpcKind.SUBMIT, b"abc", LONG_S) == b"cba"
+        assert link.exchange(IpcKind.SUBMIT, large, LONG_S) == large[::-1]
+        assert len(server.listener._connections) == 2
+
+    def test_a_late_answer_reaches_no_later_call(self, server: Server, link: ServerLink) -> None:
+        assert link.exchange(IpcKind.QUERY, b"late", 0.01) is None
+        server.open_gate()
+        assert link.exchange(IpcKind.QUERY, b"next", LONG_S) == b"next"
+
+    def test_a_method_that_fails_gives_no_answer(self, link: ServerLink) -> None:
+        assert link.exchange(IpcKind.WATCH, b"", LONG_S) is None
+
+    def test_half_a_frame_is_not_sent(self, server: Server, link: ServerLink) -> None:
+        with pytest.raises(NotSent):
+            link.exchange(IpcKind.SUBMIT, bytes(20_000_000), LONG_S)
+        assert link.call(IpcKind.SUBMIT, b"abc").result(LONG_S) == b"cba"
+        assert server.begun == [b"abc"]
+
+    def test_a_server_without_room_for_them_is_not_tried_again(self, link: ServerLink) -> None:
+        link.call(IpcKind.SUBMIT, b"").result(LONG_S)
+        with mock.patch.object(client_listener, "CONNECTIONS_MAX", 1), contextlib.suppress(NotSent):
+            assert link.exchange(IpcKind.SUBMIT, b"abc", LONG_S) is None
+        with pytest.raises(NotSent):
+            link.exchange(IpcKind.SUBMIT, b"abc", LONG_S)
+        assert link.call(IpcKind.SUBMIT, b"abc").result(LONG_S) == b"cba"
 
 
 class played:

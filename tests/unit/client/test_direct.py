@@ -1,0 +1,285 @@
+"""A blocking caller makes its first attempt itself: real threads and sockets, against a group without a network."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import queue
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
+from typing import cast
+from unittest import mock
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.client import sender, server_link
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.operation import OperationKind, OperationReport, RawRequest, Result
+from raft_actors.client.sender import GroupClient
+from raft_actors.clock import MonotonicClock
+from raft_actors.core.types import MemberId
+from raft_actors.errors import ClientClosed, OperationError, Timeout
+from raft_actors.recording.recorder import RowBuffer
+from tests.support.application.builders import Journal
+from tests.support.client.interrupts import LONG_S, at_each_line, ctrl_c_at_each_line
+from tests.support.client.sockets import NearServers
+from tests.support.client.world import FakeServers, Rig
+from tests.support.kv.watched import WatchedServers
+from tests.support.peer.running import wait_for
+
+ATTEMPT_MS = 60_000
+"""No attempt is late unless the test moves the clock."""
+LIMITS = ClientLimits(attempt_ms=ATTEMPT_MS, call_ms=ATTEMPT_MS, commands_max=3)
+TIMEOUT_S = 86_400.0
+
+
+class SkippingClock(MonotonicClock):
+    skipped_ms = 0
+
+    def now_ms(self) -> int:
+        return super().now_ms() + self.skipped_ms
+
+
+class Caller:
+    """A group client whose sender wakes only for a reason, and the commands that it was given."""
+
+    def __init__(self, servers: FakeServers) -> None:
+        self.servers, self.clock = servers, SkippingClock()
+        self.client = GroupClient("test", servers, limits=LIMITS, clock=self.clock)
+        self.futures: dict[bytes, Future[bytes]] = {}
+        self._numbers = itertools.count()
+
+    @property
+    def applied(self) -> list[bytes]:
+        return cast(Journal, self.servers.group.machines[0]).commands
+
+    def put(self, timeout_s: float = TIMEOUT_S) -> None:
+        command = b"%d" % next(self._numbers)
+        self.futures[command] = future = self.client.begin_direct(RawRequest(command), timeout_s)
+        future.attempt(math.inf)
+        assert self.applied[int(future.result(LONG_S)) - 1] == command
+
+    def wait_for_loan(self) -> None:
+        """Returns when a whole put has left the sender asleep."""
+
+        def is_undisturbed() -> bool:
+            loan = self.client._loan
+            self.put()
+            return loan is not None and self.client._loan is loan
+
+        wait_for(is_undisturbed)
+
+    def pass_an_attempt(self) -> None:
+        self.clock.skipped_ms += ATTEMPT_MS
+        self.client._wake()
+
+    def require_each_once(self) -> None:
+        """Also those whose callers were interrupted."""
+        for command, future in self.futures.items():
+            assert self.applied[int(future.result(LONG_S)) - 1] == command
+        assert max(Counter(self.applied).values()) == 1
+
+
+@pytest.fixture(autouse=True)
+def no_idle_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sender, "IDLE_S", TIMEOUT_S)
+
+
+@pytest.fixture(params=[NearServers, FakeServers], ids=["near", "far"])
+def caller(request: pytest.FixtureRequest) -> Iterator[Caller]:
+    caller = Caller(request.param())
+    with closing(caller.client):
+        caller.wait_for_loan()
+        yield caller
+
+
+@pytest.fixture
+def threads() -> Iterator[ThreadPoolExecutor]:
+    with ThreadPoolExecutor(8) as threads:
+        yield threads
+
+
+class TestALoneCaller:
+    @pytest.mark.parametrize("kind", [OperationKind.COMMAND, OperationKind.READ, OperationKind.STALE])
+    def test_needs_no_engine(self, caller: Caller, kind: OperationKind) -> None:
+        caller.servers.group.batches.clear()
+        with mock.patch.object(caller.client._engine, "begin") as begin:
+            for _ in range(30):
+                future = caller.client.begin_direct(RawRequest(b"x", kind), TIMEOUT_S)
+                future.attempt(math.inf)
+                assert future.done()
+        assert not begin.called
+        asked = Counter(member for member, _ in caller.servers.group.batches)
+        assert asked == ({0: 10, 1: 10, 2: 10} if kind is OperationKind.STALE else {0: 30})
+
+    @pytest.mark.parametrize("caller", [NearServers], indirect=True)
+    def test_wakes_no_thread_if_it_has_a_socket(self, caller: Caller) -> None:
+        with mock.patch.object(caller.client, "_wake") as wake:
+            caller.put()
+        assert not wake.called
+
+    def test_of_a_lock_or_a_queue_needs_none_either(self) -> None:
+        client = GroupClient("test", WatchedServers(), limits=LIMITS)
+        with kv.Client("test", timeout_s=LONG_S, make_client=lambda: client) as store:
+
+            def needs_no_engine() -> bool:
+                with mock.patch.object(client._engine, "recall", wraps=client._engine.recall) as recall:
+                    loan = client._loan
+                    store.put("a", store.get("a"))
+                    with store.lock("lock"):
+                        store.queue("jobs").put(1)
+                    store.queue("jobs").get()
+                return loan is not None and not recall.called
+
+            wait_for(needs_no_engine)
+
+    def test_is_recorded(self, caller: Caller) -> None:
+        seen: list[tuple[Result, OperationReport]] = []
+        future = caller.client.begin_direct(RawRequest(b"x"), TIMEOUT_S, lambda *ended: seen.append(ended))
+        future.attempt(math.inf)
+        assert seen == [(future.result(0), OperationReport(attempts=1, server=0, leader=0, term=1))]  # type: ignore[arg-type]
+
+    def test_does_not_overtake_its_own_future(self, caller: Caller) -> None:
+        with mock.patch.object(caller.client, "_wake"):  # the sender has not got the processor yet
+            caller.client.submit(b"first", TIMEOUT_S)
+        caller.put()
+        assert caller.applied[-2] == b"first"
+
+
+class TestTheSenderGoesOn:
+    def test_after_a_refusal(self, caller: Caller) -> None:
+        caller.servers.group.elect(1)
+        caller.put()
+        caller.require_each_once()
+
+    def test_after_a_lost_answer(self, caller: Caller) -> None:
+        begin = caller.servers.begin
+
+        def lose_the_answer(member_id: MemberId, method: str, data: bytes, done: mock.Mock, *_: int) -> bool:
+            del caller.servers.begin
+            return begin(member_id, method, data, lambda _: done(None))
+
+        caller.servers.begin = lose_the_answer  # type: ignore[method-assign,assignment]
+        caller.put()
+        caller.require_each_once()
+
+    def test_when_the_callers_wait_is_over(self, caller: Caller) -> None:
+        caller.servers.holding = True
+        future = caller.client.begin_direct(RawRequest(b"x"), TIMEOUT_S)
+        future.attempt(0.01)
+        caller.servers.holding = False
+        while not future.done():
+            with contextlib.suppress(queue.Empty):
+                caller.servers._held.get(timeout=0.01)()
+        assert caller.applied.count(b"x") == 1
+
+    def test_to_the_deadline_and_fences_the_attempt(self, caller: Caller) -> None:
+        caller.servers.holding = True
+        future = caller.client.begin_direct(RawRequest(b"x"), ATTEMPT_MS / 1000)
+        future.attempt(0.01)
+        caller.pass_an_attempt()
+        failure = future.exception(LONG_S)
+        assert isinstance(failure, Timeout)
+        assert failure.outcome == "unknown"
+        caller.servers.holding = False
+        caller.put()
+        caller.servers.release()
+        assert b"x" not in caller.applied
+
+    def test_with_an_attempt_that_was_never_sent(self, caller: Caller) -> None:
+        future = caller.client.begin_direct(RawRequest(b"x"), 2 * ATTEMPT_MS / 1000)
+        caller.servers.group.elect(None)
+        future.attempt(0)
+        wait_for(lambda: caller.client._loan is None and not caller.client._inbox and not caller.client._engine._calls)
+        caller.pass_an_attempt()
+        caller.pass_an_attempt()
+        assert cast(OperationError, future.exception(LONG_S)).outcome == "not_done"
+
+    def test_when_the_client_closes(self, caller: Caller) -> None:
+        future = caller.client.begin_direct(RawRequest(b"x"), TIMEOUT_S)
+        caller.client.close()
+        failure = future.exception(LONG_S)
+        assert isinstance(failure, ClientClosed)
+        assert failure.outcome == "unknown"
+
+
+class TestOthers:
+    def test_do_not_wait_for_a_caller_that_stands_still(self, caller: Caller) -> None:
+        future = caller.client.begin_direct(RawRequest(b"slow"), TIMEOUT_S)
+        caller.client.begin(RawRequest(b"renewal", OperationKind.URGENT), TIMEOUT_S).result(LONG_S)
+        caller.put()
+        future.attempt(math.inf)
+        assert future.result(LONG_S) == b"%d" % len(caller.applied)
+        assert caller.applied[-1] == b"slow"
+
+    def test_that_call_at_the_same_time_have_each_command_applied_once(
+        self, caller: Caller, threads: ThreadPoolExecutor
+    ) -> None:
+        room = threading.Semaphore(LIMITS.commands_max - 1)
+
+        def put(_: int) -> None:
+            with room:
+                caller.put()
+
+        list(threads.map(put, range(400)))
+        caller.require_each_once()
+
+
+class TestAtEveryLine:
+    """Schedule 18. Answers are read in pieces, so that some lines find half a frame."""
+
+    @pytest.fixture(autouse=True)
+    def small_reads(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(server_link, "DIRECT_READ_BYTES", 12)
+
+    def test_ctrl_c_may_come(self, caller: Caller) -> None:
+        def go_on() -> None:
+            caller.put()
+            caller.pass_an_attempt()
+            caller.wait_for_loan()
+
+        assert ctrl_c_at_each_line(caller.put, go_on) > 80
+        caller.require_each_once()
+        assert not caller.client._engine._calls
+
+    def test_a_signal_handler_may_call_and_wait(self, caller: Caller) -> None:
+        for line in itertools.count(1):
+            if at_each_line(caller.put, caller.put, only=line) < line:
+                break
+            caller.wait_for_loan()
+        assert line > 80
+        caller.require_each_once()
+
+    def test_of_recording_a_signal_handler_may_record(self) -> None:
+        rows = RowBuffer(1_000)
+        line_count = at_each_line(lambda: rows.offer("ops", {}), lambda: rows.offer("ops", {}), within="recording")
+        assert len(rows._waiting) == rows._count == line_count + 1
+
+
+class TestNothingIsLent:
+    def test_for_commands_before_the_session_is_open(self) -> None:
+        rig = Rig()
+        rig.read()
+        rig.pass_time(1_000)
+        rig.submit_directly(b"x", 5_000, is_recalled=False)
+        assert rig.direct_count == 0
+
+    def test_for_commands_after_the_group_may_have_dropped_it(self) -> None:
+        rig = Rig().connected()
+        rig.pass_time(rig.limits.session_idle_ms)
+        rig.submit_directly(b"x", 5_000, is_recalled=False)
+        assert rig.direct_count == 0
+
+    def test_while_callers_that_were_answered_together_are_expected_back(self) -> None:
+        rig = Rig().connected()
+        rig.fate = lambda _: "hold"
+        rig.submit(), rig.submit()
+        rig.pass_time(100)
+        rig.deliver_held()
+        assert rig.engine.lend(rig.now_ms) is None
+        assert rig.engine.lend(rig.now_ms + 100) is not None
