@@ -7,6 +7,7 @@ See also: which server (ray_servers.py), what is said (protocol/client_messages.
 from __future__ import annotations
 
 import contextlib
+import errno
 import queue
 import select
 import socket
@@ -14,7 +15,7 @@ import threading
 import time
 from concurrent.futures import Future
 from functools import partial
-from typing import Final
+from typing import Final, NoReturn
 
 from raft_actors.client.direct import NotSent
 from raft_actors.network.pending import Waits
@@ -57,8 +58,15 @@ def _connect(address: str) -> _Socket:
     connected.setblocking(False)
     connected.connect(address)
     if not same_user(connected):
-        raise PermissionError(f"another user listens at {address!r}")
+        raise PermissionError(errno.EACCES, f"another user listens at {address!r}")
     return connected
+
+
+def _raise_as(kind: type[Exception], failure: OSError) -> NoReturn:
+    """Translates the error of a system call. Any other, such as a signal handler's `TimeoutError`, is the user's."""
+    if failure.errno is None:
+        raise failure
+    raise kind from failure
 
 
 class _DirectConnection:
@@ -69,7 +77,7 @@ class _DirectConnection:
         try:
             self._socket = _connect(address)
         except OSError as failure:
-            raise NotSent from failure
+            _raise_as(NotSent, failure)
         self._reader = FrameReader()
         self._poll = select.poll()
         self._poll.register(self._socket, select.POLLIN)
@@ -81,12 +89,12 @@ class _DirectConnection:
             if self._socket.send(frame, socket.MSG_NOSIGNAL) < len(frame):
                 raise NotSent  # a server ignores half a frame
         except OSError as failure:
-            raise NotSent from failure
+            _raise_as(NotSent, failure)
         while timeout_s > 0 and self._poll.poll(timeout_s * 1000):
             try:
                 data = self._socket.recv(DIRECT_READ_BYTES)
             except OSError as failure:
-                raise LinkEnded from failure
+                _raise_as(LinkEnded, failure)
             if not data:
                 raise LinkEnded
             if frames := list(self._reader.feed(data)):

@@ -247,6 +247,17 @@ class TestAtEveryLine:
         caller.require_each_once()
         assert not caller.client._engine._calls
 
+    @pytest.mark.parametrize("caller", [NearServers], indirect=True)
+    def test_of_the_socket_an_alarm_reaches_the_caller(self, caller: Caller) -> None:
+        """`TimeoutError` is an `OSError`. Taken for the socket's, it would deny a call that was sent."""
+        alarm = mock.Mock(side_effect=TimeoutError)
+        for line in itertools.count(1):
+            with contextlib.suppress(TimeoutError):
+                assert at_each_line(alarm, caller.put, only=line, within="server_link") < line, "it was swallowed"
+                break
+            caller.wait_for_loan()
+        assert line > 15
+
     def test_a_signal_handler_may_call_and_wait(self, caller: Caller) -> None:
         for line in itertools.count(1):
             if at_each_line(caller.put, caller.put, only=line) < line:
