@@ -1,0 +1,131 @@
+"""The loan with which a blocking caller makes its first attempt itself (docs/internals/adr/0033).
+
+Never:  retries, errors, threads, clocks, locks.
+
+An idle engine lends out its next call. Whatever is not an immediate success goes back to the engine, which can recall
+the loan at any moment. A caller may be interrupted at any line, so each change is one compare-and-set
+(hazards.md#ctrl-c):
+
+    Free(s) --take--> DirectAttempt(s) --give_back--> Free(s + 1) --take--> ...
+       |                    |
+       +------recall--------+--> no further state
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import cycle
+from typing import Final
+
+from raft_actors.client import outcomes
+from raft_actors.client.operation import EndedOperations, Operation, OperationKind, OperationReport, PendingBatch
+from raft_actors.core.types import MemberId
+from raft_actors.protocol.batches import Batch, ClientId, encode_batch
+from raft_actors.protocol.client_messages import Done
+
+REQUEST_BYTES_MAX: Final = 64 * 1024
+"""A larger request goes through the sender: it may not fit into a socket's buffer at once."""
+
+
+class NotSent(Exception):
+    """No byte of the call has left this process."""
+
+
+class LoanState:
+    """A state of a loan. Unless it is a `DirectAttempt`, the loan is free."""
+
+    def __init__(self, sequence: int) -> None:
+        self.sequence: Final = sequence
+        """The session's next sequence. The group has answered all below it."""
+        self._successor: dict[None, LoanState] = {}
+
+    def propose(self, successor: LoanState) -> LoanState:
+        """Returns the successor of this state: the first one that was proposed. Atomic."""
+        return self._successor.setdefault(None, successor)
+
+
+_RECALLED: Final = LoanState(-1)
+
+
+class DirectAttempt(LoanState):
+    """The first attempt at an operation, which its caller makes."""
+
+    call_number: int | None = None
+    """The engine's number of the call, once it has taken the attempt over. Only for the engine's thread."""
+    ended: EndedOperations | None = None
+    """The result, once the caller has read a success."""
+
+    def __init__(self, sequence: int, operation: Operation, member_id: MemberId) -> None:
+        super().__init__(sequence)
+        self.operation: Final = operation
+        self.member_id: Final = member_id
+        self.began_ms: Final = operation.deadline_ms - operation.timeout_ms
+        self.batch: Final = PendingBatch(0, operation.kind, [operation], operation.deadline_ms, attempt_number=1)
+        """Only for the caller: the engine cuts an equal one."""
+
+
+class Loan:
+    """The right to make the next call of an idle engine. Thread-safe; never blocks."""
+
+    def __init__(
+        self,
+        *,
+        leader: MemberId | None,
+        readers: Sequence[MemberId],
+        client_id: ClientId,
+        sequence: int,
+        commands_until_ms: int,
+        lent_ms: int,
+    ) -> None:
+        """`readers` get the stale reads, in turn. The session takes commands until `commands_until_ms`."""
+        self.lent_ms: Final = lent_ms
+        self._leader = leader
+        self._readers = cycle(readers)
+        self._client_id = client_id
+        self._commands_until_ms = commands_until_ms
+        self._state = LoanState(sequence)
+        """The last state, or the one before it if the caller that changed it was interrupted."""
+
+    def take(self, operation: Operation) -> DirectAttempt | None:
+        """Returns the attempt that the caller must now make; None if the operation has to go through the engine."""
+        free, kind = self._state, operation.kind
+        member_id = next(self._readers, None) if kind is OperationKind.STALE else self._leader
+        if isinstance(free, DirectAttempt) or member_id is None or len(operation.request) > REQUEST_BYTES_MAX:
+            return None
+        attempt = DirectAttempt(free.sequence, operation, member_id)
+        if kind.is_command and attempt.began_ms >= self._commands_until_ms:
+            return None
+        return attempt if self._advance(free, attempt) else None
+
+    def encode(self, attempt: DirectAttempt, listen_ms: int) -> bytes:
+        """Returns the call that the engine would have made. The server may hold it for `listen_ms`."""
+        batch, sequence = attempt.batch, attempt.sequence
+        if batch.kind.is_command:
+            batch.data = encode_batch(Batch(self._client_id, sequence, sequence, None, [attempt.operation.request]))
+        return outcomes.encode_call(batch.kind, batch, listen_ms)
+
+    def give_back(self, attempt: DirectAttempt, data: bytes) -> EndedOperations | None:
+        """Frees the loan if this answer is a success, and returns the result, which the caller must deliver. None: the
+        engine ends the operation, and needs the answer."""
+        kind = attempt.batch.kind
+        answer, results = outcomes.decode_answer(kind, attempt.batch, data)
+        if not results:
+            return None
+        term = answer.term if isinstance(answer, Done) else None
+        report = OperationReport(attempts=1, server=attempt.member_id, leader=self._leader, term=term)
+        attempt.ended = EndedOperations({attempt.operation: results[0]}, report)
+        return attempt.ended if self._advance(attempt, LoanState(attempt.sequence + kind.is_command)) else None
+
+    def recall(self) -> LoanState:
+        """Ends the loan, and returns its last state."""
+        state = self._state
+        while (successor := state.propose(_RECALLED)) is not _RECALLED:
+            state = successor
+        return state
+
+    def _advance(self, state: LoanState, successor: LoanState) -> bool:
+        """Compare-and-set: returns whether `state` was the last state, and `successor` is now."""
+        if state.propose(successor) is not successor:
+            return False
+        self._state = successor
+        return True
