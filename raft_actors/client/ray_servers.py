@@ -216,12 +216,10 @@ class RayServers:
     def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> bytes | None:
         server = self._servers.get(member_id)
         # A wire with faults has to see every call, and takes locks.
-        if server is None or (link := server.link) is None or self._wire is not DIRECT:
-            raise NotSent
-        if connection() != server.connection:
+        if server is None or self._wire is not DIRECT or connection() != server.connection:
             raise NotSent
         record = self._records.begin(member_id, method, len(data), operations=1)
-        answer = link.exchange(IpcKind[method.upper()], data, timeout_s)
+        answer = (server.link or server.relay).exchange(IpcKind[method.upper()], data, timeout_s)
         record("unavailable" if answer is None else "ok")
         return answer
 

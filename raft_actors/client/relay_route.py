@@ -17,6 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Final
 
+from raft_actors.client.direct import NotSent
 from raft_actors.client.server_link import LinkEnded, ServerLink
 from raft_actors.process import keep_from_forks
 from raft_actors.protocol.bundles import CALL_BYTES_MAX, RELAYED_KINDS, relay_address
@@ -106,7 +107,7 @@ class RelayRoute:
 
     def call(self, kind: IpcKind, data: bytes, call_ray: Callable[[], Future[bytes]]) -> Future[bytes]:
         """Begins a call through the relay, or else by `call_ray`, whose exceptions propagate."""
-        if not (self._is_on and kind in RELAYED_KINDS and len(data) <= CALL_BYTES_MAX):
+        if not self._takes(kind, data):
             return call_ray()
         began_s, relayed = self._now_s(), None
         if (link := self._fresh_link(began_s)) is not None:
@@ -118,6 +119,18 @@ class RelayRoute:
             lambda ended: self._note_call(began_s, is_relayed=is_relayed, is_answered=ended.exception() is None)
         )
         return answer
+
+    def exchange(self, kind: IpcKind, data: bytes, timeout_s: float) -> bytes | None:
+        """Like `ServerLink.exchange`. Raises `NotSent` if the call has to go through Ray."""
+        began_s = self._now_s()
+        if not self._takes(kind, data) or (link := self._fresh_link(began_s)) is None:
+            raise NotSent
+        answer = link.exchange(kind, data, timeout_s)
+        self._note_call(began_s, is_relayed=True, is_answered=answer is not None)
+        return answer
+
+    def _takes(self, kind: IpcKind, data: bytes) -> bool:
+        return self._is_on and kind in RELAYED_KINDS and len(data) <= CALL_BYTES_MAX
 
     def _fresh_link(self, now_s: float) -> ServerLink | None:
         """Returns the link for a call that begins now; None if it goes through Ray."""

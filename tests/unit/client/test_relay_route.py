@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 
 from raft_actors.client import relay_route
+from raft_actors.client.direct import NotSent
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.relay_route import BUSY_S_MAX, PING_S_MAX, POLL_S, RELAY_VARIABLE, SEATS, RelayRoute
 from raft_actors.client.server_link import NoAnswer
@@ -144,6 +145,20 @@ class TestARelayThatFails:
     def test_the_retry_of_a_failed_call_goes_through_ray(self, crowd: list[RelayRoute]) -> None:
         crowd[0].call(IpcKind.SUBMIT, b"", Future).set_exception(NoAnswer())
         assert not is_relayed(crowd[0])
+
+    def test_a_blocking_caller_stays_while_it_is_answered_and_leaves_after_a_timeout(
+        self, node: Node, crowd: list[RelayRoute], monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        answers = iter([b"yes"] * 100 + [None])
+
+        def exchange(*_: object) -> bytes | None:
+            node.now_s += CALL_S
+            return next(answers)
+
+        monkeypatch.setattr(Link, "exchange", exchange, raising=False)
+        assert [crowd[0].exchange(IpcKind.SUBMIT, b"", 1.0) for _ in range(101)] == [b"yes"] * 100 + [None]
+        with pytest.raises(NotSent):
+            crowd[0].exchange(IpcKind.SUBMIT, b"", 1.0)
 
     def test_the_calls_that_it_holds_end_and_it_gets_no_more_until_it_answers(
         self, node: Node, crowd: list[RelayRoute]
