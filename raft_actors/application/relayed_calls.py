@@ -55,7 +55,7 @@ class RelayedCalls:
         """Returns the reply as soon as any call of the bundle has its answer. Raises `Malformed`."""
         relay_id, frames = bundle[:RELAY_ID_BYTES], decode_frames(bundle[RELAY_ID_BYTES:])
         with self._together():
-            calls = [self._kept.pop((relay_id, frame.number), None) or self._begin(frame) for frame in frames]
+            calls = [self._take(relay_id, frame) for frame in frames]
         if all(call.answer is None for call in calls):
             answered = asyncio.Event()
             for call in calls:
@@ -63,7 +63,10 @@ class RelayedCalls:
             await answered.wait()
         return encode_frames(self._reply(relay_id, calls))
 
-    def _begin(self, frame: IpcFrame) -> _Call:
+    def _take(self, relay_id: bytes, frame: IpcFrame) -> _Call:
+        """Returns the kept call that the frame collects, or begins the one that it holds."""
+        if (kept := self._kept.pop((relay_id, frame.number), None)) is not None:
+            return kept
         call = _Call(frame.number)
         if frame.kind not in RELAYED_KINDS:  # above all a `COLLECT` that comes too late, or after a restart
             call.reply(None)
