@@ -14,13 +14,13 @@ from ray.exceptions import ActorDiedError, ActorUnavailableError
 
 from raft_actors.client import ray_servers
 from raft_actors.client.ray_servers import RayServers
-from raft_actors.client.server_link import LinkEnded
 from raft_actors.core.types import MemberId
 from raft_actors.network.actors import DIRECT
 from raft_actors.network.names import member_of
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.recorder import NullRecorder
+from tests.support.client.links import Link
 from tests.support.peer.running import wait_for
 
 LONG_S = 30.0
@@ -55,33 +55,6 @@ class Handle:
         self.name = name
         self.submit = Method()
         self.client_address = Method(address)
-
-
-class Link:
-    """To a server of this node. Addresses that begin with "far" are another node's."""
-
-    made: list[Link]
-
-    def __init__(self, address: str) -> None:
-        if address.startswith("far"):
-            raise ConnectionRefusedError(address)
-        self.address = address
-        self.ended: Future[None] = Future()
-        self.calls: list[tuple[IpcKind, bytes, Future[bytes]]] = []
-        self.made.append(self)
-
-    def call(self, kind: IpcKind, payload: bytes) -> Future[bytes]:
-        if self.ended.done():
-            raise LinkEnded("nothing was sent")
-        self.calls.append((kind, payload, Future()))
-        return self.calls[-1][2]
-
-    def close(self) -> None:
-        if not self.ended.done():
-            self.ended.set_result(None)
-            for _, _, answer in self.calls:
-                if not answer.done():
-                    answer.set_exception(LinkEnded("the end"))
 
 
 class Ray:

@@ -18,7 +18,7 @@ from raft_actors.client.server_link import NoAnswer
 from raft_actors.protocol.bundles import CALL_BYTES_MAX
 from raft_actors.protocol.frames import IpcKind
 from tests.support.application.fake_peer import fresh_address
-from tests.unit.client.test_ray_servers import Link
+from tests.support.client.links import Link
 
 CALL_S = 0.01
 

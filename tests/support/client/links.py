@@ -1,0 +1,35 @@
+"""A stand-in for a client's socket, whose calls the test answers."""
+
+from __future__ import annotations
+
+from concurrent.futures import Future
+
+from raft_actors.client.server_link import LinkEnded
+from raft_actors.protocol.frames import IpcKind
+
+
+class Link:
+    """To a server of this node. Addresses that begin with "far" are another node's."""
+
+    made: list[Link]
+
+    def __init__(self, address: str) -> None:
+        if address.startswith("far"):
+            raise ConnectionRefusedError(address)
+        self.address = address
+        self.ended: Future[None] = Future()
+        self.calls: list[tuple[IpcKind, bytes, Future[bytes]]] = []
+        self.made.append(self)
+
+    def call(self, kind: IpcKind, payload: bytes) -> Future[bytes]:
+        if self.ended.done():
+            raise LinkEnded("nothing was sent")
+        self.calls.append((kind, payload, Future()))
+        return self.calls[-1][2]
+
+    def close(self) -> None:
+        if not self.ended.done():
+            self.ended.set_result(None)
+            for _, _, answer in self.calls:
+                if not answer.done():
+                    answer.set_exception(LinkEnded("the end"))
