@@ -60,7 +60,7 @@ class Seats:
     def join(self, server_address: str) -> bool:
         """Takes a free seat, unless this process has one. Returns whether all are taken now. Raises `OSError`."""
         names = [f"{server_address}-seat-{number}" for number in range(SEATS)]
-        if self._held is not None and self._held[0] not in names:
+        if (held := self._held) is not None and held[0] not in names:  # another thread may `leave` at any time
             self.leave()
         for name in names:
             self._held = self._held or _take(name)
