@@ -14,7 +14,7 @@ the loan at any moment. A caller may be interrupted at any line, so each change 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import cycle
+from itertools import count, cycle
 from typing import Final
 
 from raft_actors.client import outcomes
@@ -62,6 +62,12 @@ class DirectAttempt(LoanState):
         self.began_ms: Final = operation.deadline_ms - operation.timeout_ms
         self.batch: Final = PendingBatch(0, operation.kind, [operation], operation.deadline_ms, attempt_number=1)
         """Only for the caller: the engine cuts an equal one."""
+        self._claims = count()
+
+    def claim(self) -> bool:
+        """Returns True for the first call only. The caller claims the attempt before it sends. If the engine claims it
+        first, there is no attempt, and the operation keeps its place before later ones."""
+        return next(self._claims) == 0
 
 
 class Loan:

@@ -220,7 +220,8 @@ class ClientEngine:
         )
 
     def recall(self, loan: Loan) -> Operation | None:
-        """End the loan. If a caller has it, take its attempt over as an open call, and return its operation."""
+        """End the loan. If a caller has it, take its operation over, with the attempt as an open call, and return
+        it."""
         last = loan.recall()
         if last.sequence != self._session.next_sequence:
             self._session.skip_to(last.sequence)
@@ -229,9 +230,10 @@ class ClientEngine:
             return None
         operation = last.operation
         self.begin([operation])
-        batch = self._new_batch(operation.kind, self._pending[operation.kind].cut(1))
-        call = self._call(operation.kind, last.member_id, batch, last.began_ms)
-        call.is_direct, last.call_number = True, call.number
+        if not last.claim():  # the caller may have sent it
+            batch = self._new_batch(operation.kind, self._pending[operation.kind].cut(1))
+            call = self._call(operation.kind, last.member_id, batch, last.began_ms)
+            call.is_direct, last.call_number = True, call.number
         return operation
 
     # -- calls ----------------------------------------------------------------------------------------------------

@@ -350,7 +350,8 @@ class GroupClient:
         operation = attempt.operation
         answer: bytes | NotSent | None = None
         try:
-            answer = self._exchange(loan, attempt, timeout_s)
+            if attempt.claim():
+                answer = self._exchange(loan, attempt, timeout_s)
             if isinstance(answer, bytes) and (ended := loan.give_back(attempt, answer)) is not None:
                 operation.waiter.deliver(result := ended.results[operation])
                 if operation.observe is not None:
@@ -504,9 +505,9 @@ class GroupClient:
             call.not_sent()
 
     def _take_over(self, attempt: DirectAttempt, answer: bytes | NotSent | None) -> None:
-        if attempt.call_number is None:  # the caller had given the loan back when it was interrupted
-            assert attempt.ended is not None, "a loan is given back only with a result"
-            self._deliver(attempt.ended.results, attempt.ended.report)
+        if attempt.call_number is None:
+            if attempt.ended is not None:  # the caller had given the loan back when it was interrupted
+                self._deliver(attempt.ended.results, attempt.ended.report)
         elif isinstance(answer, NotSent):
             self._engine.not_sent(attempt.call_number, self._clock.now_ms())
         else:

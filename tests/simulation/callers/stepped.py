@@ -132,6 +132,7 @@ class SteppedClient(GroupClient):
                 self._put(_HandedOver(attempt, answer))
 
         operation.claim()
+        attempt.claim()
         timer = self._loop.call_later(min(operation.timeout_ms, self._limits.attempt_ms) / 1000, finish, None)
         data = loan.encode(attempt, min(operation.timeout_ms, self._limits.call_ms))
         self.servers.begin(attempt.member_id, operation.kind.method, data, finish)

@@ -177,6 +177,7 @@ class Rig:
         if loan is None or (attempt := loan.take(operation)) is None:
             self.engine.begin([operation])
             return self._numbers
+        attempt.claim()
         self.direct_count += 1
         data = loan.encode(attempt, min(timeout_ms, self.limits.call_ms))
         answer = None if is_recalled else self.group.submit(attempt.member_id, data)

@@ -18,6 +18,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.client import sender, server_link
+from raft_actors.client.direct import DirectAttempt
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, OperationReport, RawRequest, Result
 from raft_actors.client.sender import GroupClient
@@ -63,6 +64,13 @@ class Caller:
         self.futures[command] = future = self.client.begin_direct(RawRequest(command), timeout_s)
         future.attempt(math.inf)
         assert self.applied[int(future.result(LONG_S)) - 1] == command
+
+    def stand_still(self) -> Future[bytes]:
+        """Like a caller that stops just before it sends."""
+        future = self.client.begin_direct(RawRequest(b"x"), TIMEOUT_S)
+        assert self.client._loan is not None
+        assert cast(DirectAttempt, self.client._loan._state).claim()
+        return future
 
     def wait_for_loan(self) -> None:
         """Returns when a whole put has left the sender asleep."""
@@ -201,7 +209,7 @@ class TestTheSenderGoesOn:
         assert cast(OperationError, future.exception(LONG_S)).outcome == "not_done"
 
     def test_when_the_client_closes(self, caller: Caller) -> None:
-        future = caller.client.begin_direct(RawRequest(b"x"), TIMEOUT_S)
+        future = caller.stand_still()
         caller.client.close()
         failure = future.exception(LONG_S)
         assert isinstance(failure, ClientClosed)
@@ -210,12 +218,12 @@ class TestTheSenderGoesOn:
 
 class TestOthers:
     def test_do_not_wait_for_a_caller_that_stands_still(self, caller: Caller) -> None:
-        future = caller.client.begin_direct(RawRequest(b"slow"), TIMEOUT_S)
+        future = caller.stand_still()
         caller.client.begin(RawRequest(b"renewal", OperationKind.URGENT), TIMEOUT_S).result(LONG_S)
         caller.put()
-        future.attempt(math.inf)
+        caller.pass_an_attempt()
         assert future.result(LONG_S) == b"%d" % len(caller.applied)
-        assert caller.applied[-1] == b"slow"
+        assert not caller.client._engine._calls, "the attempt keeps its slot"
 
     def test_that_call_at_the_same_time_have_each_command_applied_once(
         self, caller: Caller, threads: ThreadPoolExecutor
@@ -240,12 +248,11 @@ class TestAtEveryLine:
     def test_ctrl_c_may_come(self, caller: Caller) -> None:
         def go_on() -> None:
             caller.put()
-            caller.pass_an_attempt()
             caller.wait_for_loan()
 
         assert ctrl_c_at_each_line(caller.put, go_on) > 80
         caller.require_each_once()
-        assert not caller.client._engine._calls
+        assert caller.applied == sorted(caller.applied, key=int), "an interrupted put came after the next one"
 
     @pytest.mark.parametrize("caller", [NearServers], indirect=True)
     def test_of_the_socket_an_alarm_reaches_the_caller(self, caller: Caller) -> None:
