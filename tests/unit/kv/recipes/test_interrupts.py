@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import itertools
 import linecache
+import re
 import sys
 import traceback
 from collections.abc import Callable
@@ -37,8 +38,8 @@ def interrupt(call: Callable[[], Any], logic: str, line_number: int) -> tuple[An
         if frame.f_code.co_name == logic and event in ("call", "return"):
             is_inside = event == "call"
         line = linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip()
-        # Python handles no signal at `try`, nor between the end of a `with` block's body and its `__exit__`.
-        if is_inside and event == "line" and not line.startswith(("try:", "with ")):
+        # Python handles no signal at `try`, at the `return` of a name, or between a `with` block's body and its end.
+        if is_inside and event == "line" and not re.fullmatch(r"try:|with .*|return \w+", line):
             count += 1
             if count == line_number:
                 raise KeyboardInterrupt
