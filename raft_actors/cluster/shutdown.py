@@ -41,6 +41,8 @@ POLL_S: Final = 0.05
 ASK_TIMEOUT_S: Final = 5.0
 STAMP_S: Final = 1.0
 """Seconds that the leader gets to log the time. If it cannot, deadlines move by the time since the last entry."""
+SNAPSHOT_SHARE: Final = 0.5
+"""The share of the members' time to end that they may spend on a last snapshot."""
 END_FAULTS_S: Final = 15.0
 """Seconds that the fault injector gets to end its active faults, even on silent machines, and to record them."""
 NAME_WAIT_S: Final = 10.0
@@ -99,11 +101,11 @@ def _end_what_is_kept(group: str, keeper: Any, *, delete_data: bool, timeout_s: 
     life = None if keeper is None else answer_of(keeper.stop.remote(), timeout_s)
     if keeper is not None and life is None:
         end_keeper(group, keeper)
-    failures, left = _end_members(group, timeout_s), delete()
+    failures, left = _end_members(group, timeout_s, with_snapshots=not delete_data), delete()
     # If another keeper has the name, another process has ended this group, and the members belong to the next group.
     if life is not None and answer_of(keeper.stop.remote(), timeout_s) != life and _has_its_name(group, keeper):
         end_keeper(group, keeper)
-        failures += _end_members(group, timeout_s)
+        failures += _end_members(group, timeout_s, with_snapshots=False)
         left = delete()
     return failures + left
 
@@ -121,15 +123,24 @@ def end_keeper(group: str, keeper: Any) -> None:
         time.sleep(POLL_S)
 
 
-def _end_members(group: str, timeout_s: float) -> list[str]:
-    """Kills the actors of all members. Returns a message for each member that did not shut down cleanly."""
+def _end_members(group: str, timeout_s: float, *, with_snapshots: bool) -> list[str]:
+    """Kills the actors of all members. Returns a message for each member that did not shut down cleanly.
+
+    A last snapshot only shortens the next start (docs/internals/adr/0036), so one that fails or is late is ignored.
+    """
+    peers = peers_of(group)
+    answering = _answering(peers)
+    if with_snapshots:
+        began_s, snapshot_s = time.monotonic(), timeout_s * SNAPSHOT_SHARE
+        answers_of({each: begin(peers[each], "shorten_replay", snapshot_s) for each in answering}, snapshot_s)
+        timeout_s -= min(snapshot_s, time.monotonic() - began_s)
     found = (find_actor(server_name(group, member_id)) for member_id in members_with_actors(group))
     servers = [server for server in found if server is not None]
     stamped = (begin(server, "stamp_log", int(STAMP_S * 1000)) for server in servers)
     wait_for_all([ref for ref in stamped if ref is not None], STAMP_S)
     for server in servers:
         ray.kill(server, no_restart=True)
-    return _kill_peers(peers_of(group), timeout_s)
+    return _kill_peers(peers, answering, timeout_s)
 
 
 def _end_beside(group: str) -> list[str]:
@@ -165,12 +176,16 @@ def _place_of(group: str, keeper: Any) -> RunningOptions | None:
     return None if made_with is None else {"data_dir": made_with.data_dir}
 
 
-def _kill_peers(peers: Mapping[MemberId, Any], timeout_s: float) -> list[str]:
-    """Shuts the peers down cleanly. Kills silent peers after a short wait: Ray may never have started them."""
+def _answering(peers: Mapping[MemberId, Any]) -> list[MemberId]:
+    """Returns the members whose peers answer, or are dead, after a short wait: Ray may never have started others."""
     asked = {member_id: begin(peer, "describe") for member_id, peer in peers.items()}
-    begun = [ref for ref in asked.values() if ref is not None]
-    answered = wait_for_all(begun, ASK_TIMEOUT_S)
-    refs = {member_id: peers[member_id].kill.remote() for member_id, ref in asked.items() if ref in answered}
+    answered = wait_for_all([ref for ref in asked.values() if ref is not None], ASK_TIMEOUT_S)
+    return [member_id for member_id, ref in asked.items() if ref in answered]
+
+
+def _kill_peers(peers: Mapping[MemberId, Any], answering: list[MemberId], timeout_s: float) -> list[str]:
+    """Shuts the peers that answer down cleanly, and kills the others."""
+    refs = {member_id: peers[member_id].kill.remote() for member_id in answering}
     wait_for_all(list(refs.values()), timeout_s)
     failures: list[str] = []
     for member_id, ref in refs.items():

@@ -173,6 +173,13 @@ class SnapshotStored:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ReleaseRequested:
+    """The application has applied all that the newest snapshot covers, so memory need not hold those entries."""
+
+    now_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CompactionRequested:
     """The log is too large: it is to begin at the newest snapshot instead of the one before (ADR 10)."""
 
@@ -261,6 +268,7 @@ Event: TypeAlias = (
     | IncarnationEnded
     | StepDownRequested
     | SnapshotStored
+    | ReleaseRequested
     | CompactionRequested
     | Question
 )

@@ -22,7 +22,8 @@ Everything acknowledged is durable: the file before the core learns of it, and t
 leaves (`SendReply.after`).
 
 The log begins at the snapshot before the newest (ADR 10), which leaves slow members a snapshot's worth of entries. An
-idle log that is too large for that begins at the newest, and so does the log on a disk that is low on room.
+idle log that is too large for that begins at the newest, and so does the log on a disk that is low on room. In
+memory it begins at the newest as soon as no member is known to need more (ADR 36).
 """
 
 from __future__ import annotations
@@ -144,6 +145,26 @@ def compact_to_newest(state: State, out: list[Effect]) -> None:
     """Forget what the newest snapshot covers. It is durable, and all that it covers is committed."""
     if state.snapshot is not None and state.log.base.index < state.snapshot.last.index:
         _compact(state, state.snapshot.last.index, out)
+
+
+def releasable_bytes(state: State) -> int:
+    """Returns the size of the entries in memory that the newest snapshot covers; 0 while a member may need them.
+
+    A leader knows who does. A member without a leader may be the next one.
+    """
+    if state.snapshot is None or state.leader is None:
+        return 0
+    index, log = state.snapshot.last.index, state.log
+    if state.leading is not None and any(each.match_index < index for each in state.leading.progress.values()):
+        return 0
+    return log.size_bytes - log.size_of_last(log.last.index - index)
+
+
+def release_covered(state: State) -> None:
+    """Forget those entries in memory only. The disk keeps them, in case the newest snapshot rots."""
+    if state.snapshot is not None and releasable_bytes(state):
+        state.log.compact(state.snapshot.last.index)
+        state.configurations.compacted(state.snapshot.last.index)
 
 
 def _compact(state: State, to: LogIndex, out: list[Effect]) -> None:

@@ -37,6 +37,7 @@ from raft_actors.core.events import (
     ReadAbandoned,
     ReadLeaseRequested,
     ReadRequested,
+    ReleaseRequested,
     ReplyReceived,
     RequestFailed,
     RequestReceived,
@@ -133,6 +134,8 @@ def _dispatch(state: State, event: Event, out: list[Effect]) -> None:
             snapshotting.snapshot_stored(state, snapshot, now_ms, out)
         case RoomMeasured(room=room):
             state.room = room
+        case ReleaseRequested():
+            snapshotting.release_covered(state)
         case CompactionRequested():
             snapshotting.compact_to_newest(state, out)
         case ChangeRequested():

@@ -160,10 +160,12 @@ class PeerEngine:
         if stored is not None:
             self.handle(events.SnapshotStored(now_ms=now_ms, snapshot=stored))
 
-    def save_snapshot(self, number: int) -> None:
+    def save_snapshot(self, number: int, *, only_for_long_replay: bool = False) -> None:
         """Request a snapshot of everything committed here. Calls `save_ended`, now or later."""
         if self.feed.epoch is None:
             self._ports.save_ended(number, NotSaved(why="this member's application is away; ask again"))
+        elif only_for_long_replay and not self.snapshots.is_replay_long(self.log_bytes):
+            self._ports.save_ended(number, NotSaved(why="the log since the newest snapshot is short"))
         else:
             self.snapshots.want(number, self.state.commit_index)  # clients learn what is applied before we do
             self._ports.tick_soon()
@@ -250,7 +252,9 @@ class PeerEngine:
             now_ms, applied_index=self.feed.applied_index if may_take else None, log_bytes=self.log_bytes
         )
         if self.snapshots.needs_compaction(self.log_bytes, now_ms):
-            self.handle(events.CompactionRequested(now_ms=now_ms))
+            self._drop_older()
+        if self.snapshots.should_release(self.feed.applied_index):
+            self.handle(events.ReleaseRequested(now_ms=now_ms))
 
     # -- room ---------------------------------------------------------------------------------------------------------
 
@@ -277,7 +281,7 @@ class PeerEngine:
     def _drop_older(self) -> None:
         snapshot = self.state.snapshot
         if snapshot is not None and snapshot.last.index == self.state.log.base.index:
-            self._perform(effects.Compact(to=snapshot.last.index))  # a crash may have left the older files
+            self._perform(effects.Compact(to=snapshot.last.index))  # files outlast a release, or a crash
         else:
             self.handle(events.CompactionRequested(now_ms=self._clock.now_ms()))
 
@@ -407,7 +411,7 @@ class PeerEngine:
                 if (stored := self.snapshots.offered(effect, now_ms)) is not None:
                     self._internal.append(events.SnapshotStored(now_ms=now_ms, snapshot=stored))
             case effects.Compact(to=to):
-                self.snapshots.compacting()
+                self.snapshots.compacting(to)
                 self._ports.compact(to)
             case effects.StateReplaced(snapshot=snapshot):
                 self._ports.note("state_replaced", {"index": snapshot.last.index})

@@ -436,6 +436,11 @@ class Peer:
                     f"no snapshot within {timeout_s:.0f} s; it is still being taken", outcome="unknown"
                 )
 
+    def shorten_replay(self, timeout_s: float) -> None:
+        """Before a shutdown: take a snapshot if the next start would else apply a long log. A failure loses nothing."""
+        if (runtime := self.runtime) is not None:
+            runtime.save_snapshot(int(timeout_s * 1000), only_for_long_replay=True)
+
     def read_snapshot(self, data: bytes) -> tuple[Slice, bytes] | None:
         runtime = self.runtime
         return None if runtime is None else runtime.read_snapshot(data)

@@ -294,10 +294,10 @@ class Runtime:
         """Report that the application cannot provide the requested slice."""
         self._queues.inbox.put(lambda engine: engine.snapshots.slice_refused(refused.job, refused.why, engine.now_ms()))
 
-    def save_snapshot(self, timeout_ms: int) -> SaveAnswer | None:
+    def save_snapshot(self, timeout_ms: int, *, only_for_long_replay: bool = False) -> SaveAnswer | None:
         """Ensure that a snapshot covers what is committed here. Returns None on timeout; the work continues."""
         number, future = self._queues.waiting.begin()
-        self._queues.inbox.put(lambda engine: engine.save_snapshot(number))
+        self._queues.inbox.put(lambda engine: engine.save_snapshot(number, only_for_long_replay=only_for_long_replay))
         answer: SaveAnswer | None = self._queues.waiting.wait(number, future, timeout_ms)
         return answer
 

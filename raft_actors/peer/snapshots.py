@@ -34,7 +34,7 @@ from typing import Final, Protocol, TypeAlias
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import FetchSnapshot
 from raft_actors.core.entries import SnapshotMeta
-from raft_actors.core.snapshotting import snapshot_of
+from raft_actors.core.snapshotting import releasable_bytes, snapshot_of
 from raft_actors.core.state import State
 from raft_actors.core.types import LogIndex, MemberId, WriteSeq
 from raft_actors.peer.capacity import DiskBudget, Pressure
@@ -96,6 +96,12 @@ IDLE_MS: Final = 250
 """A log without a write for this long is idle."""
 SHRUNK_PAUSE_MS: Final = 250
 """A snapshot for a smaller state waits this long after the last one, plus twice as long as that one took."""
+RELEASE_SHARE: Final = 8
+"""Covered entries stay in memory while they are less than this share of `snapshot_log_bytes`."""
+REPLAY_BYTES_MIN: Final = 1024 * 1024
+"""A log up to this size is applied in a tenth of a second."""
+REPLAY_COST: Final = 16
+"""Applying a byte of small commands takes about as long as writing this many bytes of state."""
 OFFERS_APART: Final = 4
 """Number of heartbeat intervals after which an offer expires unless it is repeated."""
 
@@ -166,6 +172,8 @@ class SnapshotManager:
         """The newest write to the log, and when `poll` first saw it."""
         self._compactions = 0
         """Compactions that the disk has not finished; until then the log's size says nothing."""
+        self._files_base = state.log.base.index
+        """The entry after which the log's files begin; the log in memory may begin later."""
         self._job: Job | None = None
         self._jobs = state.incarnation.start_count << 32
         """The last job number. Unique across restarts, so late slices meant for an earlier process are ignored."""
@@ -325,10 +333,20 @@ class SnapshotManager:
     def needs_compaction(self, log_bytes: int, now_ms: int) -> bool:
         """Whether the log is idle and too large, and only a compaction up to the newest snapshot can shrink it."""
         log, snapshot = self._state.log, self._state.snapshot
-        if snapshot is None or not log.base.index < snapshot.last.index == log.last.index:
+        if snapshot is None or not self._files_base < snapshot.last.index == log.last.index:
             return False
         # The target depends on the state's size, which a process learns from its first snapshot.
         return self._state_bytes > 0 and self._is_idle_and_too_large(log_bytes, now_ms)
+
+    def should_release(self, applied_index: LogIndex) -> bool:
+        """Whether memory holds much of the log that neither our application nor another member needs (ADR 36)."""
+        is_much = releasable_bytes(self._state) >= max(1, self._config.snapshot_log_bytes // RELEASE_SHARE)
+        return is_much and applied_index >= self._stored_index
+
+    def is_replay_long(self, log_bytes: int) -> bool:
+        """Whether a snapshot now takes less time than the next start would need for the log that it covers."""
+        state_bytes = max(self._state_bytes, self.size_bytes or 0)
+        return self.behind(log_bytes) >= max(REPLAY_BYTES_MIN, state_bytes // REPLAY_COST)
 
     def _is_idle_and_too_large(self, log_bytes: int, now_ms: int) -> bool:
         is_idle = self._written is not None and now_ms - self._written[1] >= IDLE_MS
@@ -468,8 +486,9 @@ class SnapshotManager:
             job.naming = True
             self._ports.file(NameSnapshot(job=job.number))
 
-    def compacting(self) -> None:
-        """The core has ordered a compaction; `compacted` follows."""
+    def compacting(self, to: LogIndex) -> None:
+        """A compaction up to this entry was ordered; `compacted` follows."""
+        self._files_base = max(self._files_base, to)
         self._compactions += 1
 
     def compacted(self, removed_bytes: int) -> None:

@@ -103,7 +103,7 @@ class Storage(Protocol):
 
     @property
     def recovered(self) -> Recovered:
-        """The state that `open` found. Later writes do not change it, but a compaction releases its entries."""
+        """The state that `open` found. Later writes do not change it, except that the first releases its entries."""
 
     @property
     def log_bytes(self) -> int:

@@ -6,14 +6,15 @@ Never:  bytes and files. A refused record is a bug where we write (wal.py) and d
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from raft_actors.core.effects import Append, HardState, Record, Reset, Truncate
-from raft_actors.core.entries import Entry, Genesis, SnapshotMeta
+from raft_actors.core.entries import Entry, Genesis, Noop, SnapshotMeta
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Term
 
 LogRecord: TypeAlias = Record | Genesis
 """The records that a write group may hold."""
+_NO_PAYLOAD: Final = Noop()
 
 
 class ImpossibleRecord(ValueError):
@@ -34,6 +35,7 @@ class LogState:
     """True while recovery reads a log whose first files were compacted away; a snapshot covers all before `base`."""
     base_is_known: bool = True
     """False if a cut log was truncated to before its beginning, so that only the index of `base` is known."""
+    keeps_payloads: bool = True
 
     @property
     def last(self) -> EntryId:
@@ -66,6 +68,12 @@ class LogState:
         if count > 0:
             self.base, self.base_is_known = self.entries[count - 1].id, True
             del self.entries[:count]
+
+    def drop_payloads(self) -> None:
+        """Keep only the positions of entries from now on. A writer needs no more, and the core decides what memory
+        holds (docs/internals/adr/0036)."""
+        self.keeps_payloads = False
+        self.entries = list(map(_without_payload, self.entries))
 
     def apply(self, record: LogRecord) -> None:
         """Applies the next record. Raises `ImpossibleRecord` and leaves the state unchanged if it cannot follow."""
@@ -108,7 +116,7 @@ class LogState:
             if at.term < term:
                 raise ImpossibleRecord(f"terms fall along the log: {at.term} at {at.index} follows {term} (Raft §5.3)")
             term, index = at.term, at.index
-        self.entries += entries
+        self.entries += entries if self.keeps_payloads else map(_without_payload, entries)
 
     def _set_hard_state(self, new: HardState) -> None:
         old = self.hard_state
@@ -117,3 +125,7 @@ class LogState:
         if new.term == old.term and old.voted_for not in (None, new.voted_for):
             raise ImpossibleRecord(f"a second vote in term {new.term} (Raft §5.2)")
         self.hard_state = new
+
+
+def _without_payload(entry: Entry) -> Entry:
+    return Entry(id=entry.id, payload=_NO_PAYLOAD, stamp_ms=0)

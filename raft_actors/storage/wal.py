@@ -89,6 +89,7 @@ class FileStorage:
             torn_bytes=log.torn_bytes,
             damaged_snapshots=tuple(map(str, log.snapshots.damaged)),
         )
+        self._state.drop_payloads()
 
     @classmethod
     def open(
@@ -163,6 +164,8 @@ class FileStorage:
         """Make one write group durable. Raises `StorageFailed`; a record that cannot follow is an AssertionError."""
         self._require_usable()
         assert records, "a write group of nothing: the caller should have skipped it"
+        if self.recovered.entries:
+            self.recovered = replace(self.recovered, entries=())  # or they would stay in memory for good
         self._write_group(records)
         self._require_in_place()
 
@@ -205,7 +208,6 @@ class FileStorage:
         """
         self._require_usable()
         self._state.compact(to)
-        self.recovered = replace(self.recovered, entries=())  # or it would keep compacted entries in memory
         try:
             snapshots = newest_names(self._files.list_names(self._directory.descriptor))
         except OSError:

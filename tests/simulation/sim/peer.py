@@ -21,6 +21,7 @@ from raft_actors.core.events import (
     Event,
     HelloReceived,
     IncarnationEnded,
+    ReleaseRequested,
     ReplyReceived,
     RequestReceived,
     SnapshotStored,
@@ -100,6 +101,8 @@ class WatchedEngine(PeerEngine):
     def handle(self, event: Event) -> None:
         if type(event) is SnapshotStored:
             self._world.watch.snapshot_stored(self.state, event.snapshot)
+        if type(event) is ReleaseRequested:
+            self._world.watch.count("covered entries released from memory")
         if type(event) is CompactionRequested:
             self._world.watch.count("idle log compacted to the newest snapshot")
         if type(event) is ReplyReceived:

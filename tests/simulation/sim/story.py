@@ -21,6 +21,7 @@ from raft_actors.core.events import (
     Proposed,
     ReadAbandoned,
     ReadRequested,
+    ReleaseRequested,
     ReplyReceived,
     RequestFailed,
     RequestReceived,
@@ -76,6 +77,8 @@ def _event(event: Event) -> str:
             return f"{member_id} is said to have ended, start {incarnation.start_count}"
         case SnapshotStored(snapshot=snapshot):
             return f"snapshot {place(snapshot.last)} is durable"
+        case ReleaseRequested():
+            return "is asked to release what its snapshot covers"
         case CompactionRequested():
             return "is asked to compact its log"
         case StepDownRequested(why=why):

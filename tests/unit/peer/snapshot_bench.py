@@ -94,7 +94,7 @@ class Bench:
 
     def compacted(self, removed_bytes: int) -> Bench:
         """A compaction is ordered and done."""
-        self.manager.compacting()
+        self.manager.compacting(LogIndex(0))
         self.manager.compacted(removed_bytes)
         return self
 

@@ -291,7 +291,7 @@ class TestAnIdleLog:
     @pytest.mark.parametrize("snapshot_at", [9, 10])
     def test_is_not_judged_before_the_disk_has_compacted_it(self, snapshot_at: int) -> None:
         bench = self.after_a_burst(snapshot_at=snapshot_at)
-        bench.manager.compacting()
+        bench.manager.compacting(LogIndex(0))
         assert not bench.look(10 * IDLE_MS).asks
         assert not self.needs_compaction(bench)
 
