@@ -81,6 +81,7 @@ MUST_BE_SEEN: Final = (
     "log reset to a snapshot",
     "log compacted",
     "idle log compacted to the newest snapshot",
+    "covered entries released from memory",
     "application restored from a snapshot",
     "application cut off behind a compaction",
     "state chain agreed",

@@ -6,7 +6,7 @@ import pytest
 
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import FetchSnapshot
-from raft_actors.core.types import EntryId
+from raft_actors.core.types import EntryId, LogIndex
 from raft_actors.peer.snapshot_files import FileStep, NameSnapshot
 from raft_actors.peer.snapshots import IDLE_MS, RETRY_MS, SMALL_STATE_BYTES, STALL_TIMEOUT_MS
 from tests.support.core.builders import append, entry, follower, last_of, log_of, offer, only, restored, snapshot
