@@ -278,6 +278,8 @@ def membership(name: str = "default") -> Members:
 def shutdown(name: str = "default", *, delete_data: bool = False) -> None:
     """Stops every member and the keeper cleanly.
 
+    A member with a long log first takes a snapshot, for at most 15 s, so that the next start is quick.
+
     Args:
         name: The store's name.
         delete_data: Whether to delete the members' data, too.

@@ -45,6 +45,16 @@ def when_members_have_ended(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callab
     return do
 
 
+def test_a_long_log_is_covered_by_a_last_snapshot(group_name: str, data_dir: str) -> None:
+    with kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG) as store:
+        store.put_many({"a": bytes(600_000), "b": bytes(600_000)}, timeout_s=20.0)
+    (member,) = kv.status(group_name).members
+    assert not member.snapshot_index
+    kv.shutdown(group_name)
+    (snapshot,) = Path(data_dir).glob(f"{group_name}/0/*.snap")
+    assert snapshot.stat().st_size > 1_200_000
+
+
 def test_a_start_in_the_middle_of_a_shutdown_begins_anew(
     group_name: str, data_dir: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,7 @@ from raft_actors.core.effects import (
     SendReply,
     StateReplaced,
 )
-from raft_actors.core.events import CompactionRequested
+from raft_actors.core.events import CompactionRequested, ReleaseRequested
 from raft_actors.core.messages import AppendEntriesReply, InstallSnapshotReply
 from raft_actors.core.snapshotting import snapshot_of
 from raft_actors.core.types import GENESIS_ID, EntryId, Role
@@ -28,6 +28,7 @@ from tests.support.core.builders import (
     entry,
     follower,
     last_of,
+    leader,
     leader_of_all,
     log_of,
     offer,
@@ -67,6 +68,25 @@ class TestWhatTheLogForgets:
         assert only(peer.do(request), Compact).to == 9
         assert (peer.state.log.base, peer.state.log.entry_at(10)) == (EntryId(1, 9), TEN[9])
         assert not some(peer.do(request), Compact)
+
+    def test_memory_alone_forgets_what_the_newest_covers(self):
+        peer = compacted_leader()
+        assert peer.do(ReleaseRequested(now_ms=0)) == [], "the files stay"
+        assert (peer.state.log.base, peer.state.log.entry_at(9)) == (EntryId(1, 8), TEN[8])
+        assert only(peer.stored(snapshot(1, 10)), Compact).to == 8
+
+    def test_a_leader_keeps_in_memory_what_a_member_lacks(self):
+        peer = leader(log=TEN)
+        peer.sync()
+        peer.accepted(1)
+        peer.stored(snapshot(1, 8))
+        peer.do(ReleaseRequested(now_ms=0))
+        assert (peer.state.snapshot, peer.state.log.base) == (snapshot(1, 8), GENESIS_ID)
+
+    def test_a_member_without_a_leader_keeps_its_log_for_it_may_be_the_next(self):
+        peer = restored(log=TEN, taken=snapshot(1, 8))
+        peer.do(ReleaseRequested(now_ms=0))
+        assert peer.state.log.base == GENESIS_ID
 
     def test_an_older_or_equal_one_changes_nothing(self):
         peer = compacted_leader()

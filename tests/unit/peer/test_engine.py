@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from raft_actors.core.effects import Persist
-from raft_actors.core.entries import Genesis
+from raft_actors.core.entries import Command, Genesis
 from raft_actors.core.events import RequestReceived
 from raft_actors.core.messages import Envelope
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, RequestId, RpcId
@@ -17,7 +17,7 @@ from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import Fetched, SliceLost
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.snapshot_files import FileOrderResult, FileStep
-from raft_actors.peer.snapshots import NotSaved, Saved
+from raft_actors.peer.snapshots import IDLE_MS, REPLAY_BYTES_MIN, REPLAY_COST, NotSaved, Saved
 from raft_actors.peer.state_hash import ChainReport
 from raft_actors.protocol.application_messages import (
     Attach,
@@ -326,6 +326,48 @@ class TestTaking:
         bench.engine.feed.applied_index = LogIndex(10)
         bench.engine.tick()
         assert len(bench.ports.asked) == 1
+
+    @pytest.mark.parametrize(
+        ("log_bytes", "state_bytes", "is_taken"),
+        [
+            (REPLAY_BYTES_MIN - 1, 0, False),
+            (REPLAY_BYTES_MIN, 0, True),
+            (REPLAY_BYTES_MIN, 2 * REPLAY_COST * REPLAY_BYTES_MIN, False),
+        ],
+    )
+    def test_a_shutdown_waits_for_one_only_if_that_saves_time(
+        self, log_bytes: int, state_bytes: int, is_taken: bool
+    ) -> None:
+        bench = Bench()
+        bench.attach(9)
+        bench.commit(10)
+        bench.engine.log_bytes, bench.engine.snapshots.size_bytes = log_bytes, state_bytes
+        bench.engine.save_snapshot(1, only_for_long_replay=True)
+        assert [type(answer) for _, answer in bench.ports.ended] == ([] if is_taken else [NotSaved])
+
+    def test_memory_forgets_what_it_covers_once_that_is_applied_and_an_idle_log_still_shrinks(self) -> None:
+        bench = Bench(
+            restored(log=[entry(1, at, Command(data=bytes(200))) for at in range(1, 11)], taken=snapshot(1, 8))
+        )
+        bench.attach(7)
+        bench.commit(10)
+        bench.engine.tick()
+        assert (bench.engine.state.log.base.index, bench.ports.cuts) == (0, 0)
+        bench.engine.feed.applied_index, bench.engine.log_bytes = LogIndex(10), 10 * DUE
+        bench.engine.tick()
+        assert (bench.engine.state.log.base.index, bench.ports.compactions) == (8, [])
+        job = bench.ports.asked[0].job
+        slice_ = describe(EntryId(1, 10), 0, b"state", ends=True)
+        bench.engine.snapshots.slice_arrived(job, slice_, memoryview(b"state"), bench.at_ms)
+        bench.engine.written(bench.engine.state.write_seq, 10 * DUE)
+        for step in (FileStep.WRITTEN, FileStep.NAMED):
+            bench.engine.filed(FileOrderResult(job=job, step=step))
+        bench.engine.compacted(10 * DUE)
+        bench.engine.tick()
+        assert (bench.engine.state.log.base.index, bench.ports.compactions) == (10, [8])
+        bench.at_ms += IDLE_MS
+        bench.engine.tick()
+        assert bench.ports.compactions == [8, 10]
 
     def test_the_log_is_cut_behind_the_one_before(self) -> None:
         bench = self.asked()

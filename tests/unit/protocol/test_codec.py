@@ -6,6 +6,7 @@ import gc
 import pickle
 import random
 import struct
+import tracemalloc
 from contextlib import suppress
 from dataclasses import replace
 
@@ -28,6 +29,7 @@ from raft_actors.core.messages import (
     TimeoutNowReply,
 )
 from raft_actors.core.types import VACANT, EntryId, Incarnation
+from raft_actors.protocol.batches import checksum_commands, join_batches, raw_batch, split_batches
 from raft_actors.protocol.entries import (
     CODEC_VERSION,
     FRAME_BYTES_MAX,
@@ -41,6 +43,7 @@ from raft_actors.protocol.entries import (
     read_entry,
     successor_cluster_id,
 )
+from raft_actors.protocol.frames import FrameReader, IpcKind, encode_frame
 from raft_actors.protocol.peer_messages import (
     Hello,
     Join,
@@ -432,3 +435,25 @@ class TestRefusals:
         payload = struct.pack("<H", 2) + line + line
         with pytest.raises(CodecError, match="impossible configuration"):
             decode_entry(struct.pack("<BBqIQQI", CODEC_VERSION, 3, 0, 0, 1, 1, len(payload)) + payload)
+
+
+def test_long_pieces_are_copied_once_on_their_way_from_a_socket_to_the_machine() -> None:
+    commands = [b"\xdc" * 100_000] * 10  # the byte that begins a long list
+    frame = encode_frame(IpcKind.APPLY, 1, join_batches([raw_batch(commands)]))
+    parts, reader = [frame[at : at + 50_000] for at in range(0, len(frame), 50_000)], FrameReader()
+    tracemalloc.start()
+    try:
+        ((_, _, payload),) = (whole for part in parts for whole in reader.feed(part))
+        (batch,) = split_batches(payload)
+        assert batch is not None
+        checksum_commands(batch.commands)
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert batch.commands == commands
+    assert peak_bytes < 2.2 * len(frame), "the payload, and the commands"
+
+
+def test_commands_that_are_cut_differently_have_different_checksums() -> None:
+    batches = ([], [b""], [b"ab"], [b"a", b"b"], [b"b", b"a"], [b"ab", b""])
+    assert len(set(map(checksum_commands, batches))) == len(batches)

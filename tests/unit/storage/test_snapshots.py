@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+import sys
 from dataclasses import replace
 from zlib import crc32
 
@@ -411,3 +412,14 @@ class TestAWriter:
         storage.write([append(command(1, 1))])
         with pytest.raises(AssertionError, match="no start could read"):
             storage.begin_snapshot(meta(1, 1))
+
+
+def test_a_storage_keeps_no_payload_that_it_has_written_or_recovered() -> None:
+    """The core alone decides which entries stay in memory."""
+    files = FaultyFiles(seed=1)
+    with_entries(files, 1)
+    storage = start(files)
+    recovered, written, unknown = storage.recovered.entries[0].payload, command(1, 2, 100), command(1, 3, 100).payload
+    storage.write([append(written)])
+    written = written.payload
+    assert sys.getrefcount(recovered) == sys.getrefcount(written) == sys.getrefcount(unknown)
