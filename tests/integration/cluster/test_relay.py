@@ -97,6 +97,7 @@ def relay_in_use(group: str, callers: list[Any]) -> psutil.Process:
     return relay
 
 
+@pytest.mark.long
 def test_a_crowd_gets_a_relay_whose_pause_and_death_lose_and_double_nothing(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:
