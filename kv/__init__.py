@@ -47,10 +47,11 @@ if TYPE_CHECKING:
         SessionLost,
         Timeout,
     )
-    from raft_actors.kv.admin import Status, connect, membership, shutdown, start, status
+    from raft_actors.kv.admin import Status, membership, shutdown, start, status
     from raft_actors.kv.backup import plan_recovery, recover, restore_snapshot, save_snapshot
     from raft_actors.kv.client import AsyncClient, Client
     from raft_actors.kv.config import Config, Limits
+    from raft_actors.kv.discovery import connect
     from raft_actors.kv.errors import *
     from raft_actors.kv.errors import KVError
     from raft_actors.kv.protocol.commands import ConditionKind
@@ -199,9 +200,10 @@ _MODULES: Final = {
     "raft_actors.kv.backup": ("plan_recovery", "recover", "restore_snapshot", "save_snapshot"),
     "raft_actors.kv.client": ("AsyncClient", "Client"),
     "raft_actors.kv.protocol.commands": ("ConditionKind",),
-    "raft_actors.kv.admin": ("Status", "connect", "membership", "shutdown", "start", "status"),
+    "raft_actors.kv.admin": ("Status", "membership", "shutdown", "start", "status"),
     "raft_actors.kv.protocol.conditions": ("Condition", "MISSING", "value_of", "version_of"),
     "raft_actors.kv.config": ("Config", "Limits"),
+    "raft_actors.kv.discovery": ("connect",),
     "raft_actors.kv.protocol.encoded": ("Encoded", "ValueKind", "Versioned"),
     "raft_actors.kv.protocol.names": ("Named",),
     "raft_actors.kv.protocol.queues": ("QueueItem", "QueueState"),

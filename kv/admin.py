@@ -11,13 +11,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raft_actors.cluster.group import MemberStatus, group_status, recorder_of, start_and_write
-from raft_actors.cluster.lifecycle import Progress, group_options, ignore_progress, may_have_faults
+from raft_actors.cluster.group import MemberStatus, group_status, start_and_write
+from raft_actors.cluster.lifecycle import Progress, ignore_progress
 from raft_actors.cluster.membership import Members
 from raft_actors.cluster.options import MEMBERS_DEFAULT, GroupOptions, data_root, run_root
 from raft_actors.cluster.shutdown import stop_group
 from raft_actors.kv.client import Client
-from raft_actors.kv.config import Config, Limits, decode_genesis_settings, without_quota
+from raft_actors.kv.config import Config, Limits, without_quota
+from raft_actors.kv.discovery import connect
 from raft_actors.kv.errors import KVError
 from raft_actors.kv.server.actor import KVServer
 from raft_actors.kv.server.machine import KVMachine
@@ -27,7 +28,6 @@ from raft_actors.storage.wal import FileStorage
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
-TIMEOUT_S: Final = 5.0
 
 A_STORE: Final[dict[str, Any]] = {
     "machine": KVMachine.from_settings,
@@ -164,46 +164,6 @@ def warn_of_other_quota(client: Client, given: Limits) -> None:
                     "with store.set_quota or `raft-kv quota`",
                     *(client.group, in_force, given.state_bytes_max),
                 )
-
-
-def connect(
-    name: str = "default",
-    *,
-    connect_timeout_s: float = 5.0,
-    timeout_s: float = TIMEOUT_S,
-    allow_pickle: bool = True,
-    label: str | None = None,
-) -> Client:
-    """Returns a client of a running store, in any driver, task or actor.
-
-    Args:
-        name: The store's name.
-        connect_timeout_s: Seconds to search for the servers.
-        timeout_s: Seconds that each later call may take, unless it says otherwise.
-        allow_pickle: Whether the client may pickle and unpickle values.
-        label: This client's name in a recorded run and to a fault injector.
-
-    Raises:
-        UnknownGroup: Nothing of this name runs on the Ray cluster.
-        RecorderSilent: A recorded run would miss this client's operations.
-        InvalidName: The name is not valid.
-        RayNotInitialised: `ray.init` has not been called.
-        HeadUnreachable: Ray's head does not answer in time.
-    """
-    check_group(name)
-    with head_timeout(connect_timeout_s):
-        running = group_options(name, connect_timeout_s)
-        settings = bytes.fromhex(running.get("settings") or "")
-        return Client(
-            name,
-            timeout_s=timeout_s,
-            connect_timeout_s=connect_timeout_s,
-            allow_pickle=allow_pickle,
-            limits=decode_genesis_settings(settings)[0] if settings else None,
-            label=label,
-            faults=may_have_faults(name, running),
-            record=recorder_of(name, running, connect_timeout_s),
-        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,10 +14,10 @@ from typing import Any, Final, Self
 
 from raft_actors.application.host import STATE_FORMAT, ApplicationHost
 from raft_actors.application.settings import SessionLimits
+from raft_actors.client.discovery import RunningOptions, group_options
 from raft_actors.cluster.backup import Backup, OnCount, restore_group, save_group
 from raft_actors.cluster.group import start_and_write
-from raft_actors.cluster.lifecycle import group_options
-from raft_actors.cluster.options import GroupOptions, RunningOptions, data_root
+from raft_actors.cluster.options import GroupOptions, data_root
 from raft_actors.cluster.recovery import RecoveryPlan, carry_out
 from raft_actors.cluster.recovery import plan_recovery as plan_of
 from raft_actors.config import RaftConfig
@@ -31,9 +31,10 @@ from raft_actors.errors import (
     UnknownGroup,
     VersionDiffers,
 )
-from raft_actors.kv.admin import A_STORE, connect, store_options, warn_of_other_quota
+from raft_actors.kv.admin import A_STORE, store_options, warn_of_other_quota
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, Limits, decode_genesis_settings, without_quota
+from raft_actors.kv.discovery import connect
 from raft_actors.kv.protocol.encoded import INTERNAL, ITEM, SETTINGS, Encoded, Versioned
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.queues import ItemDetails, text_of

@@ -13,15 +13,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from raft_actors.client.operation import Consistency
 from raft_actors.client.records import Records
+from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.sender import TIMEOUT_S_MAX, GroupClient
 from raft_actors.client.shared_client import SharedClient, shared_caller
-from raft_actors.cluster.lifecycle import Began
-from raft_actors.cluster.recorder import find_recorder
 from raft_actors.errors import UnknownGroup
+from raft_actors.kv import recipes
 from raft_actors.kv.calls import Asked, Calls, LoopWaiter, ThreadWaiter, awaited, blocking, left_s, submitted
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT, encode_name
@@ -30,20 +30,23 @@ from raft_actors.kv.protocol.encoded import Versioned
 from raft_actors.kv.protocol.names import NAMES_MAX, Named, NameKind
 from raft_actors.kv.protocol.requests import LEASE_TTL_S, NOTHING, LeaseToken, Requests
 from raft_actors.kv.protocol.results import Committed, Contender, Quota
-from raft_actors.kv.recipes.barrier import AsyncBarrier, Barrier
-from raft_actors.kv.recipes.counter import AsyncCounter, Counter
-from raft_actors.kv.recipes.election import AsyncElection, Election
 from raft_actors.kv.recipes.lease import AsyncLease, HeldLease, Lease, Leases
-from raft_actors.kv.recipes.lock import AsyncLock, AsyncSemaphore, Lock, Semaphore
-from raft_actors.kv.recipes.queue import AsyncQueue, Queue
-from raft_actors.kv.recipes.rate_limiter import AsyncRateLimiter, RateLimiter
 from raft_actors.kv.recipes.steps import delete_prefix
-from raft_actors.kv.recipes.transact import transact, transact_async
-from raft_actors.kv.recipes.transaction import AsyncTransaction, Transaction
-from raft_actors.kv.recipes.watch import SILENCE_S, AsyncWatch, Watch, is_there, wait_for_value
+from raft_actors.kv.recipes.watch_defaults import SILENCE_S, is_there
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.names import check_group
 from raft_actors.recording.recorder import Recorder
+
+if TYPE_CHECKING:
+    from raft_actors.cluster.lifecycle import Began
+    from raft_actors.kv.recipes.barrier import AsyncBarrier, Barrier
+    from raft_actors.kv.recipes.counter import AsyncCounter, Counter
+    from raft_actors.kv.recipes.election import AsyncElection, Election
+    from raft_actors.kv.recipes.lock import AsyncLock, AsyncSemaphore, Lock, Semaphore
+    from raft_actors.kv.recipes.queue import AsyncQueue, Queue
+    from raft_actors.kv.recipes.rate_limiter import AsyncRateLimiter, RateLimiter
+    from raft_actors.kv.recipes.transaction import AsyncTransaction, Transaction
+    from raft_actors.kv.recipes.watch import AsyncWatch, Watch
 
 T = TypeVar("T")
 
@@ -413,7 +416,7 @@ class Client:
             TooManyKeys: The transaction names more than 10,000 keys and items, or scans more than 10,000.
             WriteInTransaction: The function wrote to the store other than through its transaction.
         """
-        return transact(self._waiter, function, self._calls.until_s(timeout_s), fence)
+        return recipes.transact_blocking(self._waiter, function, self._calls.until_s(timeout_s), fence)
 
     def transaction(self, *, fence: LeaseToken | None = None, timeout_s: float | None = None) -> Transaction:
         """`with store.transaction() as t:`: like `transact`, without retries.
@@ -425,7 +428,7 @@ class Client:
             fence: A held lock, permit or claim. Once it is no longer held, the write raises `NotHeld` or `LeaseEnded`.
             timeout_s: Seconds that the block may take; by default the client's.
         """
-        return Transaction(self._waiter, self._calls.until_s(timeout_s), fence)
+        return recipes.Transaction(self._waiter, self._calls.until_s(timeout_s), fence)
 
     @blocking
     def commit(
@@ -476,7 +479,7 @@ class Client:
             HistoryGone: No member has the changes after `since`. The iteration of a watch with `since` raises it too,
                 if it falls that far behind.
         """
-        return Watch(self._waiter, prefix, since, silence_s)
+        return recipes.Watch(self._waiter, prefix, since, silence_s)
 
     @blocking
     async def wait_for(
@@ -494,7 +497,7 @@ class Client:
             Timeout: No such value came in time.
         """
         until_s = -math.inf if timeout_s == 0 else self._calls.until_s(timeout_s)
-        return await wait_for_value(self._waiter, key, predicate, until_s)
+        return await recipes.wait_for_value(self._waiter, key, predicate, until_s)
 
     # -- leases, locks and elections ----------------------------------------------------------------------------------
 
@@ -521,7 +524,7 @@ class Client:
             timeout_s: Seconds that acquiring waits before it raises `Timeout`; None: as long as it takes, with a
                 warning in the log once a minute.
         """
-        return Lock(self, name, ttl_s, timeout_s)
+        return recipes.Lock(self, name, ttl_s, timeout_s)
 
     def semaphore(
         self,
@@ -541,7 +544,7 @@ class Client:
             timeout_s: Seconds that acquiring waits before it raises `Timeout`; None: as long as it takes, with a
                 warning in the log once a minute.
         """
-        return Semaphore(self, name, ttl_s, timeout_s, permits=permits)
+        return recipes.Semaphore(self, name, ttl_s, timeout_s, permits=permits)
 
     def election(self, name: str, *, ttl_s: float = LEASE_TTL_S) -> Election:
         """`with store.election("scheduler").lead() as term:`: one leader at a time, others take over.
@@ -550,7 +553,7 @@ class Client:
             name: The name of the lock that the leader holds.
             ttl_s: Seconds after its last renewal at which the hold of a crashed, frozen or cut-off process ends.
         """
-        return Election(self.lock(name, ttl_s=ttl_s))
+        return recipes.Election(self.lock(name, ttl_s=ttl_s))
 
     def barrier(
         self, name: str, *, parties: int | None = None, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
@@ -567,7 +570,7 @@ class Client:
             timeout_s: Seconds that `wait` waits before it raises `Timeout`; None: as long as it takes, with a
                 warning in the log once a minute.
         """
-        return Barrier(self, name, ttl_s, timeout_s, parties=parties)
+        return recipes.Barrier(self, name, ttl_s, timeout_s, parties=parties)
 
     @blocking
     def contenders(
@@ -621,7 +624,7 @@ class Client:
             backoff_s: Seconds of pause after an item's first failed try, and the longest pause; it doubles with each
                 try. The default is `(1, 60)`.
         """
-        return Queue(self, name, maxsize=maxsize, tries=tries, backoff_s=backoff_s)
+        return recipes.Queue(self, name, maxsize=maxsize, tries=tries, backoff_s=backoff_s)
 
     def counter(self, key: str) -> Counter:
         """`store.counter("requests").add(1)`: a counter that any number of callers can update concurrently.
@@ -629,7 +632,7 @@ class Client:
         Args:
             key: The key that holds the count, as an ordinary int.
         """
-        return Counter(self, key)
+        return recipes.Counter(self, key)
 
     def rate_limiter(self, name: str, *, per_s: float | None = None, burst: int | None = None) -> RateLimiter:
         """`store.rate_limiter("llm", per_s=10).take()`: returns when the next call may be made.
@@ -640,7 +643,7 @@ class Client:
             burst: How many calls may be made at once after a pause; by default the stored number, or one second's
                 worth.
         """
-        return RateLimiter(self, name, per_s=per_s, burst=burst)
+        return recipes.RateLimiter(self, name, per_s=per_s, burst=burst)
 
     @blocking
     async def names(self, prefix: str = "", *, timeout_s: float | None = None) -> list[Named]:
@@ -834,16 +837,16 @@ class AsyncClient:
         timeout_s: float | None = None,
     ) -> T:
         """Like `Client.transact`, for a coroutine function; its reads are awaited."""
-        return await transact_async(self._waiter, function, self._calls.until_s(timeout_s), fence)
+        return await recipes.transact_async(self._waiter, function, self._calls.until_s(timeout_s), fence)
 
     def transaction(self, *, fence: LeaseToken | None = None, timeout_s: float | None = None) -> AsyncTransaction:
         """`async with store.aio.transaction() as t:`, as `Client.transaction`."""
-        return AsyncTransaction(self._waiter, self._calls.until_s(timeout_s), fence)
+        return recipes.AsyncTransaction(self._waiter, self._calls.until_s(timeout_s), fence)
 
     def watch(self, prefix: str = "", *, since: int | None = None, silence_s: float = SILENCE_S) -> AsyncWatch:
         """`async for change in store.aio.watch("engines/")`, as `Client.watch`. The watch begins when it is awaited,
         entered with `async with`, or first iterated."""
-        return AsyncWatch(self._waiter, prefix, since, silence_s)
+        return recipes.AsyncWatch(self._waiter, prefix, since, silence_s)
 
     def lease(self, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None) -> AsyncLease:
         """`async with store.aio.lease() as lease:` or `await store.aio.lease()`: as `Client.lease`. If the lease is
@@ -852,7 +855,7 @@ class AsyncClient:
 
     def lock(self, name: str, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None) -> AsyncLock:
         """Like `Client.lock`."""
-        return AsyncLock(self, name, ttl_s, timeout_s)
+        return recipes.AsyncLock(self, name, ttl_s, timeout_s)
 
     def semaphore(
         self,
@@ -863,17 +866,17 @@ class AsyncClient:
         timeout_s: float | None = None,
     ) -> AsyncSemaphore:
         """Like `Client.semaphore`."""
-        return AsyncSemaphore(self, name, ttl_s, timeout_s, permits=permits)
+        return recipes.AsyncSemaphore(self, name, ttl_s, timeout_s, permits=permits)
 
     def election(self, name: str, *, ttl_s: float = LEASE_TTL_S) -> AsyncElection:
         """Like `Client.election`."""
-        return AsyncElection(self.lock(name, ttl_s=ttl_s))
+        return recipes.AsyncElection(self.lock(name, ttl_s=ttl_s))
 
     def barrier(
         self, name: str, *, parties: int | None = None, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
     ) -> AsyncBarrier:
         """Like `Client.barrier`."""
-        return AsyncBarrier(self, name, ttl_s, timeout_s, parties=parties)
+        return recipes.AsyncBarrier(self, name, ttl_s, timeout_s, parties=parties)
 
     def queue(
         self,
@@ -884,12 +887,12 @@ class AsyncClient:
         backoff_s: tuple[float, float] | None = None,
     ) -> AsyncQueue:
         """Like `Client.queue`."""
-        return AsyncQueue(self, name, maxsize=maxsize, tries=tries, backoff_s=backoff_s)
+        return recipes.AsyncQueue(self, name, maxsize=maxsize, tries=tries, backoff_s=backoff_s)
 
     def counter(self, key: str) -> AsyncCounter:
         """Like `Client.counter`."""
-        return AsyncCounter(self, key)
+        return recipes.AsyncCounter(self, key)
 
     def rate_limiter(self, name: str, *, per_s: float | None = None, burst: int | None = None) -> AsyncRateLimiter:
         """Like `Client.rate_limiter`."""
-        return AsyncRateLimiter(self, name, per_s=per_s, burst=burst)
+        return recipes.AsyncRateLimiter(self, name, per_s=per_s, burst=burst)

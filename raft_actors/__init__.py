@@ -45,7 +45,8 @@ if TYPE_CHECKING:
     from raft_actors.config import RaftConfig
     from raft_actors.core.types import EntryId
     from raft_actors.errors import *
-    from raft_actors.protocol.application_messages import NotLeader, ReadAt, Started
+    from raft_actors.protocol.application_messages import ReadAt, Started
+    from raft_actors.protocol.refusals import NotLeader
     from raft_actors.recording.recorder import (
         NewerRunFormat,
         NotARun,
@@ -182,7 +183,7 @@ _MODULES: Final = {
     "OpenStorage": "raft_actors.storage.interface",
     "Group": "raft_actors.cluster.group",
     "MemberStatus": "raft_actors.cluster.group",
-    "NotLeader": "raft_actors.protocol.application_messages",
+    "NotLeader": "raft_actors.protocol.refusals",
     "ReadAt": "raft_actors.protocol.application_messages",
     "Started": "raft_actors.protocol.application_messages",
     "connect": "raft_actors.cluster.group",

@@ -10,7 +10,7 @@ from typing import Any
 
 from raft_actors.core.types import CoreSettings
 from raft_actors.errors import ConfigError
-from raft_actors.protocol.entries import FRAME_BYTES_MAX
+from raft_actors.protocol.codec import FRAME_BYTES_MAX
 
 MIB = 1024 * 1024
 

@@ -29,7 +29,7 @@ from raft_actors import analysis, kv
 from raft_actors.analysis import wording
 from raft_actors.analysis.checker.history import Call, Op, Outcome
 from raft_actors.analysis.checker.search import Judgement
-from raft_actors.cluster.recorder import find_recorder
+from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.errors import RaftActorsError
 from raft_actors.exit_codes import Question
 from raft_actors.kv.cli.demo_jobs import run_jobs

@@ -21,8 +21,8 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors._version import __version__
+from raft_actors.client.discovery import group_options
 from raft_actors.cluster.group import MemberStatus, group_status, low_priority
-from raft_actors.cluster.lifecycle import group_options
 from raft_actors.cluster.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
 from raft_actors.config import MIB

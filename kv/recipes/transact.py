@@ -32,7 +32,9 @@ PAUSE_S_MAX: Final = 0.1
 """The pause before a retry is random, below a bound that doubles from `PAUSE_S` up to this many seconds."""
 
 
-def transact(waiter: Waiter, function: Callable[[Transaction], T], until_s: float, fence: LeaseToken | None) -> T:
+def transact_blocking(
+    waiter: Waiter, function: Callable[[Transaction], T], until_s: float, fence: LeaseToken | None
+) -> T:
     """Implements `Client.transact`."""
     with _Attempts(waiter, until_s) as attempts:
         while True:

@@ -30,8 +30,6 @@ from raft_actors.kv.protocol.values import plain
 from raft_actors.kv.protocol.watch import Kind
 from raft_actors.kv.recipes.subscription import RETRIED, Subscription
 
-SILENCE_S: Final = 60.0
-"""Seconds of silence from the store after which a watch raises `NoQuorum`."""
 PAUSE_S: Final = 0.05
 """Seconds before `wait_for` repeats a read that has failed."""
 IDLE_S: Final = 60.0
@@ -55,11 +53,6 @@ class Change:
     after_gap: bool = False
     """Whether the watch may have missed changes before this one, which then shows only their net effect. If they
     had none, the first change after them has the mark."""
-
-
-def is_there(value: Any) -> bool:
-    """The default predicate of `wait_for`."""
-    return value is not None
 
 
 KINDS: Final[dict[Kind, Literal["put", "deleted", "expired"]]] = {

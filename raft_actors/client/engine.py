@@ -36,7 +36,6 @@ from raft_actors.client.operation import (
 from raft_actors.client.pending_operations import PendingOperations
 from raft_actors.client.route import Route, TimeoutEstimator
 from raft_actors.core.types import MemberId, Term
-from raft_actors.protocol.application_messages import LogFull, NotLeader, Overloaded
 from raft_actors.protocol.batches import (
     ClientId,
     Fenced,
@@ -54,6 +53,7 @@ from raft_actors.protocol.client_messages import (
     TooLarge,
     Unknown,
 )
+from raft_actors.protocol.refusals import LogFull, NotLeader, Overloaded
 
 URGENT_SHARE: Final = 16
 """A sixteenth of the window is kept for urgent commands."""

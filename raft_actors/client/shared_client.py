@@ -17,12 +17,12 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from raft_actors import network
 from raft_actors.client.operation import Request
 from raft_actors.client.ray_servers import RayServers
 from raft_actors.client.records import Records, client_name
 from raft_actors.client.sender import GroupClient, Observe, check_timeout
 from raft_actors.errors import ClientClosed, OperationError
-from raft_actors.network.faulty_wire import subscribe
 from raft_actors.recording.calls import CallRecords
 
 T = TypeVar("T")
@@ -113,7 +113,9 @@ def shared_caller(group: str, *, faults: bool, records: Records) -> SharedClient
     name = records.label or client_name()
     calls = CallRecords(name, records.recorder)
     return SharedClient(
-        group, lambda: GroupClient(group, RayServers(group, calls, subscribe(group, name))), apart=records.label or ""
+        group,
+        lambda: GroupClient(group, RayServers(group, calls, network.subscribe(group, name))),
+        apart=records.label or "",
     )
 
 

@@ -11,8 +11,9 @@ every process that looks the actor up loads that class, and clients need not hav
 from __future__ import annotations
 
 import contextlib
+import inspect
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -70,12 +71,36 @@ def packed(*arguments: Any) -> bytes:
 
 
 def from_pieces(actor_class: type[Any]) -> type[Any]:
-    """A subclass with a constructor that takes `in_pieces(packed(...))`."""
+    """A stand-in for `actor_class`, with a constructor that takes `in_pieces(packed(...))`.
+
+    Ray unpickles an actor's class in every process that looks the actor up (findings/ray-get-actor-imports.sh). So the
+    stand-in refers to no module of ours: it holds the class as bytes, and only the actor's process loads them.
+    """
+    code = cloudpickle.dumps(actor_class)
 
     def __init__(self: Any, *pieces: bytes) -> None:
-        actor_class.__init__(self, *cloudpickle.loads(b"".join(pieces)))
+        loaded = cloudpickle.loads(code)
+        self.__class__ = type(loaded.__name__, (loaded, type(self)), {})
+        loaded.__init__(self, *cloudpickle.loads(b"".join(pieces)))
 
-    return type(actor_class.__name__, (actor_class,), {"__init__": __init__})
+    methods = inspect.getmembers(actor_class, inspect.isfunction)
+    public = {name: _forwarding(name, method) for name, method in methods if not name.startswith("_")}
+    return type(actor_class.__name__, (), {**public, "__init__": __init__})
+
+
+def _forwarding(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    """The function that Ray calls for this method, with the options that `ray.method` gave it."""
+
+    def call(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        return getattr(self, name)(*arguments, **keywords)
+
+    async def call_async(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        return await getattr(self, name)(*arguments, **keywords)
+
+    forward = call_async if inspect.iscoroutinefunction(method) else call
+    forward.__name__ = forward.__qualname__ = name
+    vars(forward).update({option: value for option, value in vars(method).items() if option.startswith("__ray_")})
+    return forward
 
 
 RAFT_PEER: Final[Any] = ray.remote(concurrency_groups=CONCURRENCY_GROUPS)(from_pieces(RayPeer))

@@ -17,8 +17,10 @@ from ray.exceptions import RayError
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
+from raft_actors.client.discovery import group_options, may_have_faults, recorder_of
 from raft_actors.client.operation import Consistency, Request
 from raft_actors.client.records import Records
+from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.shared_client import Requester, shared_caller
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.lifecycle import (
@@ -27,10 +29,8 @@ from raft_actors.cluster.lifecycle import (
     Blocked,
     Progress,
     each_reason_once,
-    group_options,
     ignore_progress,
     keeper_progress,
-    may_have_faults,
     member_rows,
     members_failed,
     members_of,
@@ -38,10 +38,10 @@ from raft_actors.cluster.lifecycle import (
     waited_for,
 )
 from raft_actors.cluster.membership import Members
-from raft_actors.cluster.options import MEMBERS_DEFAULT, GroupOptions, RunningOptions, data_root, run_root
+from raft_actors.cluster.options import MEMBERS_DEFAULT, GroupOptions, data_root, run_root
 from raft_actors.cluster.placement import members_named
 from raft_actors.cluster.plan import SILENT
-from raft_actors.cluster.recorder import RemoteRecorder, find_recorder, start_recorder
+from raft_actors.cluster.recorder import start_recorder
 from raft_actors.cluster.shutdown import stop_group
 from raft_actors.config import RaftConfig
 from raft_actors.core.configuration import majority
@@ -51,7 +51,7 @@ from raft_actors.network.actors import NICENESS_VARIABLE, begin_named, find_acto
 from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
 from raft_actors.protocol.batches import raw_batch
 from raft_actors.protocol.client_messages import ANSWER, Done, encode_submit
-from raft_actors.recording.recorder import Recorder, RecorderSilent
+from raft_actors.recording.recorder import Recorder
 from raft_actors.recording.schema import Row
 from raft_actors.storage.interface import OpenStorage
 from raft_actors.storage.wal import FileStorage
@@ -65,8 +65,6 @@ DIAGNOSE_S: Final = 0.5
 """While a start's first write does not commit: the pause between two diagnoses, and the timeout of each."""
 UNREACHABLE: Final = "unreachable"
 """The state shown for a member that reports no state."""
-RECORDER_WAIT_S: Final = 10.0
-"""Seconds to wait for the recorder of a group that is still starting."""
 
 
 def start(
@@ -188,7 +186,7 @@ def connect(
     """
     check_group(name)
     with head_timeout(connect_timeout_s):
-        running = group_options(name, connect_timeout_s)
+        running = group_options(name, connect_timeout_s, may_be_old=True)
         return Group(
             name,
             timeout_s=timeout_s,
@@ -587,28 +585,6 @@ def _warn(group: str, began: Began) -> None:
     ]
     for sentence in filter(None, sentences):
         LOG.warning("group=%s %s", group, sentence)
-
-
-def recorder_of(name: str, running: RunningOptions, timeout_s: float) -> RemoteRecorder | None:
-    """The group's recorder, if there is one. Raises `RecorderSilent`.
-
-    The process that starts the group creates the recorder a moment later, and a run that lacks a client's writes would
-    be misjudged. So this call waits until the recorder has appeared once.
-    """
-    deadline_s = time.monotonic() + min(timeout_s, RECORDER_WAIT_S)
-    while running.get("record_dir", True):  # True: the keeper could not be asked
-        is_late = running.get("recorded", True) or time.monotonic() > deadline_s
-        try:
-            recorder = find_recorder(name)
-        except RecorderSilent:  # the actor may have its name but not run yet
-            if is_late:
-                raise
-            recorder = None
-        if recorder is not None or is_late:
-            return recorder
-        time.sleep(POLL_S)
-        running = group_options(name, timeout_s)
-    return None
 
 
 def _committed_write(group: str, deadline_s: float, timeout_s: float) -> int:

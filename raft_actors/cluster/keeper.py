@@ -31,6 +31,7 @@ from typing import Any, Final, NoReturn
 import ray
 from ray.exceptions import RayError
 
+from raft_actors.client.discovery import RunningOptions
 from raft_actors.cluster import admission, placement, plan
 from raft_actors.cluster.actors import Actors, kill_if_node_is_gone
 from raft_actors.cluster.metrics import MetricsExport
@@ -46,7 +47,7 @@ from raft_actors.cluster.nodes import (
     settings_in,
     survey,
 )
-from raft_actors.cluster.options import GroupOptions, RunningOptions, StartProgress
+from raft_actors.cluster.options import GroupOptions, StartProgress
 from raft_actors.cluster.placement import Held
 from raft_actors.cluster.plan import Descriptions
 from raft_actors.cluster.reconciler import Reconciler, leaves, make_leave

@@ -15,7 +15,6 @@ import sysconfig
 import tempfile
 import time
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from importlib.metadata import packages_distributions
@@ -24,9 +23,10 @@ from typing import Any, Final, Literal, TypeAlias
 
 import msgpack
 import ray
-from ray.exceptions import GetTimeoutError, RayActorError, RayError, RuntimeEnvSetupError
+from ray.exceptions import GetTimeoutError, RayActorError, RuntimeEnvSetupError
 
 from raft_actors._version import __version__
+from raft_actors.client.discovery import RunningOptions, check_version
 from raft_actors.cluster.actors import (
     MemberAnswers,
     ask_members,
@@ -37,7 +37,7 @@ from raft_actors.cluster.actors import (
     peers_were_made_with,
 )
 from raft_actors.cluster.keeper import Keeper, keeper_actor_options
-from raft_actors.cluster.options import IN_THE_LOG, GroupOptions, RunningOptions, StartProgress, differences
+from raft_actors.cluster.options import IN_THE_LOG, GroupOptions, StartProgress, differences
 from raft_actors.cluster.placement import members_named
 from raft_actors.cluster.shutdown import end_keeper
 from raft_actors.core.types import MemberId
@@ -47,7 +47,6 @@ from raft_actors.errors import (
     StartFailed,
     StartTimeout,
     UnknownGroup,
-    VersionDiffers,
 )
 from raft_actors.failures import last_line
 from raft_actors.network.actors import (
@@ -60,18 +59,17 @@ from raft_actors.network.actors import (
     in_pieces,
     inherited_environment,
     require_ray,
-    result_of,
 )
 from raft_actors.network.head import check_head, note_change
-from raft_actors.network.names import NAMESPACE, check_group, faults_name, keeper_name, shell_command
+from raft_actors.network.names import NAMESPACE, check_group, keeper_name, shell_command
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
 
-POLL_S: Final = 0.05
 ASK_TIMEOUT_S: Final = 5.0
 KEEPER_TIMEOUT_S: Final = 1.0
 BLOCKED_S: Final = 2.0
 """Seconds for which failures must block a start before it ends: a member may have been restarted a moment ago."""
+POLL_S: Final = 0.05
 REFUSAL_KEPT_S: Final = 5 * POLL_S
 """Seconds for which a keeper that refuses is left alive, so that concurrent starters read its refusal too."""
 
@@ -120,7 +118,7 @@ def _start_or_attach(
 ) -> Began:
     keeper, existed = _keeper(options, deadline_s)
     running = _within(keeper.options.remote(), deadline_s, options.group, made_here=not existed)
-    _check_version(options.group, running["version"])
+    check_version(options.group, running["version"])
     first: StartProgress | None = None
     reported, blocked = "", Blocked()
     while True:
@@ -310,45 +308,6 @@ def members_of(group: str) -> list[MemberId]:
     return members_with_actors(group)
 
 
-def group_options(group: str, timeout_s: float) -> RunningOptions:
-    """Returns the running group's options; empty if members run but the keeper does not answer in time. `settings` is
-    None if no member reported them in time.
-
-    Raises `UnknownGroup`, `VersionDiffers`.
-    """
-    require_ray()
-    deadline_s = time.monotonic() + timeout_s
-    while True:
-        keeper = find_actor(keeper_name(group))
-        if keeper is None and not members_of(group):
-            raise UnknownGroup.of(group)
-        left_s = deadline_s - time.monotonic()
-        options: RunningOptions = {}
-        if keeper is not None:
-            with suppress(RayError):
-                options = result_of(keeper.options.remote(), max(0.1, left_s))
-        if (options and options["settings"] is not None) or left_s <= 0:
-            if options:
-                _check_version(group, options["version"])
-            return options
-        time.sleep(POLL_S)  # the keeper is restarting
-
-
-def may_have_faults(group: str, running: RunningOptions) -> bool:
-    """Whether calls to the group pass through its fault injector. `running` is the result of `group_options`; if it is
-    empty, the existence of an injector decides."""
-    return bool(running["faults"]) if running else find_actor(faults_name(group)) is not None
-
-
-def _check_version(group: str, version: str) -> None:
-    if version != __version__:
-        raise VersionDiffers(
-            f"group {group!r} runs raft-actors {version}, this process has {__version__}: use the same "
-            "version everywhere; to upgrade the store, run `raft-kv dump FILE` and `raft-kv shutdown` of its own "
-            "version, then `raft-kv start` under another name or data_dir and `raft-kv load FILE` of the newer one"
-        )
-
-
 @head_timeout()
 def groups() -> list[str]:
     """Names of all groups that run on this Ray cluster."""
@@ -365,7 +324,7 @@ def member_rows(group: str, timeout_s: float = ASK_TIMEOUT_S) -> list[MemberAnsw
     rows = ask_members(group, members, timeout_s)
     versions = [row.peer["version"] for row in rows if row.peer is not None]
     if versions and __version__ not in versions:
-        _check_version(group, versions[0])
+        check_version(group, versions[0])
     return rows
 
 

@@ -18,6 +18,7 @@ import ray
 
 from raft_actors._version import __version__
 from raft_actors.application.machine import MachineSource
+from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.limits import require_room_for_batches
 from raft_actors.config import RaftConfig
 from raft_actors.errors import ConfigError, RefusedError
@@ -34,27 +35,6 @@ LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 """Valid values of a node label; excludes Ray's operators, such as `!a` and `in(a, b)`."""
 IN_THE_LOG: Final = frozenset({"members", "settings"})
 """Options that a resumed group takes from its members' logs."""
-
-
-class RunningOptions(TypedDict, total=False):
-    """The options of a running group, comparable and without code; empty where no keeper answered."""
-
-    members: int
-    """Number of places in the newest configuration; until one exists, the number given at the start."""
-    config: dict[str, int]
-    """`RaftConfig.to_dict()`."""
-    data_dir: str | None
-    placement: list[dict[str, str]] | None
-    allow_unsafe_data_dir: bool
-    record_dir: str | None
-    replace_after_s: float | None
-    faults: bool
-    runtime_env: dict[str, Any] | None
-    settings: str | None
-    """Settings of the state machine in hexadecimal; None until a member reports them."""
-    version: str
-    recorded: bool
-    """Whether the group's recorder has appeared or is no longer expected. Only the keeper sets this key."""
 
 
 class StartProgress(TypedDict):

@@ -5,25 +5,24 @@ See also: what a row means (raft_actors/recording/schema.py), files (recording/r
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import itertools
-import logging
-import math
-import os
 import platform
-import secrets
 import threading
 import time
-from collections import Counter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from weakref import WeakSet
 
 import ray
 from ray.exceptions import ActorDiedError, RayError
 
-from raft_actors.client.shared_client import close_all
+from raft_actors.client.remote_recorder import (
+    ANSWER_TIMEOUT_S,
+    COMPARE_S,
+    LOG,
+    SEND_INTERVAL_S,
+    close_recorders,
+)
 from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.nodes import pin_here
 from raft_actors.core.types import MemberId
@@ -43,26 +42,16 @@ from raft_actors.network.head import ask_head, note_change
 from raft_actors.network.names import recorder_name
 from raft_actors.peer.status import PeerEvent, PeerRow
 from raft_actors.recording.columns import Lines
-from raft_actors.recording.recorder import RecorderSilent, RowBuffer, RunClock, boot_id, compare
+from raft_actors.recording.recorder import RecorderSilent, RunClock, compare
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunWriter, new_run_directory
 
-LOG: Final = logging.getLogger("raft_actors.cluster")
-
 COLLECT_INTERVAL_S: Final = 0.5
 """Seconds between two fetches of the members' events and gauges; a killed member loses what was not yet fetched."""
-SEND_INTERVAL_S: Final = 0.25
-SEND_TIMEOUT_S: Final = 5.0
 LAST_ROWS_S: Final = 3 * SEND_INTERVAL_S
 """Seconds that a closing run waits for other processes to send their last rows and confirm that. Without these rows the
 run is misjudged: other clients may have read the writes that they record."""
 START_TIMEOUT_S: Final = 30.0
-ANSWER_TIMEOUT_S: Final = 10.0
-"""How long a new client waits for the recorder."""
-COMPARE_S: Final = 10.0
-"""Seconds between two comparisons of another machine's clock with the run's. The drift adds to its error bound."""
-ROWS_WAITING_MAX: Final = 50_000
-"""Rows that one process holds for the recorder; more are dropped and counted."""
 
 
 class _MemberClock(NamedTuple):
@@ -264,113 +253,6 @@ class RunRecorder:
         self._writer.record("samples", row)
 
 
-class RemoteRecorder:
-    """A `Recorder` that sends its rows to the recorder actor in batches. Neither blocks nor raises."""
-
-    enabled: Final = True
-
-    def __init__(self, group: str, actor: Any, clock: RunClock) -> None:
-        """Compares its clock with the recorder's, if that is on another machine. Raises RayError."""
-        self.group = group
-        self._actor = actor
-        self._connection = connection()
-        self._clock = clock
-        self._bound_ns = 0
-        """The clock's error bound."""
-        self._compare_at_s = math.inf
-        if clock.boot_id != boot_id():
-            self._compare(first=True)
-        self._rows = RowBuffer(ROWS_WAITING_MAX)
-        self._dropped: Counter[str] = Counter()
-        """Counts of dropped rows already reported to the recorder actor."""
-        self._name = secrets.token_hex(6)
-        self._more_may_come = False
-        """What the recorder was told last."""
-        self._sending = threading.Lock()
-        self._wake = threading.Event()
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._send_for_ever, name="record", daemon=True)
-        self._thread.start()
-        _HERE.add(self)
-
-    @property
-    def closed(self) -> bool:
-        return self._stop.is_set()
-
-    def is_for(self, actor: Any) -> bool:
-        """Whether this recorder sends its rows to `actor`. Each run of a group has its own actor."""
-        return not self.closed and connection() == self._connection and bool(self._actor == actor)
-
-    def now_ns(self) -> int:
-        return self._clock.now_ns()
-
-    def record(self, frame: str, row: Row) -> None:
-        self._rows.offer(frame, row)
-        if not self._more_may_come:  # send the first row after a pause at once: this process may be killed any time
-            self._wake.set()
-
-    def _compare(self, *, first: bool = False) -> None:
-        """Corrects the clock; the drift since the last comparison adds to its error bound."""
-        ahead_ns, bound_ns = compare(
-            self._clock.now_ns, lambda: int(result_of(self._actor.now_ns.remote(), ANSWER_TIMEOUT_S))
-        )
-        self._clock = self._clock.shifted(ahead_ns)
-        self._bound_ns = max(self._bound_ns, bound_ns + (0 if first else abs(ahead_ns)))
-        self._compare_at_s = time.monotonic() + COMPARE_S
-
-    def flush(self) -> None:
-        """Sends the buffered rows. Returns when the recorder actor has all rows so far, or does not answer."""
-        self._send(is_last=True)
-
-    def _send(self, *, is_last: bool) -> None:
-        """Sends the buffered rows. Unless `is_last`, announces more rows until a round finds the buffer empty."""
-        with self._sending, contextlib.suppress(RayError):
-            written, dropped = self._rows.take(), Counter(self._rows.dropped())
-            had_more, self._more_may_come = self._more_may_come, bool(written) and not is_last
-            news, self._dropped = dropped - self._dropped, dropped
-            if connection() != self._connection:
-                return  # the run belonged to an earlier Ray connection
-            if time.monotonic() >= self._compare_at_s:
-                with contextlib.suppress(RayError):  # the rows go all the same; the next round compares again
-                    self._compare()
-            if written or news or had_more != self._more_may_come:
-                sent = self._actor.append.remote(
-                    written, dict(news), boot_id(), self._bound_ns, self._name, self._more_may_come
-                )
-                result_of(sent, SEND_TIMEOUT_S)
-
-    def close(self) -> None:
-        """Sends the buffered rows and stops the thread."""
-        self._stop.set()
-        self._wake.set()
-        self._thread.join(SEND_TIMEOUT_S)
-        self.flush()
-
-    def _send_for_ever(self) -> None:
-        while not self._stop.is_set():
-            self._wake.wait(SEND_INTERVAL_S)
-            self._wake.clear()
-            try:
-                self._send(is_last=False)
-            except Exception:  # a row that cannot be pickled, for example: later ones are sent
-                LOG.exception("group=%s rows of its run are lost", self.group)
-
-
-_HERE: WeakSet[RemoteRecorder] = WeakSet()
-"""The recorders of this process. A process that completes a run flushes them first."""
-
-
-def _flush_at_exit() -> None:
-    """Runs at process exit: closes the clients, which may record more rows, and then sends the last rows."""
-    close_all()
-    for recorder in list(_HERE):
-        recorder.flush()
-
-
-atexit.register(_flush_at_exit)  # runs before Ray's exit handler, which was registered on import
-os.register_at_fork(after_in_child=_HERE.clear)  # their threads stayed in the parent, which has their rows
-
-
 def recorder_options(group: str) -> dict[str, Any]:
     return detached(recorder_name(group), max_restarts=0) | {"max_concurrency": 4}  # a restart would begin another run
 
@@ -403,30 +285,6 @@ def count_injector(group: str) -> int:
     return 1
 
 
-def find_recorder(group: str) -> RemoteRecorder | None:
-    """Returns the `RemoteRecorder` shared by this process's clients of the group; None if it is not recorded.
-
-    Raises `RecorderSilent`.
-    """
-    if connection() is None:
-        return None
-    try:
-        actor = find_actor(recorder_name(group))
-        known = next((recorder for recorder in list(_HERE) if recorder.is_for(actor)), None)
-        if known is not None:
-            return known
-        if actor is None:
-            return None
-        return RemoteRecorder(group, actor, result_of(actor.clock.remote(), ANSWER_TIMEOUT_S))
-    except ActorDiedError:
-        return None  # the run ended with its actor, and is marked incomplete
-    except RayError as failure:
-        raise RecorderSilent(
-            f"the recorder of group {group!r} does not answer ({type(failure).__name__}): try again, or start the "
-            "group without record_dir"
-        ) from failure
-
-
 def stop_recorder(group: str, timeout_s: float = 15.0) -> str | None:
     """Completes the run, kills its actor and returns the run's directory. Returns None if nothing was recorded, or if
     another process stopped the recorder first."""
@@ -434,9 +292,7 @@ def stop_recorder(group: str, timeout_s: float = 15.0) -> str | None:
     if actor is None:
         return None
     note_change()
-    for recorder in list(_HERE):
-        if recorder.group == group:
-            recorder.close()
+    close_recorders(group)
     try:
         directory: str = get(actor.close.remote(), timeout_s)
     except ActorDiedError as failure:

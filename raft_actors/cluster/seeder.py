@@ -17,8 +17,9 @@ from typing import Any, Final
 import ray
 from ray.exceptions import GetTimeoutError, RayActorError, RayError, RayTaskError
 
+from raft_actors.client.discovery import RunningOptions
 from raft_actors.cluster.nodes import own_variables
-from raft_actors.cluster.options import GroupOptions, RunningOptions, StartProgress
+from raft_actors.cluster.options import GroupOptions, StartProgress
 from raft_actors.cluster.shutdown import NAME_WAIT_S, end_keeper
 from raft_actors.core.entries import Command, Genesis
 from raft_actors.core.types import MemberId, Term

@@ -14,10 +14,10 @@ from typing import Any, Final
 import ray
 from ray.exceptions import RayActorError, RayError, RayTaskError
 
+from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.shared_client import end_clients
 from raft_actors.cluster.actors import members_with_actors, peers_of, peers_were_made_with
 from raft_actors.cluster.nodes import TASK, live_nodes, run_on
-from raft_actors.cluster.options import RunningOptions
 from raft_actors.cluster.recorder import stop_recorder
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, PeerFailed, StorageError, UnknownGroup

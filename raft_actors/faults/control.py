@@ -12,7 +12,8 @@ from typing import Any, Final, Literal, Self, TypeAlias, Unpack
 import ray
 from ray.exceptions import RayError
 
-from raft_actors.cluster.lifecycle import group_options, member_rows
+from raft_actors.client.discovery import group_options
+from raft_actors.cluster.lifecycle import member_rows
 from raft_actors.cluster.nodes import pin_here
 from raft_actors.errors import FaultFailed, FaultsIneffective, FaultsNotEnabled, RaftActorsError
 from raft_actors.faults.injector import RayFaultInjector, injector_actor_options

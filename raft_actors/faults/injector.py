@@ -23,7 +23,8 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors.client.operation import OperationKind
-from raft_actors.cluster.recorder import count_injector, find_recorder
+from raft_actors.client.remote_recorder import find_recorder
+from raft_actors.cluster.recorder import count_injector
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, RaftActorsError
 from raft_actors.faults.fault_log import Fault, FaultLog, Totals

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import lru_cache
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
 
 import ray
 import ray.util
@@ -26,10 +26,12 @@ from ray.util.client import ray as ray_client
 
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ForkedProcess, HeadUnreachable, Outcome, RayNotInitialised
-from raft_actors.network.fault_rules import Node
 from raft_actors.network.head import SILENCE_S_MIN, Head, ask_head, scope, slices
 from raft_actors.network.names import NAMESPACE, member_of
 from raft_actors.system import require_linux
+
+if TYPE_CHECKING:
+    from raft_actors.network.fault_rules import Node
 
 K = TypeVar("K")
 

@@ -25,10 +25,6 @@ UNTOLD_MS: Final[Range] = (1000, 4000)
 """Milliseconds until a lost call fails if no rule notifies the caller: the connection times out."""
 
 
-class CallLost(Exception):
-    """A call that got lost on its way, or its answer."""
-
-
 class Part(StrEnum):
     """One leg of a call."""
 

@@ -33,8 +33,9 @@ from ray.exceptions import ActorDiedError, RayError
 
 from raft_actors.clock import monotonic_ms
 from raft_actors.network.actors import Begin, Ended, connection, find_actor, require_ray
-from raft_actors.network.fault_rules import CallLost, Message, Node, Part, Rule
+from raft_actors.network.fault_rules import Message, Node, Part, Rule
 from raft_actors.network.names import faults_name
+from raft_actors.network.pending import CallLost
 from raft_actors.network.transit import Do, HeldCall, Orders, Report, Transit
 
 # -- the wire ---------------------------------------------------------------------------------------------------------

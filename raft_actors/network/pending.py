@@ -50,3 +50,7 @@ class Waits(Generic[T]):
     def forget(self, number: int) -> None:
         """Drop this request without calling its callback."""
         self._ended.pop(number, None)
+
+
+class CallLost(Exception):
+    """A call that got lost on its way, or its answer."""

@@ -24,6 +24,9 @@ from raft_actors.core.entries import Entry
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.protocol.codec import Codec, Malformed
 from raft_actors.protocol.entries import CodecError, entry_parts, read_entries
+from raft_actors.protocol.refusals import LogFull as LogFull
+from raft_actors.protocol.refusals import NotLeader as NotLeader
+from raft_actors.protocol.refusals import Overloaded as Overloaded
 from raft_actors.protocol.slices import SLICE, Slice
 
 Epoch = NewType("Epoch", bytes)
@@ -207,28 +210,6 @@ class Started:
 
     index: LogIndex
     term: Term
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NotLeader:
-    """Definite, nothing was appended or read: ask `leader`, or anyone if it is None."""
-
-    leader: MemberId | None
-
-
-@dataclass(frozen=True, slots=True)
-class Overloaded:
-    """Definite, nothing was appended or read: too many requests are already waiting."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LogFull:
-    """Definite, nothing was appended: no majority has room for a write of this class."""
-
-    is_disk: bool
-    """Whether a disk is full; otherwise a log has reached `log_bytes_max`."""
-    why: str
-    """Names the members that lack room, their nodes and their disks."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,6 @@ from struct import Struct
 from typing import Final, TypeAlias
 
 from raft_actors.core.types import LogIndex, Term, WriteClass
-from raft_actors.protocol.application_messages import LogFull, NotLeader, Overloaded
 from raft_actors.protocol.batches import (
     FRAME_BYTES,
     ClientId,
@@ -27,6 +26,7 @@ from raft_actors.protocol.batches import (
 )
 from raft_actors.protocol.batches import read_head as read_batch_head
 from raft_actors.protocol.codec import Codec, Malformed, join_pieces, split_pieces
+from raft_actors.protocol.refusals import LogFull, NotLeader, Overloaded
 
 PROTOCOL_VERSION: Final = 5
 _SUBMIT: Final = Struct("<BIQBI")

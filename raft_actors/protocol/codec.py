@@ -373,3 +373,7 @@ class FieldReader:
                 raise Malformed("it is cut off")
             self._chunk = chunk
             self._unpacker.feed(chunk)
+
+
+FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Longest envelope or genesis: far above `append_bytes_max` and one largest proposal, far below what hurts a peer."""

@@ -24,12 +24,11 @@ from typing import Final
 
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Noop, Payload
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, MemberId
+from raft_actors.protocol.codec import FRAME_BYTES_MAX
 
 CODEC_VERSION: Final = 2
 """Version of every format here and in peer_messages.py. Any other version is refused, never guessed at."""
 
-FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Longest envelope or genesis: far above `append_bytes_max` and one largest proposal, far below what hurts a peer."""
 
 CHUNK_BYTES_MAX: Final = 4 * 1024 * 1024
 """Largest chunk in which a state is written and synced. Concurrent syncs of the log take 6 ms at this size."""

@@ -26,10 +26,10 @@ from raft_actors.core.messages import (
     TimeoutNowReply,
 )
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Room, Term
+from raft_actors.protocol.codec import FRAME_BYTES_MAX
 from raft_actors.protocol.entries import (
     CLUSTER_ID_BYTES,
     CODEC_VERSION,
-    FRAME_BYTES_MAX,
     MAGIC,
     CodecError,
     FrameKind,

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final
 
-from raft_actors.network.fault_rules import CallLost
+from raft_actors.network.pending import CallLost
 from raft_actors.recording.recorder import Recorder
 
 

@@ -41,7 +41,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("raft_actors.kv.protocol.*",),
     ("raft_actors.kv.calls",),
     ("raft_actors.kv.server.*", "raft_actors.kv.recipes.*"),
-    ("raft_actors.kv.client", "raft_actors.kv.admin", "raft_actors.kv.backup"),
+    ("raft_actors.kv.client", "raft_actors.kv.discovery", "raft_actors.kv.admin", "raft_actors.kv.backup"),
     ("raft_actors.kv",),
     ("raft_actors.analysis.*",),
     ("raft_actors.kv.cli.*", "raft_actors.kv.__main__"),
@@ -296,6 +296,8 @@ BANS = (
         allowed_in=(
             "raft_actors/__init__.py",
             "raft_actors/faults/__init__.py",
+            "raft_actors/network/__init__.py",
+            "kv/recipes/__init__.py",
             "kv/__init__.py",
             "analysis/__init__.py",
             "analysis/run.py",  # Run.plot: who reads runs without drawing them needs no matplotlib
@@ -481,9 +483,9 @@ def _defined(file: Source) -> set[str]:
     names = {found.name.rpartition(".")[2] for found in file.imports}
     for node in file.tree.body:
         match node:
-            case ast.ClassDef(name=name) | ast.FunctionDef(name=name) | ast.AnnAssign(target=ast.Name(id=name)):
+            case ast.ClassDef(name=name) | ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
                 names.add(name)
-            case ast.Assign(targets=[ast.Name(id=name)]):
+            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
                 names.add(name)
             case _:
                 pass

@@ -81,7 +81,7 @@ class Contender:
 def running_side(name: str, tree: Path) -> Iterator[SideProcess]:
     """A side with the package of `tree` and the benchmarks of this repository. None of its processes remains."""
     folder = fresh_directory("side")
-    (folder / "raft_actors").symlink_to(tree.resolve() / "raft_actors")
+    shutil.copytree(tree / "raft_actors", folder / "raft_actors")  # so that an edit during the run changes nothing
     (folder / "tests").symlink_to(REPOSITORY / "tests")
     (folder / "sitecustomize.py").symlink_to(Path(__file__).resolve().with_name("far.py"))
     ours, theirs = Pipe()

@@ -21,7 +21,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.analysis import load_run
-from raft_actors.cluster.recorder import RemoteRecorder, find_recorder
+from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
 from tests.campaigns.chaos.disturbance import Disturbance
 from tests.campaigns.chaos.drivers import Driver
 from tests.campaigns.chaos.members import rack_of

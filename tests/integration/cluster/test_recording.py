@@ -14,7 +14,7 @@ import pytest
 import ray
 
 import raft_actors
-import raft_actors.kv.admin
+import raft_actors.kv.discovery
 from raft_actors import analysis, faults, kv
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.cluster import group, recorder
@@ -61,8 +61,8 @@ def write_from_another_machine(name: str, another: str, wall_ahead_s: float) -> 
 DRIVER = """
 import sys, ray
 from raft_actors import kv
-from raft_actors.cluster import recorder
-recorder.SEND_INTERVAL_S = 60.0
+from raft_actors.client import remote_recorder
+remote_recorder.SEND_INTERVAL_S = 60.0
 ray.init(address=sys.argv[1], log_to_driver=False)
 store = kv.connect(sys.argv[2], timeout_s=30.0)
 for number in range(30):
@@ -169,7 +169,7 @@ class TestARun:
         runs = str(tmp_path)
         with kv.start(group_name, members=1, data_dir=data_dir, record_dir=runs, faults=True):
             injector = faults.connect(group_name)
-            monkeypatch.setattr(raft_actors.kv.admin, "group_options", lambda *_: {})
+            monkeypatch.setattr(raft_actors.kv.discovery, "group_options", lambda *_, **__: {})
             with kv.connect(group_name, label="late") as late:
                 late.put("k", 1)
                 assert "late" in injector.followers()

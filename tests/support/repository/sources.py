@@ -14,7 +14,16 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[3]
 FOLDERS = ("raft_actors", "kv", "analysis")
 
-LAZY_FACADES = frozenset({"raft_actors", "raft_actors.faults", "raft_actors.kv", "raft_actors.analysis"})
+LAZY_FACADES = frozenset(
+    {
+        "raft_actors",
+        "raft_actors.faults",
+        "raft_actors.network",
+        "raft_actors.kv",
+        "raft_actors.kv.recipes",
+        "raft_actors.analysis",
+    }
+)
 """Packages whose `__init__.py` finds its public names when they are asked for (PEP 562)."""
 
 

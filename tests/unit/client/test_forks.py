@@ -15,10 +15,9 @@ import pytest
 import raft_actors
 import raft_actors.network.actors
 from raft_actors import kv
-from raft_actors.client import shared_client
+from raft_actors.client import remote_recorder, shared_client
+from raft_actors.client.remote_recorder import RemoteRecorder
 from raft_actors.client.sender import GroupClient
-from raft_actors.cluster import recorder
-from raft_actors.cluster.recorder import RemoteRecorder
 from raft_actors.errors import ForkedProcess
 from raft_actors.faults.control import Faults
 from raft_actors.kv.config import Limits
@@ -153,5 +152,5 @@ def test_a_child_that_ends_leaves_the_rows_to_the_parent() -> None:
     """The parent may be sending them, and the child would wait for that for ever."""
     rows = RemoteRecorder("g", None, RunClock.start())
     with rows._sending:
-        assert in_a_child(recorder._flush_at_exit) == "None"
+        assert in_a_child(remote_recorder._flush_at_exit) == "None"
     rows.close()

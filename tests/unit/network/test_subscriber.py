@@ -18,8 +18,9 @@ from ray.exceptions import ActorDiedError, ActorUnavailableError, GetTimeoutErro
 import raft_actors.network.actors
 import raft_actors.network.faulty_wire
 from raft_actors.errors import RayNotInitialised
-from raft_actors.network.fault_rules import CallLost, Cut, Isolate, Unavailable
+from raft_actors.network.fault_rules import Cut, Isolate, Unavailable
 from raft_actors.network.faulty_wire import FaultyWire, subscribe
+from raft_actors.network.pending import CallLost
 from raft_actors.network.transit import Orders, Report
 from tests.support.peer.running import wait_for
 

@@ -12,18 +12,9 @@ import pytest
 
 import raft_actors.network.faulty_wire
 from raft_actors.network.actors import DIRECT
-from raft_actors.network.fault_rules import (
-    CallLost,
-    Cut,
-    Delay,
-    Drop,
-    Duplicate,
-    Message,
-    Part,
-    Rule,
-    Unavailable,
-)
+from raft_actors.network.fault_rules import Cut, Delay, Drop, Duplicate, Message, Part, Rule, Unavailable
 from raft_actors.network.faulty_wire import FaultyWire, size_of
+from raft_actors.network.pending import CallLost
 from tests.unit.network.calls import (
     DEADLINE_S,
     HERE,

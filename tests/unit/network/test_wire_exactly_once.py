@@ -12,19 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.network.fault_rules import (
-    CallLost,
-    Cut,
-    Delay,
-    Drop,
-    Duplicate,
-    Isolate,
-    Part,
-    Reorder,
-    Rule,
-    Unavailable,
-)
+from raft_actors.network.fault_rules import Cut, Delay, Drop, Duplicate, Isolate, Part, Reorder, Rule, Unavailable
 from raft_actors.network.faulty_wire import FaultyWire
+from raft_actors.network.pending import CallLost
 from tests.unit.network.calls import (
     DEADLINE_S,
     HERE,

@@ -28,9 +28,9 @@ from raft_actors.core.messages import (
     TimeoutNowReply,
 )
 from raft_actors.core.types import VACANT, EntryId, Incarnation
+from raft_actors.protocol.codec import FRAME_BYTES_MAX
 from raft_actors.protocol.entries import (
     CODEC_VERSION,
-    FRAME_BYTES_MAX,
     CodecError,
     cluster_id_of,
     decode_entry,

@@ -17,8 +17,10 @@ import ray
 from ray.exceptions import GetTimeoutError
 
 from raft_actors import analysis
+from raft_actors.client import remote_recorder
+from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
 from raft_actors.cluster import recorder
-from raft_actors.cluster.recorder import RemoteRecorder, RunRecorder, find_recorder
+from raft_actors.cluster.recorder import RunRecorder
 from raft_actors.recording.columns import Lines, lines_of
 from raft_actors.recording.recorder import RecorderSilent, RunClock, boot_id
 from raft_actors.recording.schema import Row
@@ -28,7 +30,7 @@ EVENT: Row = {"time": 1, "kind": "term"}
 LAST_ROWS = """
 import os, sys, ray
 from types import SimpleNamespace
-from raft_actors.cluster import recorder
+from raft_actors.client import remote_recorder as recorder
 from raft_actors.recording.recorder import RunClock
 
 recorder.result_of = lambda ref, timeout_s: ref
@@ -53,9 +55,9 @@ def test_rows_without_room_are_counted_where_the_run_is_written(monkeypatch: pyt
     def append(written: list[tuple[str, Lines]], dropped: dict[str, int], *_: object) -> None:
         sent.append(({frame: lines.row_count for frame, lines in written}, dropped))
 
-    monkeypatch.setattr(recorder, "result_of", lambda ref, timeout_s: ref)
+    monkeypatch.setattr(remote_recorder, "result_of", lambda ref, timeout_s: ref)
     monkeypatch.setattr(RemoteRecorder, "_send_for_ever", lambda _: None)
-    monkeypatch.setattr(recorder, "ROWS_WAITING_MAX", 2)
+    monkeypatch.setattr(remote_recorder, "ROWS_WAITING_MAX", 2)
     rows = RemoteRecorder("g", SimpleNamespace(append=SimpleNamespace(remote=append)), RunClock.start())
     for frame in ("events", "events", "events", "samples"):
         rows.record(frame, EVENT)
@@ -68,7 +70,7 @@ def test_rows_without_room_are_counted_where_the_run_is_written(monkeypatch: pyt
 def test_a_row_that_cannot_be_written_costs_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     arrived: queue.SimpleQueue[list[tuple[str, Lines]]] = queue.SimpleQueue()
     append = SimpleNamespace(remote=lambda written, *_: arrived.put(pickle.loads(pickle.dumps(written))))
-    monkeypatch.setattr(recorder, "result_of", lambda ref, timeout_s: ref)
+    monkeypatch.setattr(remote_recorder, "result_of", lambda ref, timeout_s: ref)
     rows = RemoteRecorder("g", SimpleNamespace(append=append), RunClock.start())
     for details in ({"x": threading.Lock()}, {"x": 2}):
         rows.record("events", EVENT | {"details": details})
@@ -84,7 +86,7 @@ def unanswered(*_: object) -> None:
 def test_a_comparison_of_clocks_that_times_out_costs_no_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[int] = []
     append = SimpleNamespace(remote=lambda written, *_: sent.append(written[0][1].row_count))
-    monkeypatch.setattr(recorder, "result_of", lambda ref, timeout_s: ref)
+    monkeypatch.setattr(remote_recorder, "result_of", lambda ref, timeout_s: ref)
     monkeypatch.setattr(RemoteRecorder, "_send_for_ever", lambda _: None)
     actor = SimpleNamespace(append=append, now_ns=SimpleNamespace(remote=unanswered))
     rows = RemoteRecorder("g", actor, RunClock.start())
@@ -103,7 +105,7 @@ class TestFindingIt:
         def get_actor(name: str, namespace: str) -> Any:
             raise ValueError(f"no actor {name}")
 
-        monkeypatch.setattr(recorder, "connection", lambda: "this one")
+        monkeypatch.setattr(remote_recorder, "connection", lambda: "this one")
         monkeypatch.setattr(ray, "get_actor", get_actor)
         assert find_recorder("nobody's") is None
 
@@ -112,28 +114,28 @@ class TestFindingIt:
         clock = SimpleNamespace(remote=RunClock.start)
         actors = [SimpleNamespace(clock=clock, run=run) for run in (1, 2)]
         monkeypatch.setattr(ray, "is_initialized", lambda: True)
-        monkeypatch.setattr(recorder, "connection", lambda: "this one")
-        monkeypatch.setattr(recorder, "find_actor", lambda name: actors[0])
-        monkeypatch.setattr(recorder, "result_of", lambda ref, timeout_s: ref)
+        monkeypatch.setattr(remote_recorder, "connection", lambda: "this one")
+        monkeypatch.setattr(remote_recorder, "find_actor", lambda name: actors[0])
+        monkeypatch.setattr(remote_recorder, "result_of", lambda ref, timeout_s: ref)
         first = find_recorder("twice")
         assert find_recorder("twice") is first
         del actors[0]
         second = find_recorder("twice")
         assert second is not first
-        monkeypatch.setattr(recorder, "connection", lambda: "another Ray")
+        monkeypatch.setattr(remote_recorder, "connection", lambda: "another Ray")
         assert find_recorder("twice") not in (first, second)
 
     def test_one_on_another_machine_that_falls_silent_is_told(self, monkeypatch: pytest.MonkeyPatch) -> None:
         clock = SimpleNamespace(remote=lambda: replace(RunClock.start(), boot_id="another machine"))
         actor = SimpleNamespace(clock=clock, now_ns=SimpleNamespace(remote=unanswered))
-        monkeypatch.setattr(recorder, "connection", lambda: "this one")
-        monkeypatch.setattr(recorder, "find_actor", lambda name: actor)
-        monkeypatch.setattr(recorder, "result_of", lambda ref, timeout_s: ref)
+        monkeypatch.setattr(remote_recorder, "connection", lambda: "this one")
+        monkeypatch.setattr(remote_recorder, "find_actor", lambda name: actor)
+        monkeypatch.setattr(remote_recorder, "result_of", lambda ref, timeout_s: ref)
         with pytest.raises(RecorderSilent):
             find_recorder("far")
 
     def test_one_that_does_not_answer_is_told(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(recorder, "connection", lambda: "this one")
+        monkeypatch.setattr(remote_recorder, "connection", lambda: "this one")
 
         def result_of(ref: object, timeout_s: float) -> Any:
             raise GetTimeoutError(f"nothing within {timeout_s} s")
@@ -142,7 +144,7 @@ class TestFindingIt:
         monkeypatch.setattr(
             ray, "get_actor", lambda name, namespace: SimpleNamespace(clock=SimpleNamespace(remote=object))
         )
-        monkeypatch.setattr(recorder, "result_of", result_of)
+        monkeypatch.setattr(remote_recorder, "result_of", result_of)
         with pytest.raises(RecorderSilent, match="try again"):
             find_recorder("busy")
 
@@ -160,10 +162,10 @@ def test_the_run_says_how_many_clients_were_killed_before_they_had_told_all(
 
     monkeypatch.setattr(recorder, "COLLECT_INTERVAL_S", 60.0)
     monkeypatch.setattr(recorder, "LAST_ROWS_S", 0.0)
-    monkeypatch.setattr(recorder, "SEND_INTERVAL_S", 0.01 if rests else 60.0)
+    monkeypatch.setattr(remote_recorder, "SEND_INTERVAL_S", 0.01 if rests else 60.0)
     monkeypatch.setattr(recorder, "peers_of", lambda _: {})
     monkeypatch.setattr(ray, "nodes", list)
-    monkeypatch.setattr(recorder, "result_of", lambda ref, timeout_s: ref)
+    monkeypatch.setattr(remote_recorder, "result_of", lambda ref, timeout_s: ref)
     run = RunRecorder("g", "created", 1, str(tmp_path), {})
     client = RemoteRecorder("g", SimpleNamespace(append=SimpleNamespace(remote=append)), run.clock())
     client.record("events", EVENT)  # sent at once, though the next turn is a minute away

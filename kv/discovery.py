@@ -1,0 +1,56 @@
+"""`kv.connect`: a client of a running store. It imports only what a caller needs.
+
+See also: starting, inspecting and stopping a store (admin.py).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raft_actors.client.discovery import group_options, may_have_faults, recorder_of
+from raft_actors.kv.client import Client
+from raft_actors.kv.config import decode_genesis_settings
+from raft_actors.network.actors import head_timeout
+from raft_actors.network.names import check_group
+
+TIMEOUT_S: Final = 5.0
+
+
+def connect(
+    name: str = "default",
+    *,
+    connect_timeout_s: float = 5.0,
+    timeout_s: float = TIMEOUT_S,
+    allow_pickle: bool = True,
+    label: str | None = None,
+) -> Client:
+    """Returns a client of a running store, in any driver, task or actor.
+
+    Args:
+        name: The store's name.
+        connect_timeout_s: Seconds to search for the servers.
+        timeout_s: Seconds that each later call may take, unless it says otherwise.
+        allow_pickle: Whether the client may pickle and unpickle values.
+        label: This client's name in a recorded run and to a fault injector.
+
+    Raises:
+        UnknownGroup: Nothing of this name runs on the Ray cluster.
+        RecorderSilent: A recorded run would miss this client's operations.
+        InvalidName: The name is not valid.
+        RayNotInitialised: `ray.init` has not been called.
+        HeadUnreachable: Ray's head does not answer in time.
+    """
+    check_group(name)
+    with head_timeout(connect_timeout_s):
+        running = group_options(name, connect_timeout_s, may_be_old=True)
+        settings = bytes.fromhex(running.get("settings") or "")
+        return Client(
+            name,
+            timeout_s=timeout_s,
+            connect_timeout_s=connect_timeout_s,
+            allow_pickle=allow_pickle,
+            limits=decode_genesis_settings(settings)[0] if settings else None,
+            label=label,
+            faults=may_have_faults(name, running),
+            record=recorder_of(name, running, connect_timeout_s),
+        )

@@ -1,0 +1,125 @@
+"""Finding a running group, and what a client has to know of it.
+
+See also: starting a group (cluster/lifecycle.py), finding its servers (ray_servers.py).
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import Any, Final, TypedDict
+
+from ray.exceptions import RayError
+
+from raft_actors._version import __version__
+from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
+from raft_actors.errors import UnknownGroup, VersionDiffers
+from raft_actors.network.actors import connection, find_actor, members_with, require_ray, result_of
+from raft_actors.network.names import faults_name, keeper_name
+from raft_actors.recording.recorder import RecorderSilent
+
+KEEPERS_MAX: Final = 64
+POLL_S: Final = 0.05
+RECORDER_WAIT_S: Final = 10.0
+"""Seconds to wait for the recorder of a group that is still starting."""
+
+
+class RunningOptions(TypedDict, total=False):
+    """The options of a running group, comparable and without code; empty where no keeper answered."""
+
+    members: int
+    """Number of places in the newest configuration; until one exists, the number given at the start."""
+    config: dict[str, int]
+    """`RaftConfig.to_dict()`."""
+    data_dir: str | None
+    placement: list[dict[str, str]] | None
+    allow_unsafe_data_dir: bool
+    record_dir: str | None
+    replace_after_s: float | None
+    faults: bool
+    runtime_env: dict[str, Any] | None
+    settings: str | None
+    """Settings of the state machine in hexadecimal; None until a member reports them."""
+    version: str
+    recorded: bool
+    """Whether the group's recorder has appeared or is no longer expected. Only the keeper sets this key."""
+
+
+_answers: Final[dict[tuple[str | None, Any], RunningOptions]] = {}
+"""The first complete answer of each keeper, by Ray connection and handle. It holds at most `KEEPERS_MAX`."""
+
+
+def group_options(group: str, timeout_s: float, *, may_be_old: bool = False) -> RunningOptions:
+    """Returns the running group's options; empty if members run but the keeper does not answer in time. `settings` is
+    None if no member reported them in time.
+
+    may_be_old: an earlier answer of the same keeper will do. Of what a client needs, nothing changes while a keeper
+    lives, and a group that is started again has another keeper. Ray answers the look-up of an actor that this process
+    has called without a request, until that actor ends. So the call then asks no other process.
+
+    Raises `UnknownGroup`, `VersionDiffers`.
+    """
+    require_ray()
+    deadline_s = time.monotonic() + timeout_s
+    while True:
+        keeper = find_actor(keeper_name(group))
+        if keeper is None and not members_with(group, "peer", "server"):
+            raise UnknownGroup.of(group)
+        if may_be_old and (earlier := _answers.get((connection(), keeper))) is not None:
+            return earlier
+        left_s = deadline_s - time.monotonic()
+        options: RunningOptions = {}
+        if keeper is not None:
+            with suppress(RayError):
+                options = result_of(keeper.options.remote(), max(0.1, left_s))
+        if (options and options["settings"] is not None) or left_s <= 0:
+            if options:
+                check_version(group, options["version"])
+                _remember(keeper, options)
+            return options
+        time.sleep(POLL_S)  # the keeper is restarting
+
+
+def _remember(keeper: Any, options: RunningOptions) -> None:
+    if options["settings"] is not None and (options["recorded"] or not options["record_dir"]):
+        if len(_answers) >= KEEPERS_MAX:
+            _answers.clear()
+        _answers[connection(), keeper] = options
+
+
+def may_have_faults(group: str, running: RunningOptions) -> bool:
+    """Whether calls to the group pass through its fault injector. `running` is the result of `group_options`; if it is
+    empty, the existence of an injector decides."""
+    return bool(running["faults"]) if running else find_actor(faults_name(group)) is not None
+
+
+def check_version(group: str, version: str) -> None:
+    """Raises `VersionDiffers` unless `version`, which the group runs, is that of this process."""
+    if version != __version__:
+        raise VersionDiffers(
+            f"group {group!r} runs raft-actors {version}, this process has {__version__}: use the same "
+            "version everywhere; to upgrade the store, run `raft-kv dump FILE` and `raft-kv shutdown` of its own "
+            "version, then `raft-kv start` under another name or data_dir and `raft-kv load FILE` of the newer one"
+        )
+
+
+def recorder_of(name: str, running: RunningOptions, timeout_s: float) -> RemoteRecorder | None:
+    """The group's recorder, if there is one. Raises `RecorderSilent`.
+
+    The process that starts the group creates the recorder a moment later, and a run that lacks a client's writes would
+    be misjudged. So this call waits until the recorder has appeared once.
+    """
+    deadline_s = time.monotonic() + min(timeout_s, RECORDER_WAIT_S)
+    while running.get("record_dir", True):  # True: the keeper could not be asked
+        is_late = running.get("recorded", True) or time.monotonic() > deadline_s
+        try:
+            recorder = find_recorder(name)
+        except RecorderSilent:  # the actor may have its name but not run yet
+            if is_late:
+                raise
+            recorder = None
+        if recorder is not None or is_late:
+            return recorder
+        time.sleep(POLL_S)
+        running = group_options(name, timeout_s)
+    return None
