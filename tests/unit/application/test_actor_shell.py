@@ -315,6 +315,25 @@ class TestCommands:
 
         story(told)
 
+    def test_what_waits_for_a_late_round_is_proposed_though_nothing_happens(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("raft_actors.application.pipeline.LATE_MS", 20)
+        monkeypatch.setattr("raft_actors.application.pipeline.WORK_MS_MIN", LONG_MS)
+
+        async def scenario(pair: Pair) -> None:
+            peer, request = await pair.attached()
+            submitted = [pair.submit(b"times a round")]
+            first = await peer.take(IpcKind.PROPOSE)
+            timed = Committed(Command(data=first.payload), proposal=first.number)
+            await peer.apply(apply_request(1, timed, epoch=request.epoch))
+            submitted += [pair.submit(b"is stuck"), pair.submit(b"waits")]
+            assert [(await peer.take(IpcKind.PROPOSE)).number - first.number for _ in range(2)] == [1, 2]
+            peer.close()
+            await asyncio.gather(*submitted)
+
+        story(scenario)
+
     def test_a_refusal_of_the_peer_is_the_answer(self) -> None:
         async def told(pair: Pair) -> None:
             peer, _ = await pair.attached()
@@ -416,11 +435,11 @@ class TestCommands:
             peer.close()
             again = await pair.listening.accept()
             await again.answer_attach(NotReady(why="member 0 is starting"))
-            assert isinstance(await pair.query(b"all", linearizable=False), QueryDone)
+            assert isinstance(await pair.query(b"all", consistency="stale"), QueryDone)
             await again.answer_attach(NotReady(why="member 0 is failed", has_failed=True))
             await again.answer_attach(NotReady(why="member 0 is starting"))
             await again.take_attach()
-            assert isinstance(await pair.query(b"all", linearizable=False), Unknown), "it is the same state still"
+            assert isinstance(await pair.query(b"all", consistency="stale"), Unknown), "it is the same state still"
 
         story(told)
 
@@ -513,17 +532,17 @@ class TestReads:
 
     def test_a_stale_one_asks_nobody(self) -> None:
         async def told(pair: Pair) -> None:
-            answer = await pair.query(b"1", linearizable=False)
+            answer = await pair.query(b"1", consistency="stale")
             assert isinstance(answer, Unknown)  # no state yet
             await pair.attached()
-            assert await pair.query(b"1", linearizable=False) == found(b"1:", applied_index=0)
+            assert await pair.query(b"1", consistency="stale") == found(b"1:", applied_index=0)
 
         story(told)
 
     def test_a_call_with_many_has_one_answer(self) -> None:
         async def told(pair: Pair) -> None:
             await pair.attached()
-            assert await pair.query(b"a", b"b", linearizable=False) == found(b"a:", b"b:", applied_index=0)
+            assert await pair.query(b"a", b"b", consistency="stale") == found(b"a:", b"b:", applied_index=0)
 
         story(told)
 
@@ -591,7 +610,7 @@ class TestAnotherPeer:
             assert (again.cluster_id, again.applied_index) == (CLUSTER, 2)
             assert again.epoch != request.epoch
             await peer.apply(apply_request(3, entry(b"y"), epoch=again.epoch))
-            assert await pair.query(b"all", linearizable=False) == found(b"all:x,y", applied_index=3)
+            assert await pair.query(b"all", consistency="stale") == found(b"all:x,y", applied_index=3)
 
         story(told)
 
@@ -602,7 +621,7 @@ class TestAnotherPeer:
             peer.close()
             peer, again = await pair.attached(0)
             await peer.apply(apply_request(1, entry(b"other"), epoch=again.epoch))
-            assert await pair.query(b"all", linearizable=False) == found(b"all:other", applied_index=1)
+            assert await pair.query(b"all", consistency="stale") == found(b"all:other", applied_index=1)
 
         story(told)
 
