@@ -17,6 +17,7 @@ ROWS   ?= all
 
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
+SHAPE_OPTIONS = $(addprefix --shape=,$(SHAPE)) $(if $(PUBLISH),--publish)
 PIP    := $(BIN)/python -m pip --disable-pip-version-check --quiet
 
 # Durability is not tested on a /tmp in memory, as many systems have it.
@@ -28,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries verify fix bench bench-full quick-bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
+.PHONY: help bench-coordination demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
 
 help: ## say what there is
 	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
@@ -184,17 +185,11 @@ replace: $(STAMP) ## a member killed with its disk removed, on three nodes, repl
 
 ##@ benchmarks
 
-bench: $(STAMP) ## TURNS=5: beside etcd, redis, PySyncObj and a plain Ray actor, in turns; about 10 minutes
-	$(BIN)/python -m tests.benchmarks rivals --rounds $(TURNS)
+bench: $(STAMP) ## TURNS=5 SHAPE= PUBLISH=: beside a plain Ray actor, etcd, redis and PySyncObj, in turns; about 5 minutes
+	$(BIN)/python -m tests.benchmarks rivals --turns $(TURNS) $(SHAPE_OPTIONS)
 
-bench-full: $(STAMP) ## TURNS=5: the same with more callers, reads beside writes, larger values; goes on where it was
-	$(BIN)/python -m tests.benchmarks rivals --full --rounds $(TURNS)
-
-quick-bench: $(STAMP) ## puts against one plain Ray actor, in turns
-	$(BIN)/python -m tests.benchmarks quick
-
-bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5 SHAPE=: another commit and the present files, in turns; about 10 minutes
-	$(BIN)/python -m tests.benchmarks against $(BASE) --turns $(TURNS) $(addprefix --shape=,$(SHAPE))
+bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5 SHAPE= PUBLISH=: another commit and the present files, in turns; about 10 minutes
+	$(BIN)/python -m tests.benchmarks against $(BASE) --turns $(TURNS) $(SHAPE_OPTIONS)
 
 bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what they are compared with
 	$(BIN)/python -m tests.benchmarks coordination

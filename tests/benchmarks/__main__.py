@@ -1,4 +1,4 @@
-"""`python -m tests.benchmarks quick|against|failover|...`: numbers of this machine, beside targets.
+"""`python -m tests.benchmarks rivals|against|failover|...`: numbers of this machine, beside targets.
 
 Here:   the command line of the benches: which one, how large, what is printed and kept.
 Never:  measuring (the other modules).
@@ -13,8 +13,9 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import reduce
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 import ray
@@ -27,24 +28,14 @@ from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
 from raft_actors.kv.cli.render import rows_text
 from tests.benchmarks.against import cpu_rows, gain_rows, run_against
 from tests.benchmarks.coordination import run_coordination
-from tests.benchmarks.costs import COLUMNS as COLUMNS_OF_COSTS
-from tests.benchmarks.costs import draw as draw_costs
-from tests.benchmarks.costs import run_costs
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
-from tests.benchmarks.processes import COLUMNS as COLUMNS_OF_PROCESSES
-from tests.benchmarks.processes import draw as draw_processes
-from tests.benchmarks.processes import run_processes
-from tests.benchmarks.quick import QuickSize, run_quick
+from tests.benchmarks.publish import PUBLISHED, write_documents
 from tests.benchmarks.replace import run_replace
-from tests.benchmarks.rivals.figure import draw
-from tests.benchmarks.rivals.results import COLUMNS as COLUMNS_OF_RIVALS
-from tests.benchmarks.rivals.results import markdown, read_rows
-from tests.benchmarks.rivals.results import table as table_of_rivals
-from tests.benchmarks.rivals.rounds import FULL, SHORT, run_rounds
+from tests.benchmarks.rivals.comparison import COMPARED, rival_rows, run_rivals
 from tests.benchmarks.shapes.table import SHAPES, TARGETS_BASE
-from tests.benchmarks.shapes.turns import Size
+from tests.benchmarks.shapes.turns import Run, Size
 from tests.benchmarks.snapshot import CONFIG as PAUSE_CONFIG
 from tests.benchmarks.snapshot import growth, missing_memory, run_pause
 from tests.benchmarks.soak import CONFIG as SOAK_CONFIG
@@ -55,7 +46,6 @@ from tests.benchmarks.suite import run_suite
 from tests.benchmarks.transfer import missing as missing_for_transfer
 from tests.benchmarks.transfer import run_restart, run_transfer
 
-QUICK: Final = QuickSize()
 SIZE: Final = Size()
 FAULTS_SHOWN: Final = 20
 RESULTS: Final = Path("build/bench")
@@ -73,38 +63,14 @@ def _record_option(command: Callable[..., None]) -> Callable[..., None]:
     )
 
 
-@main.command(cls=Question)
-@click.option("--turns", default=QUICK.turns, show_default=True, type=click.IntRange(1))
-@_record_option
-def quick(turns: int, record: Path | None) -> None:
-    """Puts and gets against one plain Ray actor, in turns."""
-    with _store() as store:
-        figures = run_quick(store, QuickSize(turns=turns), lambda done: _say(f"turn {done} of {turns}"))
-        _report("quick", figures, record)
-
-
-@main.command(cls=Question)
-@click.option("--seconds", default=3.0, show_default=True, type=click.FloatRange(min=0, min_open=True), help="Of each.")
-@click.option("--picture", type=click.Path(dir_okay=False, path_type=Path), help="Draw it, too.")
-def processes(seconds: float, picture: Path | None) -> None:
-    """CPU microseconds of a put in each process, by how many coroutines put."""
-    with _store() as store:
-        rows = run_processes(store, seconds)
-    click.echo(rows_text(rows, "table", COLUMNS_OF_PROCESSES))
-    if picture is not None:
-        draw_processes(rows, picture)
-
-
-@main.command(cls=Question)
-@click.option("--seconds", default=3.0, show_default=True, type=click.FloatRange(min=0, min_open=True), help="Of each.")
-@click.option("--picture", type=click.Path(dir_okay=False, path_type=Path), help="Draw it, too.")
-def costs(seconds: float, picture: Path | None) -> None:
-    """What a put costs with more members, with more keys, and with larger values; about 4 minutes."""
-    with _ray():
-        rows = run_costs(seconds, _say)
-    click.echo(rows_text(rows, "table", COLUMNS_OF_COSTS))
-    if picture is not None:
-        draw_costs(rows, picture)
+def _turn_options(shapes: Sequence[str]) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    options = (
+        click.option("--shape", "shapes", multiple=True, type=click.Choice(shapes), help="Only this one; repeatable."),
+        click.option("--turns", default=SIZE.turns, show_default=True, type=click.IntRange(1)),
+        click.option("--seconds", default=SIZE.seconds, show_default=True, type=click.FloatRange(0.1), help="A turn."),
+        click.option("--publish", is_flag=True, help="Put this run into docs/results and the documents."),
+    )
+    return lambda command: reduce(lambda decorated, option: option(decorated), reversed(options), command)
 
 
 @main.command(cls=Question)
@@ -126,18 +92,17 @@ def coordination(record: Path | None) -> None:
 
 @main.command(cls=Question)
 @click.argument("base", metavar="COMMIT")
-@click.option("--shape", "shapes", multiple=True, type=click.Choice(list(SHAPES)), help="Only this one; repeatable.")
-@click.option("--turns", default=SIZE.turns, show_default=True, type=click.IntRange(1))
-@click.option("--seconds", default=SIZE.seconds, show_default=True, type=click.FloatRange(0.1), help="Of a turn.")
+@_turn_options(list(SHAPES))
 @click.option("--keys", default=SIZE.keys, show_default=True, type=click.IntRange(1), help="Of the restart.")
-def against(base: str, shapes: Sequence[str], turns: int, seconds: float, keys: int) -> None:
+def against(base: str, shapes: Sequence[str], keys: int, publish: bool, **size: Any) -> None:
     """The present files against another COMMIT, or a folder with a checkout, in turns; about 10 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
-    chosen = [name for name in SHAPES if name in shapes or not shapes]
-    results = run_against(base, chosen, Size(turns=turns, seconds=seconds, keys=keys), _say)
-    click.echo(f"\nMust and aim refer to {TARGETS_BASE}.\n{_text(gain_rows(results))}")
-    if rows := cpu_rows(results):
+    run = run_against(base, _chosen(shapes or list(SHAPES)), Size(keys=keys, **size), _say)
+    click.echo(f"\nMust and aim refer to {TARGETS_BASE}.\n{_text(gain_rows(run.results))}")
+    if rows := cpu_rows(run.results):
         click.echo(f"\nMicroseconds of CPU time for one operation:\n{_text(rows)}")
+    click.echo(f"\n{run.conditions}")
+    _keep("against", run, publish)
 
 
 @main.command(cls=Question)
@@ -148,39 +113,19 @@ def suite(commit: str) -> None:
 
 
 @main.command(cls=Question)
-@click.option("--rounds", default=5, show_default=True, type=click.IntRange(1))
-@click.option("--seconds", default=2.0, show_default=True, type=click.FloatRange(min=0, min_open=True), help="Of each.")
-@click.option("--full", is_flag=True, help="More callers, reads beside writes, larger values; goes on where it was.")
-@click.option(
-    "--results",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="Go on in this file: turns that it holds are not repeated. [default: one in build/bench]",
-)
-@click.pass_context
-def rivals(context: click.Context, /, rounds: int, seconds: float, full: bool, results: Path | None) -> None:
-    """The store beside etcd, redis, PySyncObj and a plain Ray actor, in turns."""
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the rival that runs then ends, too
-    if results is None:
-        results = RESULTS / ("rivals-full.csv" if full else "rivals.csv")
-        if not full:
-            results.unlink(missing_ok=True)
-    missing = run_rounds(rounds, seconds, FULL if full else SHORT, results, _say)
-    measured = read_rows(results)
-    click.echo(rows_text(table_of_rivals(measured), "table", COLUMNS_OF_RIVALS))
-    for name, reason in missing.items():
-        click.echo(f"{name}: {reason}")
-    click.echo(f"\n{'; '.join(sorted({row.versions for row in measured}))}\n{results}")
-    context.exit(0 if measured else 2)
+@_turn_options(COMPARED)
+def rivals(shapes: Sequence[str], turns: int, seconds: float, publish: bool) -> None:
+    """The store beside a plain Ray actor, etcd, redis and PySyncObj, in turns; about 5 minutes."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the side ends, too
+    run = run_rivals(_chosen(shapes or COMPARED), Size(turns=turns, seconds=seconds), _say)
+    click.echo(f"\n{_text(rival_rows(run.results))}\n\n{run.conditions}")
+    _keep("rivals", run, publish)
 
 
-@main.command(cls=Question)
-@click.argument("results", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.argument("picture", type=click.Path(dir_okay=False, path_type=Path))
-def figure(results: Path, picture: Path) -> None:
-    """RESULTS of `rivals` as a PICTURE, and on stdout as a table for a document."""
-    measured = read_rows(results)
-    draw(measured, picture)
-    click.echo(markdown(table_of_rivals(measured)))
+@main.command("publish", cls=Question)
+def publish_again() -> None:
+    """Write the tables and the picture of the documents again, from the runs in docs/results."""
+    write_documents()
 
 
 @main.command(cls=Question)
@@ -304,6 +249,19 @@ def _report(what: str, figures: Sequence[Figure], record: Path | None) -> None:
             if file.tell() == 0:
                 file.write(MARKDOWN_HEAD)
             file.write(markdown_row(what, figures, facts) + "\n")
+
+
+def _chosen(shapes: Sequence[str]) -> list[str]:
+    """In the table's order, in which neighbours share their store."""
+    return [name for name in SHAPES if name in shapes]
+
+
+def _keep(name: str, run: Run, publish: bool) -> None:
+    path = (PUBLISHED if publish else RESULTS) / f"{name}.json"
+    run.write(path)
+    _say(f"all turns: {path}")
+    if publish:
+        write_documents()
 
 
 def _text(rows: Sequence[dict[str, str]]) -> str:

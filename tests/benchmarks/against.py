@@ -19,14 +19,14 @@ from raft_actors.kv.cli.demo_setup import fresh_directory
 from tests.benchmarks.figures import short
 from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE, Turn
 from tests.benchmarks.shapes.table import SHAPES, Load, Target, gain
-from tests.benchmarks.shapes.turns import REPOSITORY, Contender, Results, Size, measure, running_side
+from tests.benchmarks.shapes.turns import REPOSITORY, Contender, Results, Run, Size, conditions, measure, running_side
 
 CONTROL_SHARE: Final = 0.3
 
 
-def run_against(base: str, shapes: Sequence[str], size: Size, say: Callable[[str], object]) -> Results:
+def run_against(base: str, shapes: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:
     """Measure both. `base` is a commit, or a folder with a checkout. Raises `ClickException`."""
-    results = {}
+    results, sentence = {}, f"{conditions(size)}; the base is {base}"
     with (
         nullcontext(Path(base)) if Path(base, "raft_actors").is_dir() else checkout(REPOSITORY, base) as tree,
         running_side("base", tree) as there,
@@ -39,7 +39,9 @@ def run_against(base: str, shapes: Sequence[str], size: Size, say: Callable[[str
             results[name] = measure(name, contenders, size, say)
             for row in gain_rows({name: results[name]}):
                 say(f"{name}, {row['measure']}: {row['times better']} times better")
-    return results
+    return Run(
+        results, sentence + (f"; the restart is one turn, with {size.keys:,} keys." if "restart" in shapes else ".")
+    )
 
 
 def gain_rows(results: Results) -> list[dict[str, str]]:

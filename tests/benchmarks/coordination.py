@@ -174,13 +174,14 @@ def _locks_of_many(store: kv.Client) -> Iterator[Figure]:
 
 
 async def _redis_locks(directory: Path) -> float:
-    async with import_module("tests.benchmarks.rivals.redis_server").redis(directory) as (client, _):
+    with import_module("tests.benchmarks.rivals.redis_server").started(directory) as (server, _):
+        async with server.async_client() as client:
 
-        async def lock(caller: int) -> None:
-            async with client.lock(f"of {caller}", timeout=LEASE_S):
-                pass
+            async def lock(caller: int) -> None:
+                async with client.lock(f"of {caller}", timeout=LEASE_S):
+                    pass
 
-        return await _per_second(lock)
+            return await _per_second(lock)
 
 
 async def _zookeeper_locks(directory: Path) -> float:

@@ -1,7 +1,7 @@
 """What a store costs while nobody uses it: CPU time of three members, beside as many Ray actors that do nothing.
 
 Here:   `run_idle`.
-Never:  load (processes.py, against.py).
+Never:  load (shapes/).
 
 The third group tells how much of that is Ray's: empty actors, of which one calls two others as often as a leader sends
 heartbeats.
@@ -22,7 +22,7 @@ from raft_actors.config import RaftConfig
 from raft_actors.network.actors import IN_NO_GROUP
 from raft_actors.peer.actor import CONCURRENCY_GROUPS
 from tests.benchmarks.figures import Figure
-from tests.benchmarks.processes import kinds_of
+from tests.benchmarks.shapes.side import member_kinds
 
 MEMBERS: Final = 3
 SETTLE_S: Final = 5.0
@@ -65,7 +65,7 @@ class Awaited:
 
 def run_idle(store: kv.Client, seconds: float) -> list[Figure]:
     """Percent of a core for each kind of process, all measured over the same time."""
-    kinds = {pid: kind for pid, kind in kinds_of(kv.status(store.group)).items() if pid != os.getpid()}
+    kinds = member_kinds(kv.status(store.group))
     threaded, calling, awaited = _actors(Threaded), _actors(Threaded), _actors(Awaited)
     ray.get(calling[0].lead.remote(calling[1:]))
     groups = [[*kinds], *(ray.get([actor.pid.remote() for actor in actors]) for actors in (threaded, calling, awaited))]

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 from ray.experimental import internal_kv
 
-from tests.benchmarks.rivals.results import markdown, read_rows, table
+from tests.benchmarks import publish
 from tests.support.repository.documents import DOCUMENTS, ROOT, TEST, missing_commands, missing_tests
 
 PAGE = ROOT / "docs" / "internals" / "promises.md"
@@ -109,29 +109,12 @@ class TestThePage:
         assert untested_yeses(page, [document]) == ["b | yes, soon"]
 
 
-class TestFigures:
-    """The documents show the medians of the recorded rounds."""
-
-    @pytest.fixture
-    def measured(self) -> dict[tuple[str, ...], list[str]]:
-        """The cells of each line, by candidate, operation, callers and value bytes."""
-        lines = markdown(table(read_rows(ROOT / "docs" / "results" / "rivals.csv"))).splitlines()[2:]
-        rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines]
-        return {(row[0], *(cell.replace(",", "") for cell in row[3:6])): row for row in rows}
-
-    def test_of_the_comparison_with_other_systems(self, measured: dict[tuple[str, ...], list[str]]) -> None:
-        (_, _, *first), (names, _, *second), *_ = tables(ROOT / "docs" / "performance.md")
-        assert first == [measured[row[0], *row[3:6]] for row in first]
-        for row in second:
-            load = [cell.replace(",", "") for cell in row[:3]]
-            assert row[3:] == [measured[name, *load][6] for name in names[3:]]
-
-    def test_of_the_readme(self, measured: dict[tuple[str, ...], list[str]]) -> None:
-        lone, *many = (measured["raft-actors", "put", callers, "100"] for callers in ("1", "256", "1024"))
-        rates = "; ".join(f"{round(int(row[6].replace(',', '')), -3):,}" for row in many)
-        text = (ROOT / "README.md").read_text()
-        assert f"| {float(lone[8]):.0f} ms |" in text
-        assert f"| {rates} |" in text
+@pytest.mark.parametrize("document", publish.DOCUMENTS, ids=lambda path: path.name)
+def test_the_measured_tables_are_those_of_the_published_runs(document: Path) -> None:
+    """`python -m tests.benchmarks publish` writes them again."""
+    text = document.read_text()
+    assert publish.PART.search(text)
+    assert text == publish.filled(text, publish.PUBLISHED)
 
 
 def test_rays_own_store_has_five_operations() -> None:

@@ -1,31 +1,54 @@
 """etcd: three processes on this machine, each with a new data directory, asked through `aetcd`.
 
-Here:   `operations`. The client speaks to the leader, which saves a hop.
-Never:  measuring (turn.py).
+Here:   `started`. Callers speak to the leader, which saves a hop; blocking ones by bare gRPC calls.
+Never:  measuring (shapes/).
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
 import aetcd
+import grpc
 
-from tests.benchmarks.rivals.interface import START_TIMEOUT_S, Operations, free_ports, program_version, servers
+from tests.benchmarks.rivals.interface import START_TIMEOUT_S, free_ports, program_version, servers
+from tests.benchmarks.shapes.candidates import TIMEOUT_S, AsyncCall, Call, by_put_and_get
+from tests.benchmarks.shapes.table import Operation
 
 MEMBERS: Final = 3
-TIMEOUT_S: Final = 30
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 
 
-@asynccontextmanager
-async def operations(directory: Path) -> AsyncIterator[Operations]:
+@dataclass(frozen=True, slots=True)
+class Etcd:
+    """The candidate whose leader listens at this port."""
+
+    port: int
+
+    def blocking(self, operation: Operation) -> Call:
+        stub = aetcd.rpc.KVStub(grpc.insecure_channel(f"127.0.0.1:{self.port}"))
+        return by_put_and_get(
+            operation,
+            lambda key, value: stub.Put(aetcd.rpc.PutRequest(key=key.encode(), value=value.encode()), TIMEOUT_S),
+            lambda key, _: stub.Range(aetcd.rpc.RangeRequest(key=key.encode()), TIMEOUT_S),
+        )
+
+    @asynccontextmanager
+    async def awaited_put(self) -> AsyncIterator[AsyncCall]:
+        async with aetcd.Client("127.0.0.1", self.port, timeout=TIMEOUT_S) as client:
+            yield lambda key, value: client.put(key.encode(), value.encode())
+
+
+@contextmanager
+def started(directory: Path) -> Iterator[tuple[Etcd, str]]:
     """Start it with its data in `directory`."""
     ports = free_ports(2 * MEMBERS)
     peer_urls = [f"http://127.0.0.1:{port}" for port in ports[:MEMBERS]]
@@ -42,19 +65,8 @@ async def operations(directory: Path) -> AsyncIterator[Operations]:
         for member, (peer_url, client_url) in enumerate(zip(peer_urls, client_urls, strict=True))
     ]
     with servers(commands, directory / "log"):
-        client = aetcd.Client("127.0.0.1", urlsplit(await _leader(client_urls[0])).port, timeout=TIMEOUT_S)
-
-        async def put(key: str, value: str) -> None:
-            await client.put(key.encode(), value.encode())
-
-        async def get(key: str) -> bytes:
-            found: bytes = (await client.get(key.encode())).value
-            return found
-
-        try:
-            yield Operations(put=put, get=get, versions=f"etcd {program_version('etcd')}, aetcd {version('aetcd')}")
-        finally:
-            await client.close()
+        leader = urlsplit(asyncio.run(_leader(client_urls[0])))
+        yield Etcd(leader.port or 0), f"etcd {program_version('etcd')}, aetcd {version('aetcd')}"
 
 
 async def _leader(url: str) -> str:
@@ -72,4 +84,4 @@ async def _leader(url: str) -> str:
                 raise
         finally:
             await client.close()
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)

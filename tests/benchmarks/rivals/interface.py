@@ -1,7 +1,7 @@
 """What the bench knows of a rival, and what each rival's file offers it.
 
-Here:   `Rival`, `Operations`, and the start and end of servers that run as child processes.
-Never:  which rivals there are (registry.py), measuring (turn.py).
+Here:   `Rival`, and the start and end of servers that run as child processes.
+Never:  which rivals there are (registry.py), measuring (shapes/).
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ import re
 import shutil
 import socket
 import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 END_TIMEOUT_S: Final = 10.0
 START_TIMEOUT_S: Final = 30.0
@@ -23,27 +23,14 @@ VERSION: Final = re.compile(r"\d+(\.\d+)+")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Operations:
-    """A running rival. `put(key, value)` and `get(key)` are coroutine functions, or block if its `Rival` says so."""
-
-    put: Callable[[str, str], Any]
-    get: Callable[[str], Any]
-    versions: str
-    """Of the server and of its client library."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Rival:
-    """What is told of a rival beside its figures, and what has to be there before it can run."""
+    """Another system, and what has to be there before it can run."""
 
     name: str
-    module: str
-    """Has `operations(directory)`, an async context manager that starts the rival with its data there."""
-    copies: int
-    survives: str
-    """The worst that an acknowledged write survives, on each machine that holds it."""
-    blocks: bool = False
-    """Whether its callers are threads, not coroutines."""
+    module: str | None
+    """Has `started(directory)`, a context manager that starts the rival with its data there, and gives a `Candidate`
+    and the versions. None: only its locks are measured (coordination.py)."""
+    has_blocking_callers: bool = True
     program: str | None = None
     library: str | None = None
     install: str = ""

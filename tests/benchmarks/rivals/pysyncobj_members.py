@@ -1,7 +1,7 @@
 """PySyncObj, tuned: three processes with a journal each; this one leads, which saves each call a hop.
 
-Here:   `operations`; run as a program, a member that follows.
-Never:  measuring (turn.py).
+Here:   `started`; run as a program, a member that follows.
+Never:  measuring (shapes/).
 
 As it is shipped it sends every 100 ms, and a put takes as long. The periods here are the shortest that helped. Its
 journal is mapped memory that is never synced: it outlives the process, not the machine.
@@ -12,27 +12,33 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, Final
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any, Final
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
-from tests.benchmarks.rivals.interface import START_TIMEOUT_S, Operations, free_ports, servers
+from tests.benchmarks.rivals.interface import START_TIMEOUT_S, free_ports, servers
+
+if TYPE_CHECKING:  # a follower's process needs no Ray
+    from tests.benchmarks.shapes.candidates import AsyncCall
 
 MEMBERS: Final = 3
 SEND_PERIOD_S: Final = 0.002
 TICK_PERIOD_S: Final = 0.001
 LEADER_ELECTION_S: Final = (0.4, 0.6)
 FOLLOWER_ELECTION_S: Final = (5.0, 8.0)
-"""So long that only the driver's process stands for election."""
-LOOK_S: Final = 0.05
+"""So long that only the caller's process stands for election."""
+POLL_S: Final = 0.05
 
 
 class ReplicatedDict(SyncObj):  # type: ignore[misc]
-    """A dict whose reads go through the log, too: its own reads are local and may be old."""
+    """One member's copy."""
 
     def __init__(self, address: str, others: Sequence[str], journal: str, election_s: tuple[float, float]) -> None:
         config = SyncObjConf(
@@ -42,7 +48,7 @@ class ReplicatedDict(SyncObj):  # type: ignore[misc]
             raftMinTimeout=election_s[0],
             raftMaxTimeout=election_s[1],
             connectionTimeout=2 * FOLLOWER_ELECTION_S[1],
-            connectionRetryTime=LOOK_S,
+            connectionRetryTime=POLL_S,
         )
         super().__init__(address, others, config)
         self._values: dict[str, str] = {}
@@ -52,39 +58,42 @@ class ReplicatedDict(SyncObj):  # type: ignore[misc]
         """Set one key."""
         self._values[key] = value
 
-    @replicated  # type: ignore[untyped-decorator]
-    def read(self, key: str) -> str | None:
-        """Its value at this place of the log."""
-        return self._values.get(key)
+
+@dataclass(frozen=True, slots=True)
+class PySyncObj:
+    """The candidate. Its members run only for a turn: their short periods would slow the turns of others."""
+
+    directory: Path
+
+    @asynccontextmanager
+    async def awaited_put(self) -> AsyncIterator[AsyncCall]:
+        addresses = [f"127.0.0.1:{port}" for port in free_ports(MEMBERS)]
+        with TemporaryDirectory(dir=self.directory) as folder:
+            followers = [
+                [sys.executable, "-m", __name__, f"{folder}/journal-{member}", address, *addresses]
+                for member, address in enumerate(addresses[1:], start=1)
+            ]
+            with servers(followers, self.directory / "log"):
+                member = ReplicatedDict(addresses[0], addresses[1:], f"{folder}/journal-0", LEADER_ELECTION_S)
+                try:
+                    await _until_it_leads(member)
+                    yield partial(_awaited, member.put)
+                finally:
+                    member.destroy()
 
 
-@asynccontextmanager
-async def operations(directory: Path) -> AsyncIterator[Operations]:
-    """Start it with its data in `directory`."""
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(MEMBERS)]
-    followers = [
-        [sys.executable, "-m", __name__, str(directory / f"journal-{member}"), address, *addresses]
-        for member, address in enumerate(addresses[1:], start=1)
-    ]
-    with servers(followers, directory / "log"):
-        member = ReplicatedDict(addresses[0], addresses[1:], str(directory / "journal-0"), LEADER_ELECTION_S)
-        try:
-            await _until_it_leads(member)
-            yield Operations(
-                put=lambda key, value: _awaited(member.put, key, value),
-                get=lambda key: _awaited(member.read, key),
-                versions=f"PySyncObj {version('pysyncobj')}",
-            )
-        finally:
-            member.destroy()
+@contextmanager
+def started(directory: Path) -> Iterator[tuple[PySyncObj, str]]:
+    """Each turn will keep its journals in `directory`."""
+    yield PySyncObj(directory), f"PySyncObj {version('pysyncobj')}"
 
 
 async def _until_it_leads(member: ReplicatedDict) -> None:
     until_s = time.monotonic() + START_TIMEOUT_S
-    while not (member._isLeader() and member.isReady()):
+    while not (member._isLeader() and member.isReady() and all(map(member.isNodeConnected, member.otherNodes))):
         if time.monotonic() > until_s:
-            raise TimeoutError(f"the driver's process does not lead after {START_TIMEOUT_S:.0f} s")
-        await asyncio.sleep(LOOK_S)
+            raise TimeoutError(f"the caller's process does not lead after {START_TIMEOUT_S:.0f} s")
+        await asyncio.sleep(POLL_S)
 
 
 def _awaited(call: Callable[..., Any], *arguments: str) -> asyncio.Future[Any]:

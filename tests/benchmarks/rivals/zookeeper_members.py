@@ -1,7 +1,7 @@
 """ZooKeeper: three servers that sync their logs before they answer, asked through `kazoo`, whose calls block.
 
-Here:   `operations`; `zookeeper`, the client itself.
-Never:  measuring (turn.py).
+Here:   `zookeeper`.
+Never:  measuring (coordination.py).
 """
 
 from __future__ import annotations
@@ -15,32 +15,13 @@ from pathlib import Path
 from typing import Final
 
 from kazoo.client import KazooClient
-from kazoo.exceptions import NoNodeError
 
-from tests.benchmarks.rivals.interface import START_TIMEOUT_S, Operations, free_ports, servers
+from tests.benchmarks.rivals.interface import START_TIMEOUT_S, free_ports, servers
 
 PROGRAM: Final = "/usr/share/zookeeper/bin/zkServer.sh"
 """Where Debian puts it."""
 MEMBERS: Final = 3
 TICK_MS: Final = 2000
-
-
-@asynccontextmanager
-async def operations(directory: Path) -> AsyncIterator[Operations]:
-    """Start them with their data in `directory`. A read is one of the present value, as those of the others."""
-    async with zookeeper(directory) as (client, versions):
-
-        def put(key: str, value: str) -> None:
-            try:
-                client.set(f"/{key}", value.encode())
-            except NoNodeError:
-                client.create(f"/{key}", value.encode())
-
-        def get(key: str) -> bytes:
-            client.sync(f"/{key}")
-            return client.get(f"/{key}")[0]
-
-        yield Operations(put=put, get=get, versions=versions)
 
 
 @asynccontextmanager

@@ -6,12 +6,17 @@ import asyncio
 import os
 import sys
 import time
-from typing import Any, Final
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Final
 
 from tests.benchmarks.shapes.candidates import TIMEOUT_S, AsyncCall, Call, Candidate
-from tests.benchmarks.shapes.table import Load
+from tests.benchmarks.shapes.table import Load, Operation
 
 KEYS: Final = 1000
+CONNECTING_S: Final = 0.15
+"""Coroutines call for this long before a turn, so that all their connections are open."""
 
 
 def key_of(number: int) -> str:
@@ -20,33 +25,39 @@ def key_of(number: int) -> str:
 
 
 class Caller:
-    """One process of a Ray program. It stays connected to every candidate that it has called."""
+    """One process of a Ray program. It calls one candidate at a time, and keeps its blocking clients."""
 
     def __init__(self, number: int) -> None:
         self._first = number * 61
         self._loop = asyncio.new_event_loop()
-        self._calls: dict[tuple[Candidate, Load], Any] = {}
+        self._blocking: dict[tuple[Candidate, Operation], Call] = {}
+        self._turn = AsyncExitStack()
+        self._run: Callable[[float], list[float]] | None = None
 
-    def pid(self) -> int:
-        """Its process."""
+    def begin_turn(self, candidate: Candidate, load: Load) -> int:
+        """Get ready to `run`. Returns this process's pid."""
+        value = "x" * load.value_bytes
+        if load.coroutines:
+            put = self._loop.run_until_complete(self._turn.enter_async_context(candidate.awaited_put()))
+            self._run = lambda until_s: self._loop.run_until_complete(
+                awaited_loop(put, load.coroutines, value, until_s)
+            )
+            self._run(time.monotonic() + CONNECTING_S)
+        else:
+            if (candidate, load.operation) not in self._blocking:
+                self._blocking[candidate, load.operation] = candidate.blocking(load.operation)
+            self._run = partial(blocking_loop, self._blocking[candidate, load.operation], self._first, value)
         return os.getpid()
 
-    def connect(self, candidate: Candidate, load: Load) -> None:
-        """Get ready to `run`."""
-        if load.coroutines:
-            self._calls[candidate, load] = self._loop.run_until_complete(candidate.awaited_put())
-        else:
-            self._calls[candidate, load] = candidate.blocking(load.operation)
-
-    def run(self, candidate: Candidate, load: Load, from_s: float, until_s: float) -> tuple[list[float], float]:
+    def run(self, from_s: float, until_s: float) -> tuple[list[float], float]:
         """Call between these monotonic times. Returns the seconds of each call, and when the last ended."""
-        call, value = self._calls[candidate, load], "x" * load.value_bytes
+        assert self._run is not None
         time.sleep(max(0.0, from_s - time.monotonic()))
-        if load.coroutines:
-            latencies_s = self._loop.run_until_complete(awaited_loop(call, load.coroutines, value, until_s))
-        else:
-            latencies_s = blocking_loop(call, self._first, value, until_s)
-        return latencies_s, time.monotonic()
+        return self._run(until_s), time.monotonic()
+
+    def end_turn(self) -> None:
+        """Close what the coroutines used."""
+        self._loop.run_until_complete(self._turn.aclose())
 
 
 def blocking_loop(call: Call, first: int, value: str, until_s: float) -> list[float]:

@@ -1,9 +1,10 @@
-"""What callers call: the store, and a plain Ray actor. A candidate is sent to each caller, which connects to it."""
+"""What callers call: the store, a plain Ray actor, and those of rivals/. A candidate is sent to each caller."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -24,8 +25,15 @@ class Candidate(Protocol):
     def blocking(self, operation: Operation) -> Call:
         """Connect, for this operation."""
 
-    async def awaited_put(self) -> AsyncCall:
-        """Connect, for puts on the running event loop."""
+    def awaited_put(self) -> AbstractAsyncContextManager[AsyncCall]:
+        """Connect for one turn, for puts on the running event loop."""
+
+
+def by_put_and_get(operation: Operation, put: Call, get: Call) -> Call:
+    """The operation of a candidate that has only these two. A lock and its release are two writes at best."""
+    if operation == "lock":
+        return lambda key, value: (put(key, value), put(key, value))
+    return put if operation == "put" else get
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,9 +57,9 @@ class Store:
         }
         return calls[operation]
 
-    async def awaited_put(self) -> AsyncCall:
-        put: AsyncCall = self._connect().aio.put
-        return put
+    @asynccontextmanager
+    async def awaited_put(self) -> AsyncIterator[AsyncCall]:
+        yield self._connect().aio.put
 
     def _connect(self) -> Any:
         from raft_actors import kv  # not before: a first contact measures this import
@@ -76,18 +84,17 @@ class PlainDict:
 
 @dataclass(frozen=True, slots=True)
 class PlainActor:
-    """An actor of `PlainDict`. A lock is two calls, as with any actor that hands out locks."""
+    """An actor of `PlainDict`."""
 
     handle: Any
 
     def blocking(self, operation: Operation) -> Call:
-        def put(key: str, value: str) -> object:
-            return ray.get(self.handle.put.remote(key, value))
+        return by_put_and_get(
+            operation,
+            lambda key, value: ray.get(self.handle.put.remote(key, value)),
+            lambda key, _: ray.get(self.handle.get.remote(key)),
+        )
 
-        if operation == "lock":
-            return lambda key, value: (put(key, value), put(key, value))
-        return put if operation == "put" else lambda key, _: ray.get(self.handle.get.remote(key))
-
-    async def awaited_put(self) -> AsyncCall:
-        put: AsyncCall = self.handle.put.remote
-        return put
+    @asynccontextmanager
+    async def awaited_put(self) -> AsyncIterator[AsyncCall]:
+        yield self.handle.put.remote

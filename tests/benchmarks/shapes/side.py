@@ -50,26 +50,34 @@ OBJECT_STORE_BYTES: Final = 500_000_000
 class Side:
     """Holds what the present shape needs, and no more: idle processes take CPU time from both sides."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, rivals: ExitStack) -> None:
+        """The stores keep their data in `directory`. `rivals` ends the servers of other systems."""
         self._directory = directory
+        self._rivals = rivals
         self._candidates: dict[str, Candidate] = {PLAIN: PlainActor(ray.remote(num_cpus=0)(PlainDict).remote())}
         self._callers: list[Any] = []
         self._name: StoreName | None = None
         self._with_store = ExitStack()
         self._work: Any = None
 
-    def prepare(self, shape: Shape, candidates: Sequence[str], keys: int) -> str | None:
+    def prepare(self, shape: Shape, keys: int) -> str | None:
         """Start what the shape needs; the store `large` gets `keys` keys. Returns a remark for the reader, if any."""
-        self._work, remark = shape.work, None
+        self._work = shape.work
         self._keep_callers(shape.work.processes if isinstance(shape.work, Load) else 0)
         if shape.store != self._name:
             self._change_store(shape.store, keys if shape.store == "large" else KEYS)
-        if isinstance(shape.work, Load):
-            if shape.work.operation == "lease get" and not self._has_lease_reads():
-                self._work, remark = replace(shape.work, operation="get"), "no lease reads, so ordinary gets"
-            for name in candidates:
-                ray.get([caller.connect.remote(self._candidates[name], self._work) for caller in self._callers])
-        return remark
+        if isinstance(shape.work, Load) and shape.work.operation == "lease get" and not self._has_lease_reads():
+            self._work = replace(shape.work, operation="get")
+            return "no lease reads, so ordinary gets"
+        return None
+
+    def start_rival(self, name: str, module: str) -> str:
+        """Make a candidate of this module of rivals/. Returns its versions."""
+        directory = self._directory.with_name(module)
+        directory.mkdir()
+        started = import_module(f"tests.benchmarks.rivals.{module}").started(directory)
+        self._candidates[name], versions = self._rivals.enter_context(started)
+        return str(versions)
 
     def turn(self, candidate: str, seconds: float) -> Turn:
         """Measure the prepared shape once."""
@@ -132,11 +140,13 @@ class Side:
     # -- turns --------------------------------------------------------------------------------------------------------
 
     def _load(self, candidate: Candidate, seconds: float) -> Turn:
-        kinds = self._kinds()
+        pids = ray.get([each.begin_turn.remote(candidate, self._work) for each in self._callers])
+        kinds = self._kinds() | dict.fromkeys(pids, "callers")
         before_s = cpu_s(kinds)
         from_s = time.monotonic() + LEAD_S
-        runs = ray.get([each.run.remote(candidate, self._work, from_s, from_s + seconds) for each in self._callers])
+        runs = ray.get([each.run.remote(from_s, from_s + seconds) for each in self._callers])
         used_s = by_kind(kinds, before_s, cpu_s(kinds))
+        ray.get([each.end_turn.remote() for each in self._callers])
         latencies_s = [latency_s for of_caller, _ in runs for latency_s in of_caller]
         return summary(latencies_s, max(ended_s for _, ended_s in runs) - from_s, used_s)
 
@@ -182,14 +192,13 @@ class Side:
         return {"restart_s": restart_s, "member_mb": median(own_bytes) / 1e6, "shutdown_s": stopped_s - began_s}
 
     def _kinds(self) -> dict[int, str]:
-        """The kind of each process of this side, by its pid."""
+        """The kind of each process of this side, by its pid. The servers of rivals are among the rest."""
         kinds = {}
         for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
             with suppress(psutil.NoSuchProcess):
                 is_actor = process.name().startswith("ray::") and not process.name().startswith("ray::IDLE")
                 kinds[process.pid] = "other actors" if is_actor else "rest"
-        callers = ray.get([caller.pid.remote() for caller in self._callers])
-        return kinds | member_kinds(kv.status(str(self._name))) | dict.fromkeys(callers, "callers")
+        return kinds | member_kinds(kv.status(str(self._name)))
 
 
 def member_kinds(status: kv.Status) -> dict[int, str]:
@@ -252,8 +261,8 @@ def main(connection: Connection) -> None:
         logging_level=logging.ERROR,
     )
     try:
-        side = Side(Path("data").resolve())
-        with suppress(EOFError):
+        with ExitStack() as rivals, suppress(EOFError):
+            side = Side(Path("data").resolve(), rivals)
             while True:
                 method, arguments = connection.recv()
                 connection.send(getattr(side, method)(*arguments))

@@ -43,6 +43,19 @@ class Shape:
     work: Load | Event
     targets: tuple[Target, ...]
 
+    @property
+    def title(self) -> str:
+        """A load in words, for a document."""
+        load = self.work
+        assert isinstance(load, Load)
+        what = "`put` of 100 kB" if load.value_bytes > 100 else OPERATIONS[load.operation]
+        where = "5 ms between members" if self.store == "slow" else self.store
+        if load.coroutines:
+            return f"{load.coroutines:,} coroutines, {where}: {what}"
+        return f"{load.processes} process{'es' if load.processes > 1 else ''}, {where}: {what}"
+
+
+OPERATIONS: Final = {"put": "`put`", "get": "`get`", "lease get": "lease `get`", "lock": "lock and release"}
 
 SHAPES: Final = {
     # Neighbours share their store and their callers, which take long to start.

@@ -1,14 +1,16 @@
-"""Sides in turns: their processes, the order of the turns, and the medians of what they measured."""
+"""Sides in turns: their processes, the order of the turns, and what they measured."""
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -16,15 +18,21 @@ from typing import Any, Final, TypeAlias
 
 import click
 import psutil
+import ray
 
+from raft_actors import __version__
 from raft_actors.kv.cli.demo_setup import fresh_directory
-from tests.benchmarks.shapes.side import Turn
+from tests.benchmarks.figures import machine
+from tests.benchmarks.shapes.side import STORE, Turn
 from tests.benchmarks.shapes.table import SHAPES, Load
 
 REPOSITORY: Final = Path(__file__).resolve().parents[3]
 ANSWER_TIMEOUT_S: Final = 600.0
 END_TIMEOUT_S: Final = 5.0
 LINES_SHOWN: Final = 15
+WARM_UP_S: Final = 0.5
+CROWD_WARM_UP_S: Final = 4.0
+"""Long enough for many far callers to get their relay."""
 
 Results: TypeAlias = dict[str, dict[str, list[Turn]]]
 """The turns of each shape, by contender."""
@@ -40,6 +48,36 @@ class Size:
     """Of the store that is restarted."""
 
 
+@dataclass(frozen=True, slots=True)
+class Run:
+    """What one command has measured, and a sentence about when, on what, and with which versions."""
+
+    results: Results
+    conditions: str
+
+    def write(self, path: Path) -> None:
+        """As JSON, with five digits to a number."""
+        path.parent.mkdir(parents=True, exist_ok=True)
+        rounded = json.loads(json.dumps(asdict(self)), parse_float=lambda text: float(f"{float(text):.5g}"))
+        path.write_text(json.dumps(rounded).replace(' {"', '\n{"') + "\n")
+
+    @classmethod
+    def read(cls, path: Path) -> Run | None:
+        """None if there is no such file."""
+        return cls(**json.loads(path.read_text())) if path.exists() else None
+
+
+def conditions(size: Size) -> str:
+    """How a `Run`'s sentence begins. Call it before the run, whose own load would count."""
+    directory = fresh_directory("fsync")
+    try:
+        facts = [*machine(directory, ray.__version__).values(), f"raft-actors {__version__}"]
+    finally:
+        directory.rmdir()
+    date = time.strftime("%Y-%m-%d", time.gmtime())
+    return f"Medians of {size.turns} turns on {date}: {', '.join(facts)}"
+
+
 class SideProcess:
     """The process of a `Side`. Its methods raise `ClickException` if that process has failed."""
 
@@ -47,6 +85,11 @@ class SideProcess:
         self.name: Final = name
         self._connection = connection
         self._log = log
+
+    def call(self, method: str, *arguments: object) -> Any:
+        """The result of this method of the `Side`."""
+        self.send(method, *arguments)
+        return self.receive()
 
     def send(self, method: str, *arguments: object) -> None:
         """Begin a call."""
@@ -72,8 +115,7 @@ class Contender:
 
     def turn(self, seconds: float) -> Turn:
         """Measure the prepared shape once."""
-        self.side.send("turn", self.candidate, seconds * self.share)
-        turn: Turn = self.side.receive()
+        turn: Turn = self.side.call("turn", self.candidate, seconds * self.share)
         return turn
 
 
@@ -84,11 +126,12 @@ def running_side(name: str, tree: Path) -> Iterator[SideProcess]:
     shutil.copytree(tree / "raft_actors", folder / "raft_actors")  # so that an edit during the run changes nothing
     (folder / "tests").symlink_to(REPOSITORY / "tests")
     (folder / "sitecustomize.py").symlink_to(Path(__file__).resolve().with_name("far.py"))
+    path = filter(None, (str(folder), os.environ.get("PYTHONPATH")))
     ours, theirs = Pipe()
     with theirs, (folder / "log").open("w") as log:
         process = psutil.Popen(
             [sys.executable, "-m", "tests.benchmarks.shapes.side", str(theirs.fileno())],
-            env={**os.environ, "PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": ""},
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(path), "PYTHONDONTWRITEBYTECODE": ""},
             cwd=folder,
             stdin=subprocess.DEVNULL,
             stdout=log,
@@ -121,13 +164,14 @@ def measure(
     shape = SHAPES[name]
     sides = list(dict.fromkeys(contender.side for contender in contenders.values()))
     for side in sides:
-        side.send("prepare", shape, [each.candidate for each in contenders.values() if each.side is side], size.keys)
+        side.send("prepare", shape, size.keys)
     for side in sides:
         if (remark := side.receive()) is not None:
             say(f"{name}, {side.name}: {remark}")
     if isinstance(shape.work, Load) or shape.work == "first contact":
-        for contender in contenders.values():
-            contender.turn(size.seconds)
+        is_crowd = isinstance(shape.work, Load) and shape.work.processes > 1
+        for contender in reversed(list(contenders.values())):
+            contender.turn(CROWD_WARM_UP_S if is_crowd and contender.candidate == STORE else WARM_UP_S)
     measured: dict[str, list[Turn]] = {label: [] for label in contenders}
     # A second restart would find the snapshot that the first has made.
     for number in range(1 if shape.work == "restart" else size.turns):

@@ -17,7 +17,6 @@ from raft_actors import kv
 from raft_actors.errors import UnknownGroup
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import keeper_name
-from tests.repository.rules import matches
 
 pytestmark = pytest.mark.cluster
 
@@ -25,9 +24,9 @@ MODULES_MAX = 80
 DATACLASSES_MAX = 65
 """Building one takes as long as loading a module."""
 NOT_FOR_CALLERS = tuple(
-    f"raft_actors.{pattern}"
-    for pattern in (
-        *("peer.*", "storage.*", "cluster.*", "faults.*", "kv.server.*", "kv.admin", "network.fault*"),
+    f"raft_actors.{prefix}"
+    for prefix in (
+        *("peer", "storage", "cluster", "faults", "kv.server", "kv.admin", "network.fault"),
         *("application.actor", "application.host", "core.entries", "kv.recipes.lock", "kv.recipes.queue"),
     )
 )
@@ -73,7 +72,7 @@ def test_a_caller_imports_only_what_a_caller_needs(group_name: str, data_dir: st
         assert done.returncode == 0, done.stderr
         assert store.get("connected") == 1
     modules, dataclass_count = json.loads(done.stdout.splitlines()[-1])
-    assert [name for name in modules if matches(name, NOT_FOR_CALLERS)] == []
+    assert [name for name in modules if name.startswith(NOT_FOR_CALLERS)] == []
     assert len(modules) <= MODULES_MAX
     assert 0 < dataclass_count <= DATACLASSES_MAX
 

@@ -1,0 +1,79 @@
+"""The measured parts of the README and of docs/performance.md, made from the runs in docs/results.
+
+Such a part stands between the lines `<!-- measured: NAME -->` and `<!-- end -->`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from tests.benchmarks.against import cpu_rows, gain_rows
+from tests.benchmarks.rivals.comparison import rival_rows
+from tests.benchmarks.rivals.figure import draw
+from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE
+from tests.benchmarks.shapes.table import SHAPES, Load
+from tests.benchmarks.shapes.turns import REPOSITORY, Run
+
+PUBLISHED: Final = REPOSITORY / "docs" / "results"
+DOCUMENTS: Final = (REPOSITORY / "README.md", REPOSITORY / "docs" / "performance.md")
+PART: Final = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+IN_THE_README: Final = ("far-16-put", "far-16-lease-get", "aio-256", "far-put")
+CPU_SHAPES: Final = ("far-put", "near-put", "near-lease-get", "far-16-put", "near-16-put", "aio-256", "100-kb")
+PICTURE: Final = "![Operations per second of each candidate under four loads](results/rivals.png)"
+MEASURES: Final = {
+    "per_s": "per second",
+    "p50_ms": "ms",
+    "total_ms": "a task in a new worker: import, `connect` and one `put`, ms",
+    "core_percent": "three idle members, % of a core",
+    "gap_ms": "from the SIGKILL of the leading peer to the end of the next `put`, ms",
+    "restart_s": "a large store: from `start` after a shutdown to the first `get`, s",
+    "member_mb": "a large store: memory of a member, MB",
+}
+"""Those that a document shows."""
+
+
+def write_documents() -> None:
+    """Bring the documents and the picture up to date."""
+    for document in DOCUMENTS:
+        document.write_text(filled(document.read_text(), PUBLISHED))
+    if (rivals := Run.read(PUBLISHED / "rivals.json")) is not None:
+        draw(rivals.results, PUBLISHED / "rivals.png")
+
+
+def filled(text: str, folder: Path) -> str:
+    """The document with its parts as the runs in `folder` give them."""
+    parts = {}
+    if (rivals := Run.read(folder / "rivals.json")) is not None:
+        parts["readme"] = markdown(rival_rows(rivals.results, IN_THE_README, (STORE, PLAIN, "etcd")))
+        parts["rivals"] = f"{PICTURE}\n\n{markdown(rival_rows(rivals.results))}\n\n{rivals.conditions}"
+    if (against := Run.read(folder / "against.json")) is not None:
+        parts["against"] = f"{markdown(_gains(against))}\n\n{against.conditions}"
+        parts["cpu"] = markdown(_cpu(against))
+    return PART.sub(lambda part: f"{part[1]}\n{parts.get(part[2], 'No run is published.')}\n\n{part[3]}", text)
+
+
+def _gains(run: Run) -> list[dict[str, str]]:
+    rows = []
+    for row in (row for row in gain_rows(run.results) if row["measure"] in MEASURES):
+        shape = SHAPES[row["shape"]]
+        title = f"{shape.title}, " if isinstance(shape.work, Load) else ""
+        cells = {"base": row["base"], "this version": row["here"], "times better": row["times better"]}
+        rows.append({"measure": title + MEASURES[row["measure"]], **cells, "control": row["control"]})
+    return rows
+
+
+def _cpu(run: Run) -> list[dict[str, str]]:
+    rows = cpu_rows({name: run.results[name] for name in CPU_SHAPES if name in run.results}, sides=["here"])
+    return [
+        {"callers and operation": SHAPES[row["shape"]].title} | {kind: row[kind] for kind in (*KINDS, "all")}
+        for row in rows
+    ]
+
+
+def markdown(rows: Sequence[Mapping[str, str]]) -> str:
+    """A table whose head is the keys of the rows; nothing without rows."""
+    lines = [list(rows[0]), ["---"] * len(rows[0]), *(list(row.values()) for row in rows)] if rows else []
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)

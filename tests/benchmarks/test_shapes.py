@@ -1,0 +1,98 @@
+"""The parts of the shapes' benchmark that need no Ray: order, arithmetic, the far socket, and the documents' tables."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import socket
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raft_actors.core.types import MemberId
+from raft_actors.network.names import server_name
+from tests.benchmarks import publish
+from tests.benchmarks.rivals.comparison import COMPARED
+from tests.benchmarks.rivals.figure import draw
+from tests.benchmarks.shapes import far
+from tests.benchmarks.shapes.callers import awaited_loop
+from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE, Turn, by_kind, cpu_s, summary
+from tests.benchmarks.shapes.table import SHAPES
+from tests.benchmarks.shapes.turns import Contender, Run, Size, measure
+
+
+class Side:
+    """Stands for a side's process. Each turn's result is its number."""
+
+    name = "here"
+
+    def __init__(self) -> None:
+        self.candidates: list[str] = []
+
+    def send(self, *_: object) -> None:
+        pass
+
+    def receive(self) -> None:
+        pass
+
+    def call(self, method: str, candidate: str, seconds: float) -> Turn:
+        self.candidates.append(candidate)
+        return {"number": len(self.candidates)}
+
+
+def test_contenders_take_turns_forwards_and_backwards_and_a_warm_up_does_not_count() -> None:
+    side: Any = Side()
+    measured = measure("far-put", {name: Contender(side, name) for name in "ab"}, Size(turns=3), print)
+    assert "".join(side.candidates) == "ba" + "ab" + "ba" + "ab"
+    assert [turn["number"] for turn in measured["a"]] == [3, 6, 7]
+
+
+def test_the_kinds_of_processes_share_an_operations_cpu_time() -> None:
+    used_s = by_kind({1: "callers", 2: "callers", 3: "rest"}, {1: 1.0, 2: 2.0, 3: 0.0}, {1: 1.01, 2: 2.02, 3: 0.01})
+    found = summary([0.001] * 98 + [0.003, 0.005], 2.0, used_s)
+    expected = {"per_s": 50, "p50_ms": 1, "p99_ms": 3, "cpu_us": 400, "callers": 300, "rest": 100}
+    assert found == pytest.approx(dict.fromkeys(KINDS, 0) | expected)
+
+
+def test_the_cpu_time_of_a_process_is_read_by_its_pid() -> None:
+    assert time.process_time() <= cpu_s({os.getpid(): None})[os.getpid()] <= time.process_time()
+
+
+def test_each_coroutine_calls_with_keys_of_its_own() -> None:
+    keys: list[str] = []
+
+    async def call(key: str, value: str) -> None:
+        keys.append(key)
+        await asyncio.sleep(0)
+
+    assert len(asyncio.run(awaited_loop(call, 7, "", until_s=0.0))) == len(set(keys)) == 7
+
+
+@pytest.mark.parametrize("is_far_server", [False, True])
+def test_only_a_far_server_is_out_of_reach(monkeypatch: pytest.MonkeyPatch, is_far_server: bool) -> None:
+    assert server_name("far", MemberId(0)).startswith(far.FAR_SERVER)
+    monkeypatch.setattr(far, "is_far_server", lambda: is_far_server)
+    address = f"\0{secrets.token_hex(8)}"
+    with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as caller:
+        far.bind(listener, address)
+        listener.listen()
+        assert (caller.connect_ex(address) != 0) == is_far_server
+
+
+def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
+    measures = {*KINDS, "cpu_us", *(target.measure for shape in SHAPES.values() for target in shape.targets)}
+    slow, fast = [dict.fromkeys(measures, 2.0)], [dict.fromkeys(measures, 3000.123456)]
+    rivals = Run({name: {STORE: fast, PLAIN: slow} for name in COMPARED}, "On a Monday.")
+    rivals.write(tmp_path / "rivals.json")
+    Run({name: {"base": slow, "here": fast} for name in SHAPES}, "On a Tuesday.").write(tmp_path / "against.json")
+    readme, page = (publish.filled(document.read_text(), tmp_path) for document in publish.DOCUMENTS)
+    assert "| 16 processes, far: `put`, per second | 3,000 | 2 | - |" in readme
+    assert "| 256 coroutines, near: `put`, per second | 2 | 3,000 | 1500.05 | - |" in page
+    assert "On a Monday." in page
+    assert "On a Tuesday." in page
+    assert "No run is published" not in readme + page
+    draw(rivals.results, tmp_path / "rivals.png")
+    assert (tmp_path / "rivals.png").read_bytes().startswith(b"\x89PNG")
