@@ -6,7 +6,7 @@ import pytest
 
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import FetchSnapshot
-from raft_actors.core.types import EntryId
+from raft_actors.core.types import EntryId, LogIndex
 from raft_actors.peer.snapshot_files import FileStep, NameSnapshot
 from raft_actors.peer.snapshots import IDLE_MS, RETRY_MS, SMALL_STATE_BYTES, STALL_TIMEOUT_MS
 from tests.support.core.builders import append, entry, follower, last_of, log_of, offer, only, restored, snapshot
@@ -291,7 +291,7 @@ class TestAnIdleLog:
     @pytest.mark.parametrize("snapshot_at", [9, 10])
     def test_is_not_judged_before_the_disk_has_compacted_it(self, snapshot_at: int) -> None:
         bench = self.after_a_burst(snapshot_at=snapshot_at)
-        bench.manager.compacting()
+        bench.manager.compacting(LogIndex(0))
         assert not bench.look(10 * IDLE_MS).asks
         assert not self.needs_compaction(bench)
 
