@@ -20,7 +20,7 @@ from typing import Final
 
 import ray
 
-from raft_actors import kv
+from raft_actors import Consistency, kv
 from raft_actors.errors import OperationError
 
 WINDOW_S: Final = 20
@@ -29,6 +29,8 @@ KEYS: Final = 8
 TIMEOUT_S: Final = 3.0
 PAUSE_S: Final = 0.03
 """The longest, between two operations of a client."""
+LEASE_READS: Final = 0.6
+"""Their share of the reads. The checker judges them like linearizable ones."""
 LARGE_BYTES: Final = 4096
 PAGE: Final = 50
 END_S: Final = 30.0
@@ -97,8 +99,12 @@ class ChaosClient:
         value = f"({self._label} {self._count})"
         return value if self._rng.random() < 0.9 else value + "." * self._rng.randrange(LARGE_BYTES)
 
+    def _consistency(self) -> Consistency:
+        """Every third window has no lease reads, so that faults also meet a group without a read lease."""
+        return "lease" if _window_at(time.time()) % 3 and self._rng.random() < LEASE_READS else "linearizable"
+
     def _get(self) -> None:
-        self._store.get(*self._keys())
+        self._store.get(*self._keys(), consistency=self._consistency())
 
     def _append(self) -> None:
         self._store.append(*self._keys(), self._value())
@@ -108,7 +114,7 @@ class ChaosClient:
 
     def _race(self) -> None:
         (key,) = self._keys()
-        found = self._store.get_versioned(key)
+        found = self._store.get_versioned(key, consistency=self._consistency())
         self._store.put(key, self._value(), if_version=0 if found is None else found.version)
 
     def _delete(self) -> None:
@@ -148,10 +154,10 @@ class ChaosClient:
                 self._store.append(*self._keys(), job.value, fence=job)
 
     def _get_many(self) -> None:
-        self._store.get_many(self._keys(3))
+        self._store.get_many(self._keys(3), consistency=self._consistency())
 
     def _scan(self) -> None:
-        self._store.scan(f"{_window_at(time.time())}/", limit=PAGE)
+        self._store.scan(f"{_window_at(time.time())}/", limit=PAGE, consistency=self._consistency())
 
 
 class Follower(threading.Thread):

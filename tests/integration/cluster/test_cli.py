@@ -36,6 +36,7 @@ class TestKeysAndValues:
         assert shell.out("get", "greeting") == "hello\tworld"
         # any member answers a stale read, and one that lags a moment behind does not have the key yet
         eventually(lambda: shell.run("get", "greeting", "--consistency", "stale").stdout == "hello\tworld\n")
+        assert shell.run("get", "greeting", "--consistency", "lease").stdout == "hello\tworld\n"
         assert int(shell.out("append", "greeting", "!")) > version
         assert shell.out("get", "greeting", "--format", "json") == '"hello\\tworld!"'
 

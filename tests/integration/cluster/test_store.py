@@ -347,6 +347,29 @@ class TestFailures:
         store.append("paused", ["after"], timeout_s=SLOW_S)
         assert store.get("paused", timeout_s=SLOW_S) in (["before", "after"], ["before", "during", "after"])
 
+    def test_a_stopped_leader_answers_no_lease_read_from_its_old_state(self, store: kv.Client) -> None:
+        def leased_count() -> int:
+            assert store.get("leased", consistency="lease", timeout_s=SLOW_S) == "old"
+            return ray.get(server.status.remote(), timeout=SLOW_S)["requests"]["lease_read"]["operations"]
+
+        store.put("leased", "old", timeout_s=SLOW_S)
+        old = leader()
+        server = store.servers[old.id]
+        server_pid, before = ray.get(server.status.remote(), timeout=SLOW_S)["pid"], leased_count()
+        eventually(lambda: leased_count() > before)
+        try:
+            for pid in (server_pid, old.pid):
+                os.kill(pid or 0, signal.SIGSTOP)
+            store.put("leased", "new", timeout_s=SLOW_S)
+            read = server.get.remote("leased", consistency="lease")
+            os.kill(server_pid, signal.SIGCONT)  # its peer stays stopped: only the clock shows that the lease is over
+            with pytest.raises(raft_actors.OperationError, match="the peer did not answer"):
+                ray.get(read, timeout=SLOW_S)
+        finally:
+            for pid in (server_pid, old.pid):
+                os.kill(pid or 0, signal.SIGCONT)
+        assert store.get("leased", consistency="lease", timeout_s=SLOW_S) == "new"
+
     def test_a_whole_restart_from_the_data_directories(self, store: kv.Client, module_data_dir: str) -> None:
         versions = store.put_many({f"kept {number}": [number, "x" * number] for number in range(50)})
         kv.shutdown(NAME)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass, fields
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raft_actors.application.settings import HostLimits, SessionLimits
 from raft_actors.client.limits import ClientLimits
@@ -158,6 +158,29 @@ class Options:
     def lines(self) -> list[str]:
         """For a reader."""
         return [f"  {field.name} = {getattr(self, field.name)!r}" for field in fields(self)]
+
+
+CALM: Final[dict[str, Any]] = {
+    **dict.fromkeys(
+        ("non_voters", "leased", "contended", "drop", "duplicate", "reorder", "delay_ms", "in_parallel"), 0
+    ),
+    **dict.fromkeys(("stall_probability", "lost_reference", "lease_reads"), 0.0),
+    **dict.fromkeys(("hoarders", "profiles", "faults"), ()),
+    **dict.fromkeys(("network_us", "disk_us", "socket_us", "work_us", "filing_us", "naming_us"), (100, 1000)),
+    "members": 3,
+    "places": 3,
+    "clients": 1,
+    "administered": False,
+    "rates": (RATE_ONE,) * 3,
+    "files": False,
+    "codec": True,
+    "compare_every": 1024,
+    "config": RaftConfig(),
+    "sessions": SessionLimits(),
+    "host": HostLimits(),
+    "client": ClientLimits(),
+}
+"""Replaces drawn options: three members with the default settings, no faults, and a client that waits for a test."""
 
 
 def draw(rng: random.Random) -> Options:

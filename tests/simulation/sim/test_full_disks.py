@@ -10,17 +10,15 @@ from typing import Any
 
 import pytest
 
-from raft_actors.application.settings import HostLimits, SessionLimits
-from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, Result
-from raft_actors.config import MIB, RaftConfig
+from raft_actors.config import MIB
 from raft_actors.core.types import MemberId, Role
 from raft_actors.errors import DiskFull, OperationError
 from raft_actors.kv.protocol.requests import Requests, StoreRequest
 from raft_actors.peer.capacity import Pressure
 from raft_actors.peer.engine import PeerEngine
 from tests.simulation.sim.client import LIMITS
-from tests.simulation.sim.options import RATE_ONE, draw
+from tests.simulation.sim.options import CALM, draw
 from tests.simulation.sim.timeline import SECOND_US
 from tests.simulation.sim.world import Simulation
 from tests.support.storage.faulty_files import FaultyFiles
@@ -28,35 +26,14 @@ from tests.support.storage.faulty_files import FaultyFiles
 DISK_BYTES = 2 * MIB
 VALUE = bytes(8_000)
 REQUESTS = Requests(group="rig", allow_pickle=False, limits=LIMITS)
-CALM: dict[str, Any] = {
-    **dict.fromkeys(
-        ("non_voters", "leased", "contended", "drop", "duplicate", "reorder", "delay_ms", "in_parallel"), 0
-    ),
-    **dict.fromkeys(("stall_probability", "lost_reference"), 0.0),
-    **dict.fromkeys(("hoarders", "profiles", "faults"), ()),
-    **dict.fromkeys(("network_us", "disk_us", "socket_us", "work_us", "filing_us", "naming_us"), (100, 1000)),
-    "members": 3,
-    "places": 3,
-    "clients": 1,
-    "administered": False,
-    "rates": (RATE_ONE,) * 3,
-    "files": True,
-    "codec": True,
-    "segment_bytes_max": 8 * MIB,
-    "disk_bytes": DISK_BYTES,
-    "compare_every": 1024,
-    "config": RaftConfig(),
-    "sessions": SessionLimits(),
-    "host": HostLimits(),
-    "client": ClientLimits(),
-}
+SMALL_DISKS = {**CALM, "files": True, "segment_bytes_max": 8 * MIB, "disk_bytes": DISK_BYTES}
 
 
 class Store:
     """Three members with the default settings and no faults, and one client."""
 
     def __init__(self) -> None:
-        self.world = Simulation(1, options=replace(draw(random.Random(1)), **CALM))
+        self.world = Simulation(1, options=replace(draw(random.Random(1)), **SMALL_DISKS))
         self.keys: list[str] = []
         self.put()
         self._engines = self.engines

@@ -93,6 +93,11 @@ class SkewedClock:
         self._start = start_ms * SECOND_US
         self._rate = rate
 
+    def set_rate(self, rate: int) -> None:
+        """From now on it runs at this rate."""
+        self._start += self._timeline.now_us * (self._rate - rate)
+        self._rate = rate
+
     def now_ms(self) -> int:
         return (self._start + self._timeline.now_us * self._rate) // SECOND_US
 
