@@ -184,7 +184,7 @@ def connect(
         timeout_s: Seconds that each later call may take, unless it says otherwise.
         allow_pickle: Whether the client may pickle and unpickle values.
         consistency: What reads promise unless they say otherwise. "linearizable": a read sees every write that was done
-            before it began. "lease": the same and faster, if the members' clocks run at the same rate within 2 %.
+            before it began. "lease": the same and faster, if the members' clocks run at the same rate within 20 %.
             "stale": any member answers, however far behind. Locks, queues, watches and transactions ignore it.
         label: This client's name in a recorded run and to a fault injector.
 

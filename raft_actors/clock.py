@@ -6,7 +6,7 @@ Never:  wall time; log time, which all members agree on (core/log_time.py).
 from __future__ import annotations
 
 import time
-from typing import Protocol
+from typing import Final, Protocol
 
 
 def monotonic_ms() -> int:
@@ -14,9 +14,24 @@ def monotonic_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-def boottime_ms() -> int:
-    """Like `monotonic_ms`, but this clock runs while the machine sleeps. Linux only, as members are."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
+def _best_clock() -> int:
+    """Returns the clock that goes on while the machine sleeps, unless this Python or its kernel lacks it."""
+    try:
+        time.clock_gettime(time.CLOCK_BOOTTIME)
+    except (AttributeError, OSError):
+        return time.CLOCK_MONOTONIC
+    return time.CLOCK_BOOTTIME
+
+
+LEASE_CLOCK: Final = _best_clock()
+"""The clock by which a holder judges its lease or read lease (hazards.md#stale-clock)."""
+COUNTS_SLEEP: Final = LEASE_CLOCK != time.CLOCK_MONOTONIC
+"""Whether `LEASE_CLOCK` goes on while the machine sleeps."""
+
+
+def lease_clock_ms() -> int:
+    """Returns the time on `LEASE_CLOCK` in milliseconds."""
+    return time.clock_gettime_ns(LEASE_CLOCK) // 1_000_000
 
 
 class Clock(Protocol):

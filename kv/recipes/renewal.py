@@ -23,6 +23,7 @@ from weakref import ReferenceType, ref
 from raft_actors.client.operation import OperationKind, OperationReport, RawRequest, Result
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient
+from raft_actors.clock import LEASE_CLOCK
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.errors import KVError
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
@@ -43,21 +44,9 @@ STALL_S: Final = 1.0
 """A check that is this many seconds late counts as a stall, which the error for a lost lease mentions."""
 
 
-def _best_clock() -> int:
-    """Returns the clock that goes on while the machine sleeps, unless this Python or its kernel lacks it."""
-    try:
-        time.clock_gettime(time.CLOCK_BOOTTIME)
-    except (AttributeError, OSError):
-        return time.CLOCK_MONOTONIC
-    return time.CLOCK_BOOTTIME
-
-
-CLOCK: Final = _best_clock()
-
-
 def clock_s() -> float:
     """Returns the time in seconds on the clock that leases use."""
-    return time.clock_gettime(CLOCK)
+    return time.clock_gettime(LEASE_CLOCK)
 
 
 class Renewable(Protocol):

@@ -27,7 +27,7 @@ from raft_actors.application.proposals import EndedAttempts
 from raft_actors.application.reads import Known, ReadRounds, settle
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
-from raft_actors.clock import boottime_ms, monotonic_ms
+from raft_actors.clock import COUNTS_SLEEP, lease_clock_ms, monotonic_ms
 from raft_actors.core.types import LogIndex, MemberId, WriteClass
 from raft_actors.errors import ConfigError, OperationError
 from raft_actors.failures import FORGET_S, SUCCESSOR_S, Failures, describe
@@ -344,7 +344,7 @@ class ApplicationActor:
         self._backups.expire()
         self._reads.expire(monotonic_ms())
         if self._host is not None:
-            if self._host.read_lease.is_wanted(now_ms := boottime_ms()):
+            if self._host.read_lease.is_wanted(now_ms := lease_clock_ms()):
                 self._schedule_check(EXPIRE_S)
                 self._renew_read_lease(now_ms)
             self._host.expire(monotonic_ms())
@@ -535,9 +535,9 @@ class ApplicationActor:
 
     def _leased_index(self) -> LogIndex | None:
         """Returns the index for a lease read that has just arrived, or None if it has to take the read index."""
-        if self._host is None:
+        if self._host is None or not COUNTS_SLEEP:
             return None
-        now_ms = boottime_ms()
+        now_ms = lease_clock_ms()
         self._host.read_lease.want(now_ms)
         self._renew_read_lease(now_ms)
         return self._host.read_lease.index_at(now_ms)

@@ -22,7 +22,7 @@ COUNT_MAX: Final = 2**62
 """Highest index or stamp accepted from outside; it leaves room to keep counting within eight bytes."""
 
 READ_LEASE_MS: Final = 500
-"""How long a read lease lasts: long enough to renew it at half time, and shorter than the default election timeout."""
+"""How long a read lease lasts: long enough to renew it at half time, and no longer than an election takes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,7 +110,7 @@ class Entry:
     stamp_ms: int
     """Log time when the leader made the entry (log_time.py): never falls along a log, is no wall time."""
     read_lease_ms: int = 0
-    """How long read leases could still run when the entry was made (read_lease.py)."""
+    """How long read leases could still run on their holder's clock when the entry was made (read_lease.py)."""
     head: bytes = field(default=b"", init=False, repr=False, compare=False)
     """The encoded header that precedes the command's data wherever the entry is written. Empty until
     raft_actors/protocol/entries.py encodes or decodes the entry; opaque to the core."""

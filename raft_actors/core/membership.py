@@ -207,7 +207,8 @@ def _keep_progress(state: State, leading: Leading, now_ms: int) -> None:
 
 
 def leave_when_removed(state: State, leading: Leading, now_ms: int, out: list[Effect]) -> None:
-    """ "The leader steps down once the configuration entry is committed" (§4.2.2), having told the others so."""
+    """ "The leader steps down once the configuration entry is committed" (§4.2.2). Its last broadcast announces that
+    commit, unless a read lease holds it back; the next leader then commits the entry again."""
     configurations = state.configurations
     if configurations.in_force.is_voter(state.directory_id) or configurations.in_force_index > state.commit_index:
         return

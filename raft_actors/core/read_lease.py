@@ -21,23 +21,26 @@ waits.
 
 from __future__ import annotations
 
+from math import ceil
 from typing import Final
 
 from raft_actors.core.entries import READ_LEASE_MS
 from raft_actors.core.state import Holder, Leading, State
 from raft_actors.core.types import LogIndex
 
-DRIFT_PERCENT: Final = 2
-"""How much faster one member's clock may run than another's."""
+RATE_PERCENT_MAX: Final = 120
+"""How fast one member's clock may run, against another's. By default chrony slews a clock by up to a twelfth, in either
+direction, and 13/11 is 118 %."""
 
 
 # -- 1. each member outwaits the leases in its log -------------------------------------------------------------------
 
 
 def note_read_leases(state: State, left_ms: int, now_ms: int) -> None:
-    """Record that read leases may run for `left_ms` more on another clock. One more millisecond covers rounding."""
+    """Record that read leases may run for `left_ms` more on their holder's clock. One more millisecond covers
+    rounding."""
     if left_ms:
-        wait_ms = -(-min(left_ms, READ_LEASE_MS) * (100 + DRIFT_PERCENT) // 100) + 1
+        wait_ms = ceil(min(left_ms, READ_LEASE_MS) * RATE_PERCENT_MAX / 100) + 1
         state.read_leases_end_ms = max(state.read_leases_end_ms, now_ms + wait_ms)
 
 
@@ -54,8 +57,9 @@ def read_lease_ms_at(state: State, index: LogIndex) -> int:
 
 
 def read_leases_left_ms(state: State, now_ms: int) -> int:
-    """Returns the figure for a new entry. No lease that has begun lasts longer than `READ_LEASE_MS`."""
-    return min(max(0, state.read_leases_end_ms - now_ms), READ_LEASE_MS)
+    """Returns the figure for a new entry. It is time on the holder's clock, so margins do not add up along the log."""
+    wait_ms = state.read_leases_end_ms - now_ms
+    return min(ceil(wait_ms * 100 / RATE_PERCENT_MAX), READ_LEASE_MS) if wait_ms > 0 else 0
 
 
 # -- 2. no later leader commits during the lease ---------------------------------------------------------------------

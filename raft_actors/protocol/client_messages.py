@@ -36,7 +36,7 @@ _QUERY: Final = Struct("<BIB")
 
 Consistency: TypeAlias = Literal["stale", "linearizable", "lease"]
 """What a read promises. "linearizable": it sees every write that was done before it began. "lease": the same, sooner,
-if the members' clocks run at the same rate within 2 %. "stale": any member answers, however far behind."""
+if the members' clocks run at the same rate within 20 %. "stale": any member answers, however far behind."""
 CONSISTENCIES: Final[tuple[Consistency, ...]] = get_args(Consistency)
 
 AttemptKey: TypeAlias = tuple[ClientId, int, int]

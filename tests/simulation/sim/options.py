@@ -25,7 +25,7 @@ RATE_ONE: Final = 1000
 """A clock that runs as the world does."""
 LEASE_READING: Final = 0.3
 """Share of the worlds with lease reads."""
-BOUNDED_RATES: Final = (990, 1000, 1009)
+BOUNDED_RATES: Final = (910, 1000, 1090)
 """Of their clocks: as far apart as a read lease allows."""
 TICK_IDLE_US: Final = 150_000
 """The owner looks once in a heartbeat interval, and soon where something waits for it."""
@@ -151,7 +151,7 @@ class Options:
     faults: tuple[str, ...]
     """Kinds of faults, by name; one that is there twice is twice as likely."""
     lease_reads: float = 0.0
-    """Share of the gets and scans that are lease reads. Above 0, no clock runs 2 % faster than another."""
+    """Share of the gets and scans that are lease reads. Above 0, no clock runs 20 % faster than another."""
     disk_bytes: int | None = None
     """Size of each member's disk, in a world with `files`; None: disks never fill, and are not measured."""
 
@@ -206,7 +206,7 @@ def draw(rng: random.Random) -> Options:
         rates = tuple(rng.randint(990, 1010) for _ in range(members))
     lease_reads = rng.choice((0.3, 0.9)) if rng.random() < LEASE_READING else 0.0
     if lease_reads:
-        rates = tuple(rng.choice(BOUNDED_RATES) for _ in range(members))
+        rates = rates if leased else tuple(rng.choice(BOUNDED_RATES) for _ in range(members))
         faults += ("pause_holder", "report_end_falsely") if faults else ()
     return Options(
         members=members,

@@ -71,7 +71,7 @@ class Store:
 
 def test_within_the_bound_a_deposed_leader_answers_nothing_stale() -> None:
     store = Store()
-    store.read_at_a_deposed_leader(rate=981)
+    store.read_at_a_deposed_leader(rate=834)
     store.world.checks.verdict()
 
 
@@ -95,13 +95,15 @@ def test_linearizable_reads_depend_on_no_clock() -> None:
 
 
 def test_only_a_store_with_lease_reads_pays_for_them_in_a_fail_over() -> None:
-    assert Store(lease_reads=0.0).depose() < 100 < 450 < Store().depose() < 511 + 150
+    assert Store(lease_reads=0.0).depose() < 100 < 500 < Store().depose() < 601 + 150
 
 
 def test_soon_after_the_last_lease_read_the_log_rests_and_fail_over_is_fast_again() -> None:
     store = Store()
     store.world.timeline.play_for(6 * SECOND_US, 100_000)
-    assert store.leader.engine.state.log.last.index <= 1 + 20
+    last = store.leader.engine.state.log.last
+    store.world.timeline.play_for(SECOND_US, 100_000)
+    assert store.leader.engine.state.log.last == last
     assert store.depose() < 100
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from types import SimpleNamespace
 
 import pytest
@@ -35,7 +34,7 @@ DEPOSED = NotLeader(leader=None)
 @pytest.fixture(autouse=True)
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     clock = SimpleNamespace(now_ms=10_000)
-    monkeypatch.setattr(actor_module, "boottime_ms", lambda: clock.now_ms)
+    monkeypatch.setattr(actor_module, "lease_clock_ms", lambda: clock.now_ms)
     return clock
 
 
@@ -110,11 +109,22 @@ def test_the_lease_ends_with_its_attachment() -> None:
     story(run)
 
 
+def test_without_a_clock_that_counts_sleep_no_lease_is_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run(pair: Pair) -> None:
+        peer, _ = await pair.attached()
+        read = pair.query(b"all", consistency="lease")
+        await send(peer, await take(peer, Read), DEPOSED)
+        assert await read == DEPOSED
+
+    monkeypatch.setattr(actor_module, "COUNTS_SLEEP", False)
+    story(run)
+
+
 def test_it_is_renewed_between_reads(clock: SimpleNamespace) -> None:
     async def run(pair: Pair) -> None:
         peer, _ = await holding(pair)
         clock.now_ms += RENEWAL_MS
-        await asyncio.wait_for(take(peer, AskReadLease), LONG_MS / 1000)
+        await take(peer, AskReadLease)
 
     story(run)
 

@@ -35,8 +35,8 @@ from tests.support.core.builders import (
     success,
 )
 
-WAIT_MS = 511
-"""A whole lease on another clock: 500 ms, 2 %, and a millisecond for rounding."""
+WAIT_MS = 601
+"""A whole lease on another clock: 500 ms, 20 %, and a millisecond for rounding."""
 LEASE_ENTRY = replace(entry(1, 1, Noop()), read_lease_ms=READ_LEASE_MS)
 NO_ROOM_TO_GROW = Room(ordinary_bytes=0, exempt_bytes=10**6, urgent_bytes=10**6, is_disk=True, cause="full")
 
@@ -120,10 +120,10 @@ class TestGrant:
 
     def test_later_entries_say_what_is_left_and_then_nothing(self) -> None:
         peer, figures = holding(), []
-        for wait_ms in (5, 195, 311):
+        for wait_ms in (1, 240, 360):
             peer.wait(wait_ms).propose()
             figures.append(last_entry(peer).read_lease_ms)
-        assert figures == [READ_LEASE_MS, WAIT_MS - 200, 0]
+        assert figures == [READ_LEASE_MS, 300, 0]
 
     def test_a_snapshot_repeats_the_figure_of_its_last_entry(self) -> None:
         taken = snapshot_of(holding().state, EntryId(1, 1))
@@ -151,7 +151,7 @@ class TestNextLeader:
         taken = replace(snapshot(1, 5), read_lease_ms=100)
         peer = restored(term=1, base=taken.last, taken=taken)
         peer.do(PeerStarted(now_ms=peer.now_ms))
-        assert_commits_after(elected_at_once(peer), 103)
+        assert_commits_after(elected_at_once(peer), 121)
 
     def test_it_counts_from_the_arrival_of_a_snapshot(self) -> None:
         peer, taken = follower(leader=2), replace(snapshot(1, 5), read_lease_ms=READ_LEASE_MS)
@@ -162,7 +162,7 @@ class TestNextLeader:
     def test_it_passes_on_what_is_left_of_its_wait(self) -> None:
         peer = follower(leader=2)
         peer.ask(append(1, GENESIS_ID, [LEASE_ENTRY]), 2)
-        assert last_entry(elected_at_once(peer.wait(100))).read_lease_ms == WAIT_MS - 100
+        assert last_entry(elected_at_once(peer.wait(241))).read_lease_ms == 300
 
     def test_the_leases_that_it_grants_do_not_prolong_its_wait(self) -> None:
         peer = follower(leader=2)

@@ -72,7 +72,7 @@ def test_a_read_has_its_own_consistency_or_its_clients(
         lambda store: store.transact(lambda t: t.put("b", (t.get("a"), t.scan("a")))),
         lambda store: store.lock("lock").locked(),
         lambda store: store.queue("jobs").qsize(),
-        lambda store: store.counter("a").value(),
+        lambda store: store.counter("a").get(),
         lambda store: store.wait_for("a"),
         lambda store: store.watch("a").close(),
     ],

@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import os
 import pickle
@@ -85,6 +86,10 @@ class TestWhatIsSaved:
         for broken in (record[:-1], record + b"x", b"", record[:30] + b"x" + record[31:]):
             with pytest.raises(BackupForeign):
                 header_of(broken)
+
+    def test_keeps_the_time_that_read_leases_may_still_run(self) -> None:
+        header = dataclasses.replace(HEADER, meta=dataclasses.replace(HEADER.meta, read_lease_ms=500))
+        assert header_of(encode_header(header)[0]) == header
 
     def test_is_what_a_snapshot_file_of_a_member_holds(self, tmp_path: Path) -> None:
         """Of a member that is lost, its newest one is as good."""

@@ -93,7 +93,7 @@ class TestALease:
     @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere `time.monotonic` goes on")
     def test_a_sleeping_machine_loses_its_lease(self) -> None:
         """Schedule 21: the clock of `time.monotonic` stands still while Linux sleeps."""
-        assert renewal.CLOCK == time.CLOCK_BOOTTIME
+        assert renewal.LEASE_CLOCK == time.CLOCK_BOOTTIME
 
     def test_counts_from_before_it_asked(self, store: kv.Client, servers: FakeServers, clocks: Clocks) -> None:
         """The store counts from the entry; an answer may come long after it."""
