@@ -24,7 +24,7 @@ from weakref import WeakSet
 import ray
 from ray.exceptions import RayError
 
-from raft_actors.network.actors import begin, is_worker
+from raft_actors.network.actors import begin, is_worker, runtime_context
 
 HOLD_S: Final = 10.0
 """Seconds that a server holds an anchor. An idle worker stays that much longer, for Ray keeps it until its calls
@@ -39,7 +39,7 @@ def can_release() -> bool:
         is_worker()
         and threading.current_thread() is threading.main_thread()
         and _state.source is None  # else this is a signal handler that interrupts a wait
-        and ray.get_runtime_context().get_actor_id() is None
+        and runtime_context().get_actor_id() is None
     )
 
 

@@ -271,7 +271,7 @@ class Group:
         Raises:
             OperationError: The call failed. Its `outcome` says whether the command may still be applied.
         """
-        return self._requester.submit(_Command(command, exempt), timeout_s).result()
+        return self._requester.wait(_Command(command, exempt), timeout_s)
 
     def query(self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency | None = None) -> bytes:
         """Queries the state machine.
@@ -287,7 +287,7 @@ class Group:
         Raises:
             OperationError: The call failed.
         """
-        return self._requester.submit(_Query(request, _chosen(consistency, self._consistency)), timeout_s).result()
+        return self._requester.wait(_Query(request, _chosen(consistency, self._consistency)), timeout_s)
 
     @property
     def peers(self) -> list[Any]:

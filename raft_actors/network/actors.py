@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import ray
@@ -72,6 +72,13 @@ def is_worker() -> bool:
     return _of_worker is not None and not (_is_cut_off or _has_left_ray)
 
 
+@cache
+def runtime_context() -> Any:
+    """Returns Ray's one context of this process. Ray's own call takes a lock, for which a signal handler that calls the
+    store would wait for ever."""
+    return ray.get_runtime_context()
+
+
 def connection() -> str | None:
     """Returns the name of the current connection, or None. The name changes after `ray.shutdown()` and `ray.init()`.
 
@@ -83,7 +90,7 @@ def connection() -> str | None:
         return None
     if _of_worker is not None:
         return _of_worker
-    context = ray.get_runtime_context()
+    context = runtime_context()
     try:
         name = f"{context.get_session_name()} {context.get_worker_id()}"
     except AttributeError:  # Ray is shutting down, and its session is gone
