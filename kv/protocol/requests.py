@@ -144,7 +144,7 @@ class Requests:
     allow_pickle: bool
     limits: Limits
     consistency: Consistency = "linearizable"
-    """Of the user's reads that name none. Recipes and transactions always read linearizably."""
+    """The default of the user's reads. Recipes and transactions always read linearizably."""
 
     def __post_init__(self) -> None:
         checked_consistency(self.consistency)

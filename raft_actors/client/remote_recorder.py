@@ -10,6 +10,7 @@ import contextlib
 import logging
 import math
 import os
+import queue
 import secrets
 import threading
 import time
@@ -60,7 +61,8 @@ class RemoteRecorder:
         self._more_may_come = False
         """What the recorder was told last."""
         self._sending = threading.Lock()
-        self._wake = threading.Event()
+        self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
+        """No `Event`, whose lock a signal handler that records a row might find taken."""
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._send_for_ever, name="record", daemon=True)
         self._thread.start()
@@ -79,8 +81,9 @@ class RemoteRecorder:
 
     def record(self, frame: str, row: Row) -> None:
         self._rows.offer(frame, row)
-        if not self._more_may_come:  # send the first row after a pause at once: this process may be killed any time
-            self._wake.set()
+        # Send the first row after a pause at once: this process may be killed any time.
+        if not self._more_may_come and self._wakeup.empty():
+            self._wakeup.put(None)
 
     def _compare(self, *, first: bool = False) -> None:
         """Corrects the clock; the drift since the last comparison adds to its error bound."""
@@ -115,14 +118,14 @@ class RemoteRecorder:
     def close(self) -> None:
         """Sends the buffered rows and stops the thread."""
         self._stop.set()
-        self._wake.set()
+        self._wakeup.put(None)
         self._thread.join(SEND_TIMEOUT_S)
         self.flush()
 
     def _send_for_ever(self) -> None:
         while not self._stop.is_set():
-            self._wake.wait(SEND_INTERVAL_S)
-            self._wake.clear()
+            with contextlib.suppress(queue.Empty):
+                self._wakeup.get(timeout=SEND_INTERVAL_S)
             try:
                 self._send(is_last=False)
             except Exception:  # a row that cannot be pickled, for example: later ones are sent

@@ -182,7 +182,7 @@ def connect(
         timeout_s: Seconds that each later call may take, unless it says otherwise.
         consistency: What queries promise unless they say otherwise. "linearizable": a query sees every command that was
         done
-            before it began. "lease": the same and faster, if the members' clocks run at the same rate within 2 %.
+            before it began. "lease": the same and faster, if the members' clocks run at the same rate within 20 %.
             "stale": any member answers, however far behind.
         label: This client's name in a recorded run and to a fault injector.
 
@@ -269,7 +269,7 @@ class Group:
         Raises:
             OperationError: The call failed. Its `outcome` says whether the command may still be applied.
         """
-        return self._requester.submit(_Command(command, exempt), timeout_s).result()
+        return self._requester.wait(_Command(command, exempt), timeout_s)
 
     def query(self, request: bytes, *, timeout_s: float | None = None, consistency: Consistency | None = None) -> bytes:
         """Queries the state machine.
@@ -285,7 +285,7 @@ class Group:
         Raises:
             OperationError: The call failed.
         """
-        return self._requester.submit(_Query(request, _chosen(consistency, self._consistency)), timeout_s).result()
+        return self._requester.wait(_Query(request, _chosen(consistency, self._consistency)), timeout_s)
 
     @property
     def peers(self) -> list[Any]:
