@@ -49,7 +49,7 @@ WORK_BYTES: Final = 4096
 """Hashing or freeing this many bytes takes about as long as removing a small key."""
 _TIME_BYTES: Final = 8
 _PUT: Final = Kind.PUT.value
-"""As a plain int, so that the garbage collector ignores the change that holds it."""
+"""A plain int, so that the garbage collector ignores the change that holds it."""
 
 
 def counted_bytes(key_bytes: int, body_bytes: int, *, expires: bool = False) -> int:
@@ -254,7 +254,7 @@ class Keyspace:
 
     def freeze(self) -> Frozen[Record]:
         """Returns a view of the current keys and values, which stays unchanged for as long as it is referenced."""
-        frozen = Frozen(self.order, self.records.get)
+        frozen: Frozen[Record] = Frozen(self.order, self.records.get)
         self._frozen.append(ref(frozen))
         return frozen
 

@@ -60,7 +60,7 @@ _KINDS: Final[dict[type[Payload], int]] = {Command: 0, Noop: 1, Configuration: 2
 class StateChain:
     """h = XXH3(h, index, term, stamp, kind, payload, encoded results), 16 bytes, entry by entry.
 
-    The hash finds accidents, not enemies: whoever can propose can also choose bytes that collide.
+    The hash finds accidents, not enemies: a client could choose commands that collide.
     """
 
     def __init__(self, checkpoints_max: int) -> None:

@@ -312,7 +312,8 @@ def _announced_count(data: memoryview) -> int:
             return int.from_bytes(data[1:3], "big")
         case [0xDD]:
             return int.from_bytes(data[1:5], "big")
-    raise ValueError("no list")
+        case _:
+            raise ValueError("no list")
 
 
 def _no_piece(*_: object) -> NoReturn:

@@ -55,6 +55,7 @@ from raft_actors.kv.server import change_log
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.protocol import entries as codec
 from raft_actors.protocol import peer_messages
+from raft_actors.protocol.codec import Malformed
 from tests.campaigns.storage.decoders_of_messages import APPLICATION
 from tests.campaigns.storage.on_disk import ON_DISK
 from tests.campaigns.storage.target import Decoder
@@ -542,6 +543,12 @@ _STORE: Final = (
         encode=_encode_native,
         samples=tuple(each.data for each in _ENCODED),
         seal=_known_kind,
+    ),
+    Decoder(
+        name="settings of a store's genesis",
+        decode=config.decode_genesis_settings,
+        errors=(ConfigError, Malformed, VersionDiffers),
+        samples=(config.Config().settings(),),
     ),
     Decoder(
         name="limits",
