@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import product
 
+from raft_actors.application.pipeline import LATE_MS
 from raft_actors.core.effects import Append, ChangeRefused, ChangeStarted, HardState, Record
 from raft_actors.core.entries import Entry
 from raft_actors.core.events import Change, ChangeRequested, TransferRequested
@@ -61,7 +62,8 @@ class Group(SteppedGroup):
         member = self._member(number)
         tickets = [member.submit(attempt) for attempt in attempts]
         assert member.application is not None
-        while (proposal := member.application.host.next_proposal()) is not None:
+        now_ms = tickets[-1] * LATE_MS  # every earlier round is late, so these attempts wait for none
+        while (proposal := member.application.host.next_proposal(now_ms=now_ms)) is not None:
             self._propose(member, proposal.data, number=proposal.number)
         member.application.take_answers()
         return tickets
