@@ -51,7 +51,7 @@ class WaitingReadLease:
 
 
 @dataclass(slots=True, kw_only=True)
-class Holder:
+class ReadLeaseHolder:
     """Our server, while it may hold a read lease (read_lease.py)."""
 
     applied_index: LogIndex
@@ -164,7 +164,7 @@ class State:
     """The log's last entry when `log_time_ms` was recorded. The time is valid only while that entry is the last."""
     read_leases_end_ms: int = 0
     """When all read leases in the log have ended (read_lease.py)."""
-    holder: Holder | None = None
+    holder: ReadLeaseHolder | None = None
     snapshot: SnapshotMeta | None = None
     """The newest snapshot that is durable here and covers only entries known to be committed."""
     timer_generation: int = 0

@@ -312,7 +312,8 @@ def _announced_count(data: memoryview) -> int:
             return int.from_bytes(data[1:3], "big")
         case [0xDD]:
             return int.from_bytes(data[1:5], "big")
-    raise ValueError("no list")
+        case _:
+            raise ValueError("no list")
 
 
 def _no_piece(*_: object) -> NoReturn:
@@ -423,3 +424,7 @@ class FieldReader:
                 raise Malformed("it is cut off")
             self._chunk = chunk
             self._unpacker.feed(chunk)
+
+
+FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Longest envelope or genesis: far above `append_bytes_max` and one largest proposal, far below what hurts a peer."""

@@ -1,0 +1,99 @@
+"""What a process pays before its first put returns: the modules that it imports, and whom it asks."""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import signal
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+import ray
+
+from raft_actors import kv
+from raft_actors.errors import UnknownGroup
+from raft_actors.network.actors import find_actor
+from raft_actors.network.names import keeper_name
+
+pytestmark = pytest.mark.cluster
+
+MODULES_MAX = 80
+DATACLASSES_MAX = 65
+"""Building one takes as long as loading a module."""
+NOT_FOR_CALLERS = tuple(
+    f"raft_actors.{prefix}"
+    for prefix in (
+        *("peer", "storage", "cluster", "faults", "kv.server", "kv.admin", "network.fault"),
+        *("application.actor", "application.host", "core.entries", "kv.recipes.lock", "kv.recipes.queue"),
+    )
+)
+
+NEW_PROCESS = """
+import dataclasses, gc, json, pickle, sys
+import ray
+
+address, name, pickled = sys.argv[1:]
+ray.init(address=address, log_to_driver=False)
+pickle.loads(bytes.fromhex(pickled)).put("unpickled", 1)
+from raft_actors import kv
+store = kv.connect(name)
+store.put("connected", store.get("unpickled"))
+ours = [name for name in sys.modules if name.startswith("raft_actors")]
+classes = [each for each in gc.get_objects() if type(each) is type and dataclasses.is_dataclass(each)]
+print(json.dumps([ours, len({(each.__module__, each.__name__) for each in classes if each.__module__ in ours})]))
+"""
+
+
+def with_keys_of(key_bytes_max: int) -> kv.Config:
+    return kv.Config(limits=kv.Limits(key_bytes_max=key_bytes_max))
+
+
+class Connecting:
+    """Another process than the one that starts and stops the store."""
+
+    def key_bytes_max(self, name: str) -> int | None:
+        try:
+            with kv.connect(name) as store:
+                return store._requests.limits.key_bytes_max
+        except UnknownGroup:
+            return None
+
+
+def test_a_caller_imports_only_what_a_caller_needs(group_name: str, data_dir: str) -> None:
+    """Its look-ups count too: Ray loads the class of each actor that a process finds."""
+    with kv.start(group_name, members=1, data_dir=data_dir) as store:
+        arguments = ray.get_runtime_context().gcs_address, group_name, pickle.dumps(store).hex()
+        done = subprocess.run(
+            [sys.executable, "-c", NEW_PROCESS, *arguments], capture_output=True, text=True, timeout=120, check=False
+        )
+        assert done.returncode == 0, done.stderr
+        assert store.get("connected") == 1
+    modules, dataclass_count = json.loads(done.stdout.splitlines()[-1])
+    assert [name for name in modules if name.startswith(NOT_FOR_CALLERS)] == []
+    assert len(modules) <= MODULES_MAX
+    assert 0 < dataclass_count <= DATACLASSES_MAX
+
+
+def test_a_second_connect_asks_no_keeper_and_still_follows_the_store(group_name: str, data_dir: str) -> None:
+    other: Any = ray.remote(num_cpus=0)(Connecting).remote()
+
+    def seen() -> int | None:
+        found: int | None = ray.get(other.key_bytes_max.remote(group_name), timeout=60)
+        return found
+
+    kv.start(group_name, members=1, data_dir=data_dir, config=with_keys_of(100)).close()
+    assert seen() == 100
+    keeper_pid = ray.get(find_actor(keeper_name(group_name)).__ray_call__.remote(lambda _: os.getpid()), timeout=60)
+    os.kill(keeper_pid, signal.SIGSTOP)
+    try:
+        assert seen() == 100
+    finally:
+        os.kill(keeper_pid, signal.SIGCONT)
+    kv.shutdown(group_name, delete_data=True)
+    assert Connecting().key_bytes_max(group_name) is None
+    assert seen() is None
+    kv.start(group_name, members=1, data_dir=data_dir, config=with_keys_of(200)).close()
+    assert seen() == Connecting().key_bytes_max(group_name) == 200
