@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
+from itertools import product
 from typing import IO, Any, Final, NamedTuple, Self
 
 import click
@@ -71,8 +72,8 @@ def headline(before: Sample, now: Sample) -> dict[str, Any]:
         "term": max((peer.get("term", 0) for peer in running), default=None),
         "running": f"{len(running)}/{len(now.rows)}",
     }
-    for name, kind in (("writes", "submit"), ("reads", "query")):
-        counts, operations = _done(before, now, kind)
+    for name, kinds in (("writes", ("submit",)), ("reads", ("query", "lease_read"))):
+        counts, operations = _done(before, now, kinds)
         shown[f"{name}_per_s"] = round(operations / (now.at_s - before.at_s))
         for share, count_min in QUANTILES.items():
             found = quantile(counts, share) if sum(counts) >= count_min else None
@@ -108,11 +109,11 @@ def _member(row: MemberAnswers, before: Mapping[str, Any] | None, seconds: float
     return shown
 
 
-def _done(before: Sample, now: Sample, kind: str) -> tuple[list[int], int]:
+def _done(before: Sample, now: Sample, kinds: Sequence[str]) -> tuple[list[int], int]:
     """Returns the requests per bucket (`BOUNDS_S`) and the operations that all members answered between two polls."""
     earlier = {row.member_id: row.server for row in before.rows}
     counts, operations = [0] * (len(BOUNDS_S) + 1), 0
-    for row in now.rows:
+    for row, kind in product(now.rows, kinds):
         then = earlier.get(row.member_id)
         if row.server is None or then is None or then["pid"] != row.server["pid"]:
             continue

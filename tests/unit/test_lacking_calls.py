@@ -13,10 +13,9 @@ from typing import Any, NoReturn
 
 import pytest
 
-from raft_actors import process
+from raft_actors import clock, process
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryNotWritable, NoDirectory, UnsupportedSystem
-from raft_actors.kv.recipes import renewal
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import try_place
 from raft_actors.storage.wal import FileStorage
@@ -101,7 +100,7 @@ def test_cores_are_counted_without_their_affinity(take_away: Any) -> None:
 
 def test_leases_have_a_clock_without_the_one_since_boot(take_away: Any) -> None:
     take_away("time.clock_gettime")
-    assert renewal._best_clock() == time.CLOCK_MONOTONIC
+    assert clock._best_clock() == time.CLOCK_MONOTONIC
 
 
 def test_a_priority_that_cannot_be_read_counts_as_normal(monkeypatch: pytest.MonkeyPatch) -> None:

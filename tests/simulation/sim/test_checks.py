@@ -43,7 +43,7 @@ def test_every_rule_is_broken_by_some_test() -> None:
     here = Path(__file__).parent
     rules = first_arguments("Violation", (here / "checks").glob("*.py"))
     assert len(rules) > 30
-    assert rules - first_arguments("breaks", here.glob("test_checks*.py")) == set()
+    assert rules - first_arguments("breaks", here.glob("test_*.py")) == set()
 
 
 def first_arguments(function: str, paths: Iterable[Path]) -> set[str]:

@@ -10,12 +10,12 @@ import pytest
 
 from raft_actors.core.types import Role
 from raft_actors.protocol.application_messages import AskReadLease, Epoch
-from tests.simulation.sim.checks import Violation
 from tests.simulation.sim.checks.read_leases import ReadLeases
 from tests.simulation.sim.client import ClientProcess
 from tests.simulation.sim.options import CALM, draw
 from tests.simulation.sim.timeline import SECOND_US
 from tests.simulation.sim.world import Simulation
+from tests.support.simulation.broken_worlds import breaks
 
 LONG_MS = 10_000
 
@@ -76,7 +76,7 @@ def test_within_the_bound_a_deposed_leader_answers_nothing_stale() -> None:
 
 
 def test_beyond_the_bound_the_check_of_the_holder_fails() -> None:
-    with pytest.raises(Violation, match="a read lease misses nothing"):
+    with breaks("a read lease misses nothing"):
         Store().read_at_a_deposed_leader(rate=500)
 
 
@@ -84,7 +84,7 @@ def test_beyond_the_bound_the_linearizability_checker_finds_the_stale_read(monke
     monkeypatch.setattr(ReadLeases, "_check", lambda _: None)
     store = Store()
     store.read_at_a_deposed_leader(rate=50)
-    with pytest.raises(Violation, match=r"^linearizability"):
+    with breaks("linearizability"):
         store.world.checks.verdict()
 
 
@@ -130,3 +130,10 @@ def test_no_follower_runs_ahead_of_a_paused_holder() -> None:
     leader.peer.propose(b"", lambda _: None)
     store.until(lambda: any(member.host.applied_index > before for member in store.world.members.values()))
     assert leader.host.read_lease.index_at(leader.clock.now_ms()) is None
+
+
+def test_a_restarted_peer_counts_the_lease_from_its_start() -> None:
+    leader = Store().leader
+    leader.end_peer("is killed")
+    leader.start_peer()
+    assert leader.engine.state.read_leases_end_ms == leader.clock.now_ms() + 601

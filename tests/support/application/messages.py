@@ -107,6 +107,7 @@ MESSAGES: list[tuple[Codec[Any], Any]] = [
     (application_messages.PROPOSE_ANSWER, Overloaded()),
     (application_messages.PROPOSE_ANSWER, LogFull(is_disk=False, why="a long log")),
     (application_messages.READ, Read()),
+    (application_messages.READ, application_messages.AskReadLease(epoch=EPOCH)),
     (application_messages.READ_ANSWER, ReadAt(index=LogIndex(12))),
     (application_messages.READ_ANSWER, NotLeader(leader=MemberId(2))),
     (application_messages.READ_ANSWER, Overloaded()),

@@ -13,12 +13,13 @@ from raft_actors.kv.cli.top import STATE_FROM, Sample, _screen, headline, member
 from raft_actors.process import BOUNDS_S, RequestTimes
 
 
-def answers(member: int, times: RequestTimes, pid: int = 7, **peer: Any) -> MemberAnswers:
+def answers(member: int, times: RequestTimes, pid: int = 7, kind: str = "submit", **peer: Any) -> MemberAnswers:
     said: Any = {"member_id": member, "state": "running", "role": "follower", "term": 2, "node": "n", "pid": pid}
     said |= {"cpu_s": 1.0, "rss_bytes": 2**20, "log_bytes": 2**20, "last_applied": 5, "commit_index": 9}
     said |= {"stall_ms_max": 1.5, "log_syncs": 10, "log_sync_s": 1.0}
     row = {"counts": list(times.counts), "seconds": times.seconds, "operations": times.operations}
-    server: Any = {"pid": pid, "gauges": {"keys": member}, "requests": {"submit": row, "query": RequestTimes().row()}}
+    requests = {**dict.fromkeys(("submit", "query", "lease_read"), RequestTimes().row()), kind: row}
+    server: Any = {"pid": pid, "gauges": {"keys": member}, "requests": requests}
     return MemberAnswers(member_id=MemberId(member), peer=said | peer, server=server)
 
 
@@ -38,6 +39,14 @@ def test_rates_and_latencies_are_those_between_the_looks() -> None:
     first, second = members(before, now)
     assert (first["cpu_%"], first["fsync_ms"], first["behind"]) == (50, 5.0, 4)
     assert "fsync_ms" not in second
+
+
+@pytest.mark.parametrize("kind", ["query", "lease_read"])
+def test_reads_of_any_consistency_are_counted(kind: str) -> None:
+    times = RequestTimes()
+    before = Sample(10.0, [answers(0, times, kind=kind)])
+    times.add(0.002, 6)
+    assert headline(before, Sample(12.0, [answers(0, times, kind=kind)]))["reads_per_s"] == 3
 
 
 def test_a_p99_needs_a_hundred_requests() -> None:
