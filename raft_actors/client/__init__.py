@@ -2,6 +2,6 @@
 
 See also: what a command means (kv/client.py and other callers).
 
-Pure, given `now_ms` and a random generator: limits, operation, route, pending_operations, outcomes, engine.
+Pure, given `now_ms` and a random generator: limits, operation, route, pending_operations, outcomes, direct, engine.
 Threads: sender, futures, shared_client. Ray: ray_servers alone.
 """

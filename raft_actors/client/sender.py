@@ -325,7 +325,7 @@ class GroupClient:
     def call(self, member_id: MemberId, method: str, data: bytes, done: Callable[[bytes | None], None]) -> None:
         """Call one server once. `done` gets the answer or None, from any thread, unless this client is closed first.
 
-        The call goes through the sender thread: as the only thread that calls servers, it never waits for another.
+        The call goes through the sender thread: as the only thread that begins calls, it never waits for another.
         """
         self._put(_Call(member_id, method, data, done, partial(done, None)))
         if self.closed:

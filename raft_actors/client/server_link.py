@@ -104,7 +104,7 @@ class _DirectConnection:
 
 
 class ServerLink:
-    """One connection. A call never blocks on the server, even if the server has stopped.
+    """The connection of the sender, and that of direct attempts. A `call` never blocks on the server, even if stopped.
 
     Nor does a call wait for another thread of this process: a user's `__del__` may run at any line, call the store, and
     wait for the very thread that calls here. So callers share no lock with the reader and writer threads.

@@ -8,11 +8,13 @@ from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import closing
 from typing import Any
+from unittest import mock
 
 import pytest
 from ray.exceptions import ActorDiedError, ActorUnavailableError
 
 from raft_actors.client import ray_servers
+from raft_actors.client.direct import NotSent
 from raft_actors.client.ray_servers import RayServers
 from raft_actors.client.server_link import LinkEnded
 from raft_actors.core.types import MemberId
@@ -75,6 +77,9 @@ class Link:
             raise LinkEnded("nothing was sent")
         self.calls.append((kind, payload, Future()))
         return self.calls[-1][2]
+
+    def exchange(self, kind: IpcKind, payload: bytes, timeout_s: float) -> bytes:
+        return kind.name.encode() + payload
 
     def close(self) -> None:
         if not self.ended.done():
@@ -263,6 +268,23 @@ class TestSockets:
         answer.set_result(b"done")
         assert answers == [b"done"]
         assert not near.handle.submit.calls
+
+    @pytest.mark.usefixtures("near")
+    def test_carry_direct_attempts_which_are_recorded(self, servers: RayServers) -> None:
+        servers._records = CallRecords("me", recorder := mock.Mock(now_ns=lambda: 0))
+        assert servers.exchange(SECOND, "query", b"?", LONG_S) == b"QUERY?"
+        frame, row = recorder.record.call_args.args
+        assert (frame, row["dst"], row["outcome"], row["operations"]) == ("rpcs", SECOND, "ok", 1)
+
+    @pytest.mark.usefixtures("near")
+    @pytest.mark.parametrize("obstacle", ["no socket", "faults", "another connection"])
+    def test_leave_a_direct_attempt_to_the_sender(self, ray: Ray, servers: RayServers, obstacle: str) -> None:
+        if obstacle == "faults":
+            servers._wire = mock.Mock()
+        elif obstacle == "another connection":
+            ray.connection = "second"
+        with pytest.raises(NotSent):
+            servers.exchange(FIRST if obstacle == "no socket" else SECOND, "query", b"?", LONG_S)
 
     def test_are_not_there_for_servers_of_other_nodes(self, ray: Ray, servers: RayServers) -> None:
         ray.actors[SECOND_NAME] = handle = Handle("far", "far")
