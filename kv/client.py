@@ -90,6 +90,7 @@ class Client:
         label: str | None = None,
         faults: bool = False,
         record: Recorder | None = None,
+        likely_leader: int | None = None,
         make_client: Callable[[], GroupClient] | None = None,
     ) -> None:
         """Connects when it is first used. Most programs get their client from `kv.start` or `kv.connect`.
@@ -104,6 +105,7 @@ class Client:
             label: This client's name in records and to a fault injector.
             faults: Whether the store was started with fault injection.
             record: Receives a row per operation. An unpickled client finds the store's recorder again.
+            likely_leader: The member that a process asks first. A wrong one costs one call.
             make_client: Supplies a transport other than Ray.
 
         Raises:
@@ -121,9 +123,10 @@ class Client:
         )
         self._label = label
         self._faults = faults
+        self._likely_leader = likely_leader
         records = Records(record, label)
         if make_client is None:
-            shared = shared_caller(group, faults=faults, records=records)
+            shared = shared_caller(group, faults=faults, records=records, likely_leader=likely_leader)
         else:
             shared = SharedClient(group, make_client)
         self._calls = Calls(self._requests, shared, records, timeout_s)
@@ -761,6 +764,7 @@ class Client:
             "limits": self._requests.limits,
             "label": self._label,
             "faults": self._faults,
+            "likely_leader": self._likely_leader,
         }
         return _rebuild, (self.group, options, self._calls.records.recorder.enabled)
 

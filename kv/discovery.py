@@ -28,6 +28,8 @@ def connect(
 ) -> Client:
     """Returns a client of a running store, in any driver, task or actor.
 
+    Only a process's first call for a store asks other processes, so each task may call it.
+
     Args:
         name: The store's name.
         connect_timeout_s: Seconds to search for the servers.
@@ -60,4 +62,5 @@ def connect(
             label=label,
             faults=may_have_faults(name, running),
             record=recorder_of(name, running, connect_timeout_s),
+            likely_leader=running.get("likely_leader"),
         )

@@ -43,6 +43,8 @@ class RunningOptions(TypedDict, total=False):
     version: str
     recorded: bool
     """Whether the group's recorder has appeared or is no longer expected. Only the keeper sets this key."""
+    likely_leader: int | None
+    """The member that led at the keeper's last check. Only the keeper sets this key."""
 
 
 _answers: Final[dict[tuple[str | None, Any], RunningOptions]] = {}
@@ -53,7 +55,7 @@ def group_options(group: str, timeout_s: float, *, may_be_old: bool = False) -> 
     """Returns the running group's options; empty if members run but the keeper does not answer in time. `settings` is
     None if no member reported them in time.
 
-    may_be_old: an earlier answer of the same keeper will do. Of what a client needs, nothing changes while a keeper
+    may_be_old: an earlier answer of the same keeper will do. Of what a client relies on, nothing changes while a keeper
     lives, and a group that is started again has another keeper. Ray answers the look-up of an actor that this process
     has called without a request, until that actor ends. So the call then asks no other process.
 

@@ -120,8 +120,10 @@ class _Server:
 class RayServers:
     """The servers of one group. Thread-safe."""
 
-    def __init__(self, group: str, records: CallRecords, wire: Wire = DIRECT) -> None:
+    def __init__(self, group: str, records: CallRecords, wire: Wire = DIRECT, likely_leader: int | None = None) -> None:
         """Starts looking up the servers, and returns at once. `close` also closes `wire`.
+
+        likely_leader: this member's server is looked up first, and can be called while the others are looked up.
 
         Raises `RayNotInitialised` and `InvalidName`.
         """
@@ -136,6 +138,7 @@ class RayServers:
         self._connection = connection()
         self._rng = random.Random()
         self._has_refreshed = False
+        self._likely_leader = None if likely_leader is None else MemberId(likely_leader)
         self._absent_since_s: dict[MemberId, float] = {}
         self._under_way: dict[Done, None] = {}
         """Callbacks of the calls in flight. The thread that removes a callback is the one to call it."""
@@ -281,19 +284,32 @@ class RayServers:
             return False
         with self._changed:
             self._follow_connection()
+        likely_leader, self._likely_leader = self._likely_leader, None
+        if likely_leader is not None and (server := self._find(likely_leader, present)) is not None:
+            self._publish({likely_leader: server}, {likely_leader}, present, is_complete=False)
         found = members_with(self._group, "server")
         servers = {member_id: server for member_id, server in self._servers.items() if not server.is_dead}
         for member_id in sorted(found - servers.keys()):
-            try:
-                handle = find_actor(server_name(self._group, member_id))
-            except RayError:
-                continue
-            if handle is not None:  # else it ended since it was listed
-                servers[member_id] = _Server(handle, present, self._rng)
+            if (server := self._find(member_id, present)) is not None:
+                servers[member_id] = server
+        return self._publish(servers, found, present, is_complete=True) and self._has_all()
+
+    def _find(self, member_id: MemberId, present: str) -> _Server | None:
+        """None if the look-up fails, or the actor has ended."""
+        try:
+            handle = find_actor(server_name(self._group, member_id))
+        except RayError:
+            return None
+        return None if handle is None else _Server(handle, present, self._rng)
+
+    def _publish(
+        self, servers: dict[MemberId, _Server], found: set[MemberId], present: str, *, is_complete: bool
+    ) -> bool:
+        """Let other threads see what was found on the connection `present`. Returns False if that has ended."""
         with self._changed:
             if present != self._connection:
                 return False
-            self._has_refreshed = True
+            self._has_refreshed = is_complete
             before, self._members = self._members, tuple(sorted(found | self._still_away(found)))
             for member_id in servers.keys() - set(self._members):
                 servers.pop(member_id).forget()
@@ -301,7 +317,7 @@ class RayServers:
             self._changed.notify_all()
         if self._members != before and self._notify_changed is not None:
             self._notify_changed()
-        return self._has_all()
+        return True
 
     def _still_away(self, found: set[MemberId]) -> set[MemberId]:
         """Returns the known members that have been missing for less than `ABSENT_S`."""

@@ -194,16 +194,13 @@ class GroupClient:
         limits: ClientLimits | None = None,
         rng: random.Random | None = None,
         clock: Clock | None = None,
-        client_id: bytes | None = None,
     ) -> None:
         """Starts the sender thread. `servers` is closed with the group client."""
         self.group = group
         self.servers = servers
         self._limits = limits or ClientLimits()
         self._clock = clock or MonotonicClock()
-        self._engine = ClientEngine(
-            self._limits, rng or random.Random(secrets.randbits(64)), lambda: ClientId(client_id or _draw_client_id())
-        )
+        self._engine = ClientEngine(self._limits, rng or random.Random(secrets.randbits(64)), _draw_client_id)
         self._inbox: deque[_Message] = deque()
         self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
         """Wakes the sender thread. One wake-up covers everything in the inbox."""

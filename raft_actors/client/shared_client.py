@@ -25,6 +25,7 @@ from raft_actors.client.ray_servers import RayServers
 from raft_actors.client.records import Records, client_name
 from raft_actors.client.sender import GroupClient, Observe, check_timeout
 from raft_actors.errors import ClientClosed, OperationError
+from raft_actors.network.actors import DIRECT
 from raft_actors.recording.calls import CallRecords
 
 T = TypeVar("T")
@@ -107,19 +108,19 @@ class SharedClient:
         held[1].close()
 
 
-def shared_caller(group: str, *, faults: bool, records: Records) -> SharedClient:
+def shared_caller(group: str, *, faults: bool, records: Records, likely_leader: int | None) -> SharedClient:
     """The caller of this process that uses Ray, made when it is first needed.
 
     With fault injection, each label gets its own caller: it is a node that can be partitioned off.
     """
     if not faults:
         calls = CallRecords(client_name(), records.recorder)
-        return SharedClient(group, lambda: GroupClient(group, RayServers(group, calls)))
+        return SharedClient(group, lambda: GroupClient(group, RayServers(group, calls, DIRECT, likely_leader)))
     name = records.label or client_name()
     calls = CallRecords(name, records.recorder)
     return SharedClient(
         group,
-        lambda: GroupClient(group, RayServers(group, calls, network.subscribe(group, name))),
+        lambda: GroupClient(group, RayServers(group, calls, network.subscribe(group, name), likely_leader)),
         apart=records.label or "",
     )
 

@@ -203,6 +203,7 @@ def connect(
             label=label,
             faults=may_have_faults(name, running),
             record=recorder_of(name, running, connect_timeout_s),
+            likely_leader=running.get("likely_leader"),
         )
 
 
@@ -224,6 +225,7 @@ class Group:
         label: str | None = None,
         faults: bool = False,
         record: Recorder | None = None,
+        likely_leader: int | None = None,
     ) -> None:
         self.name = check_group(name)
         self.began: Began | None = None
@@ -231,8 +233,11 @@ class Group:
         self._consistency = _chosen(consistency, "linearizable")
         self._label = label
         self._faults = faults
+        self._likely_leader = likely_leader
         records = Records(record, label)
-        self._requester = Requester(shared_caller(name, faults=faults, records=records), records, timeout_s)
+        self._requester = Requester(
+            shared_caller(name, faults=faults, records=records, likely_leader=likely_leader), records, timeout_s
+        )
         self.aio = AsyncGroup(self._requester, self._consistency)
         """`submit` and `query` for coroutines: `await group.aio.query(b"")`."""
 
@@ -246,6 +251,7 @@ class Group:
             "consistency": self._consistency,
             "label": self._label,
             "faults": self._faults,
+            "likely_leader": self._likely_leader,
         }
         return _connected, (self.name, options, sends.records.recorder.enabled)
 

@@ -139,6 +139,7 @@ class Keeper:
         if self._configuration is not None:
             public["members"] = len(self._configuration.members)
         public["settings"] = None if self._settings is None else self._settings.hex()
+        public["likely_leader"] = self._reconciler.leader
         public["recorded"] = self._recorded or time.monotonic() > self._recorder_until_s
         return public
 

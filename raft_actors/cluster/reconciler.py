@@ -115,6 +115,8 @@ class Reconciler:
         """How long the keeper may wait before its next look."""
         self.held: dict[DirectoryId, int] = {}
         """Highest committed index that a leader knew each directory to hold. A directory never loses such entries."""
+        self.leader: MemberId | None = None
+        """The leader that answered last."""
         self.notes: dict[MemberId, str] = {}
         """Why a vacant place is not filled yet."""
 
@@ -180,6 +182,7 @@ class Reconciler:
         }
         view = ask_membership({member_id: peer for member_id, peer in self._actors.peers.items() if member_id in able})
         if view is not None:
+            self.leader = view.leader
             self.held = {
                 line.directory_id: max(view.commit_index - (line.lag or 0), self.held.get(line.directory_id, 0))
                 for line in view.lines

@@ -14,9 +14,11 @@ import pytest
 import ray
 
 from raft_actors import kv
+from raft_actors.client.discovery import group_options
 from raft_actors.errors import UnknownGroup
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import keeper_name
+from tests.support.peer.running import wait_for
 
 pytestmark = pytest.mark.cluster
 
@@ -54,6 +56,9 @@ def with_keys_of(key_bytes_max: int) -> kv.Config:
 class Connecting:
     """Another process than the one that starts and stops the store."""
 
+    def connect(self, name: str) -> kv.Client:
+        return kv.connect(name)
+
     def key_bytes_max(self, name: str) -> int | None:
         try:
             with kv.connect(name) as store:
@@ -85,7 +90,9 @@ def test_a_second_connect_asks_no_keeper_and_still_follows_the_store(group_name:
         return found
 
     kv.start(group_name, members=1, data_dir=data_dir, config=with_keys_of(100)).close()
+    wait_for(lambda: group_options(group_name, 60)["likely_leader"] == 0)
     assert seen() == 100
+    assert ray.get(other.connect.remote(group_name), timeout=60)._likely_leader == 0
     keeper_pid = ray.get(find_actor(keeper_name(group_name)).__ray_call__.remote(lambda _: os.getpid()), timeout=60)
     os.kill(keeper_pid, signal.SIGSTOP)
     try:

@@ -351,3 +351,29 @@ class TestSockets:
         assert near.link.ended.done()
         near.handle.client_address.calls[-1].set_result("late")
         assert [made.ended.done() for made in Link.made] == [True, True]
+
+
+class TestALikelyLeader:
+    @pytest.fixture
+    def listed(self, ray: Ray, monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+        """Ray lists its two actors once this is set."""
+        listed = threading.Event()
+        ray.actors[SECOND_NAME] = Handle("second")
+        monkeypatch.setattr(ray_servers, "members_with", lambda *asked: listed.wait(LONG_S) and ray.members(*asked))
+        return listed
+
+    def test_is_called_after_one_look_up(self, ray: Ray, listed: threading.Event) -> None:
+        with closing(RayServers("g", CallRecords("me", NullRecorder()), DIRECT, SECOND)) as servers:
+            first = server(servers, SECOND)
+            assert servers.members() == (SECOND,)
+            assert servers.begin(SECOND, "submit", b"", lambda _: None)
+            assert (len(first.handle.submit.calls), ray.look_count) == (1, 0)
+            listed.set()
+            assert names(servers) == ["of the first", "second"]
+            assert server(servers, SECOND) is first
+
+    def test_that_is_gone_does_not_count_as_a_member(self, listed: threading.Event) -> None:
+        listed.set()
+        with closing(RayServers("g", CallRecords("me", NullRecorder()), DIRECT, 7)) as servers:
+            assert names(servers) == ["of the first", "second"]
+            assert servers.members() == (FIRST, SECOND)
