@@ -164,7 +164,7 @@ class _Pool:
     """Operations that count against one limit. Each counter has one writer, so the sender needs no lock."""
 
     name: str
-    """As in error messages."""
+    """Error messages call its operations so."""
     count_max: int
     waiting_bytes_max: float
     """It admits no operation that would take the bytes of all pools together beyond this."""
