@@ -165,12 +165,22 @@ class Held(Noting):
 class TestTheTurn:
     """A thread that waits for the disk anyway writes itself. Writes stay in order, one at a time."""
 
-    def test_who_waits_writes_and_the_daemon_marks_the_idle_log(self) -> None:
+    def test_who_waits_writes_and_the_daemon_marks_the_idle_log(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("raft_actors.peer.disk.MEASURE_S", 10 * LONG_S)  # or the daemon would wake by itself
         storage = Held()
         storage.may_end.set()
         bench, stop = Bench(storage), threading.Event()
         daemon = threading.Thread(target=bench.disk.write, args=(stop,), daemon=True)
+        sleeps, wait = threading.Event(), bench.queues.disk.wait
+
+        def sleep(timeout_s: float) -> None:
+            if timeout_s > LONG_S:
+                sleeps.set()
+            wait(timeout_s)
+
+        monkeypatch.setattr(bench.queues.disk, "wait", sleep)
         daemon.start()
+        assert sleeps.wait(LONG_S)
         bench.queues.writes.append(persist(1))
         bench.disk.write_here()
         assert storage.writers == [threading.current_thread()]

@@ -206,9 +206,11 @@ class TestABarrier:
             enter(store, "x", parties=3)
             until(lambda: len(machine._waits.barriers._queues[b"x"].confirmed) == 2)
             servers.silence(*servers.group.members)
+            clocks.now_s += 16
+            checks: list[object] = []
+            monkeypatch.setattr(kv.Barrier, "_report", lambda *_: checks.append(None))
+            until(lambda: len(checks) > 1 or waiting.done())  # it has consulted the clock in between
             passed = store._calls.wait(store._requests.confirm(other.lease_id), None)
             assert passed.holds
-            clocks.now_s += 16
-            time.sleep(1.2)  # it looks at the clock
             servers.silence()
             assert waiting.result(LONG_S).number == passed.cohort
