@@ -85,7 +85,9 @@ def from_pieces(actor_class: type[Any]) -> type[Any]:
 
     methods = inspect.getmembers(actor_class, inspect.isfunction)
     public = {name: _forwarding(name, method) for name, method in methods if not name.startswith("_")}
-    return type(actor_class.__name__, (), {**public, "__init__": __init__})
+    # Ray marks an actor's log lines with its repr only if this class has one. That of the loaded class overrides it.
+    own = {"__init__": __init__, "__repr__": lambda self: type(self).__name__}
+    return type(actor_class.__name__, (), public | own)
 
 
 def _forwarding(name: str, method: Callable[..., Any]) -> Callable[..., Any]:

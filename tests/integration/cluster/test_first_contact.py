@@ -8,6 +8,7 @@ import pickle
 import signal
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.client.discovery import group_options
+from raft_actors.cluster.actors import from_pieces, packed
 from raft_actors.errors import UnknownGroup
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import keeper_name
@@ -80,6 +82,27 @@ def test_a_caller_imports_only_what_a_caller_needs(group_name: str, data_dir: st
     assert [name for name in modules if name.startswith(NOT_FOR_CALLERS)] == []
     assert len(modules) <= MODULES_MAX
     assert 0 < dataclass_count <= DATACLASSES_MAX
+
+
+def test_a_stand_in_keeps_the_options_of_methods_and_the_hooks_of_ray(ray_cluster: None, tmp_path: Path) -> None:
+    class Real:
+        def __init__(self, path: Path) -> None:
+            self._path = path
+
+        def __repr__(self) -> str:
+            return "the real one"
+
+        @ray.method(num_returns=2)
+        def both(self, other: int) -> tuple[str, int]:
+            return repr(self), other
+
+        def __ray_shutdown__(self) -> None:
+            self._path.touch()
+
+    actor = ray.remote(num_cpus=0)(from_pieces(Real)).remote(packed(tmp_path / "ended"))
+    assert ray.get(list(actor.both.remote(other=2)), timeout=60) == ["the real one", 2]
+    del actor
+    wait_for((tmp_path / "ended").exists)
 
 
 def test_a_second_connect_asks_no_keeper_and_still_follows_the_store(group_name: str, data_dir: str) -> None:
