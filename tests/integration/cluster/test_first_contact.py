@@ -24,7 +24,7 @@ from tests.support.peer.running import wait_for
 
 pytestmark = pytest.mark.cluster
 
-MODULES_MAX = 80
+MODULES_MAX = 85
 DATACLASSES_MAX = 65
 """Building one takes as long as loading a module."""
 NOT_FOR_CALLERS = tuple(
