@@ -68,7 +68,7 @@ def _turn_options(shapes: Sequence[str]) -> Callable[[Callable[..., None]], Call
         click.option("--shape", "shapes", multiple=True, type=click.Choice(shapes), help="Only this one; repeatable."),
         click.option("--turns", default=SIZE.turns, show_default=True, type=click.IntRange(1)),
         click.option("--seconds", default=SIZE.seconds, show_default=True, type=click.FloatRange(0.1), help="A turn."),
-        click.option("--publish", is_flag=True, help="Put this run into docs/results and the documents."),
+        click.option("--publish", is_flag=True, help="Put these shapes into docs/results and the documents."),
     )
     return lambda command: reduce(lambda decorated, option: option(decorated), reversed(options), command)
 
@@ -97,12 +97,13 @@ def coordination(record: Path | None) -> None:
 def against(base: str, shapes: Sequence[str], keys: int, publish: bool, **size: Any) -> None:
     """The present files against another COMMIT, or a folder with a checkout, in turns; about 10 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
-    run = run_against(base, _chosen(shapes or list(SHAPES)), Size(keys=keys, **size), _say)
+    chosen = _chosen(shapes or list(SHAPES))
+    run = run_against(base, chosen, Size(keys=keys, **size), _say)
     click.echo(f"\nMust and aim refer to {TARGETS_BASE}.\n{_text(gain_rows(run.results))}")
     if rows := cpu_rows(run.results):
         click.echo(f"\nMicroseconds of CPU time for one operation:\n{_text(rows)}")
     click.echo(f"\n{run.conditions}")
-    _keep("against", run, publish)
+    _keep("against", run, chosen, publish)
 
 
 @main.command(cls=Question)
@@ -117,9 +118,10 @@ def suite(commit: str) -> None:
 def rivals(shapes: Sequence[str], turns: int, seconds: float, publish: bool) -> None:
     """The store beside a plain Ray actor, etcd, redis and PySyncObj, in turns; about 5 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the side ends, too
-    run = run_rivals(_chosen(shapes or COMPARED), Size(turns=turns, seconds=seconds), _say)
+    chosen = _chosen(shapes or COMPARED)
+    run = run_rivals(chosen, Size(turns=turns, seconds=seconds), _say)
     click.echo(f"\n{_text(rival_rows(run.results))}\n\n{run.conditions}")
-    _keep("rivals", run, publish)
+    _keep("rivals", run, chosen, publish)
 
 
 @main.command("publish", cls=Question)
@@ -256,16 +258,20 @@ def _chosen(shapes: Sequence[str]) -> list[str]:
     return [name for name in SHAPES if name in shapes]
 
 
-def _keep(name: str, run: Run, publish: bool) -> None:
+def _keep(name: str, run: Run, chosen: Sequence[str], publish: bool) -> None:
+    """Published shapes that this run lacks stay, so that a second run can make up for one that failed."""
     path = (PUBLISHED if publish else RESULTS) / f"{name}.json"
-    run.write(path)
+    results = earlier.results | run.results if publish and (earlier := Run.read(path)) else run.results
+    Run({shape: results[shape] for shape in _chosen(list(results))}, run.conditions).write(path)
     _say(f"all turns: {path}")
     if publish:
         write_documents()
+    if missing := [shape for shape in chosen if shape not in run.results]:
+        raise click.ClickException(f"not measured: {' '.join(missing)}")
 
 
 def _text(rows: Sequence[dict[str, str]]) -> str:
-    return rows_text(rows, "table", list(rows[0]))
+    return rows_text(rows, "table", list(rows[0])) if rows else ""
 
 
 def _say(sentence: str) -> None:

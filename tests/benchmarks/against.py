@@ -19,18 +19,29 @@ from raft_actors.kv.cli.demo_setup import fresh_directory
 from tests.benchmarks.figures import short
 from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE, Turn
 from tests.benchmarks.shapes.table import SHAPES, Load, Target, gain
-from tests.benchmarks.shapes.turns import REPOSITORY, Contender, Results, Run, Size, conditions, measure, running_side
+from tests.benchmarks.shapes.turns import (
+    REPOSITORY,
+    Contender,
+    Results,
+    Run,
+    Size,
+    conditions,
+    measure,
+    running_side,
+    until_a_failure,
+)
 
 CONTROL_SHARE: Final = 0.3
 
 
 def run_against(base: str, shapes: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:
-    """Measure both. `base` is a commit, or a folder with a checkout. Raises `ClickException`."""
+    """Measure both. `base` is a commit, or a folder with a checkout. Raises `ClickException` if it is neither."""
     results, sentence = {}, f"{conditions(size)}; the base is {base}"
     with (
         nullcontext(Path(base)) if Path(base, "raft_actors").is_dir() else checkout(REPOSITORY, base) as tree,
         running_side("base", tree) as there,
         running_side("here", REPOSITORY) as here,
+        until_a_failure(say),
     ):
         for name in shapes:
             contenders = {side.name: Contender(side, STORE) for side in (there, here)}
@@ -39,9 +50,7 @@ def run_against(base: str, shapes: Sequence[str], size: Size, say: Callable[[str
             results[name] = measure(name, contenders, size, say)
             for row in gain_rows({name: results[name]}):
                 say(f"{name}, {row['measure']}: {row['times better']} times better")
-    return Run(
-        results, sentence + (f"; the restart is one turn, with {size.keys:,} keys." if "restart" in shapes else ".")
-    )
+    return Run(results, f"{sentence}; the large store has {size.keys:,} keys, and gets one turn.")
 
 
 def gain_rows(results: Results) -> list[dict[str, str]]:

@@ -10,7 +10,17 @@ from tests.benchmarks.figures import short
 from tests.benchmarks.rivals.registry import RIVALS
 from tests.benchmarks.shapes.side import PLAIN, STORE
 from tests.benchmarks.shapes.table import SHAPES, Load
-from tests.benchmarks.shapes.turns import REPOSITORY, Contender, Results, Run, Size, conditions, measure, running_side
+from tests.benchmarks.shapes.turns import (
+    REPOSITORY,
+    Contender,
+    Results,
+    Run,
+    Size,
+    conditions,
+    measure,
+    running_side,
+    until_a_failure,
+)
 
 COMPARED: Final = (
     *("far-16-put", "far-16-get", "far-16-lease-get", "far-16-lock", "near-16-put", "aio-256", "100-kb"),
@@ -23,9 +33,9 @@ RIVALS_SHARE: Final = 0.5
 
 
 def run_rivals(shapes: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:
-    """Measure all that are installed. Raises `ClickException`."""
+    """Measure all that are installed."""
     results, facts, present = {}, [conditions(size)], []
-    with running_side("here", REPOSITORY) as side:
+    with running_side("here", REPOSITORY) as side, until_a_failure(say):
         for rival in (rival for rival in RIVALS if rival.module is not None):
             if rival.is_installed:
                 facts.append(side.call("start_rival", rival.name, rival.module))

@@ -59,6 +59,7 @@ class Side:
         self._name: StoreName | None = None
         self._with_store = ExitStack()
         self._work: Any = None
+        self._filled = {STORE}
 
     def prepare(self, shape: Shape, keys: int) -> str | None:
         """Start what the shape needs; the store `large` gets `keys` keys. Returns a remark for the reader, if any."""
@@ -90,6 +91,11 @@ class Side:
                 return self._failover()
             case "restart":
                 return self._restart()
+        if self._work.operation in ("get", "lease get") and candidate not in self._filled:
+            self._filled.add(candidate)
+            put = self._candidates[candidate].blocking("put")
+            for number in range(KEYS):
+                put(key_of(number), "x" * 100)
         return self._load(self._candidates[candidate], seconds)
 
     # -- what a shape needs -------------------------------------------------------------------------------------------

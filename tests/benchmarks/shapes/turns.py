@@ -180,6 +180,17 @@ def measure(
     return measured
 
 
+@contextmanager
+def until_a_failure(say: Callable[[str], object]) -> Iterator[None]:
+    """A side's failure, or Ctrl-C, ends only the block: what has been measured in minutes is still shown."""
+    try:
+        yield
+    except click.ClickException as failure:
+        say(failure.message)
+    except KeyboardInterrupt:
+        say("interrupted")
+
+
 def in_turn(labels: Sequence[str], number: int) -> Sequence[str]:
     """Every other turn goes backwards, so that a machine that gets slower or faster favours none."""
     return labels[::-1] if number % 2 else labels

@@ -1,0 +1,72 @@
+"""Whom a process asks when it connects again. Ray is the test's."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from raft_actors import __version__
+from raft_actors.client import discovery
+from raft_actors.errors import UnknownGroup
+
+
+class Keeper:
+    """A handle, which counts its calls."""
+
+    def __init__(self, settings: str | None, **others: object) -> None:
+        self.calls = 0
+        self._answer = {"version": __version__, "settings": settings, "record_dir": None, "recorded": False, **others}
+        self.options = SimpleNamespace(remote=self._options)
+
+    def _options(self) -> dict[str, object]:
+        self.calls += 1
+        return self._answer
+
+
+@pytest.fixture
+def ray(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    ray = SimpleNamespace(keeper=Keeper("01"), connection="first")
+    monkeypatch.setattr(discovery, "_answers", {})
+    monkeypatch.setattr(discovery, "require_ray", lambda: None)
+    monkeypatch.setattr(discovery, "connection", lambda: ray.connection)
+    monkeypatch.setattr(discovery, "find_actor", lambda name: ray.keeper)
+    monkeypatch.setattr(discovery, "members_with", lambda *_: set())
+    monkeypatch.setattr(discovery, "result_of", lambda ref, timeout_s: ref)
+    return ray
+
+
+def connect() -> str | None:
+    return discovery.group_options("g", 0.0, may_be_old=True)["settings"]
+
+
+def test_clients_ask_a_keeper_once_on_each_connection_and_others_every_time(ray: SimpleNamespace) -> None:
+    assert (connect(), connect(), ray.keeper.calls) == ("01", "01", 1)
+    discovery.group_options("g", 0.0)
+    assert ray.keeper.calls == 2
+    ray.connection = "second"
+    assert (connect(), ray.keeper.calls) == ("01", 3)
+
+
+def test_an_answer_ends_with_its_keeper(ray: SimpleNamespace) -> None:
+    connect()
+    ray.keeper = None
+    with pytest.raises(UnknownGroup):
+        connect()
+    ray.keeper = Keeper("02")
+    assert connect() == "02"
+
+
+@pytest.mark.parametrize("keeper", [Keeper(None), Keeper("01", record_dir="runs")], ids=["settings", "recorder"])
+def test_a_keeper_is_asked_again_for_what_was_still_missing(ray: SimpleNamespace, keeper: Keeper) -> None:
+    ray.keeper = keeper
+    connect()
+    connect()
+    assert keeper.calls == 2
+
+
+def test_the_answers_are_bounded(ray: SimpleNamespace) -> None:
+    for _ in range(discovery.KEEPERS_MAX + 1):
+        ray.keeper = Keeper("01")
+        connect()
+    assert len(discovery._answers) <= discovery.KEEPERS_MAX
