@@ -69,6 +69,9 @@ STALE_DEADLINES_MAX: Final = 50
 """The heap may hold this many deadlines of ended operations, plus one per unfinished operation."""
 RETURN_SHARE: Final = 2
 """Callers that were answered together get half the usual response time to join the next batch."""
+GATHERED_MAX: Final = 512
+"""This many operations are worth a call, and wait for no others. A larger crowd thus splits, and the client encodes
+for one part while the members work on another."""
 
 
 class ClientEngine:
@@ -340,7 +343,7 @@ class ClientEngine:
                 pending.again.remove(batch)
                 return batch
         expected_count = pending.expected_count if now_ms < pending.expected_until_ms else 0
-        if len(pending.waiting) < max(expected_count, pending.last_count(member_id, now_ms)):
+        if len(pending.waiting) < min(max(expected_count, pending.last_count(member_id, now_ms)), GATHERED_MAX):
             return None
         while operations := pending.cut(room):
             leaving = [operation for operation in operations if operation.claim()]

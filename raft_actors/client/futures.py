@@ -281,6 +281,9 @@ class DecodedFuture(Future[T], Generic[T]):
 TURN_BYTES_MAX: Final = 256 * 1024
 """Bytes of results delivered per turn of the event loop. Coroutines decode as soon as they resume, and block other
 tasks until the turn ends."""
+TURN_COUNT_MAX: Final = 512
+"""Results delivered per turn. What their coroutines begin is sent before the next ones resume (`GATHERED_MAX` in
+engine.py)."""
 
 
 class Deliveries:
@@ -311,14 +314,16 @@ class Deliveries:
 
 
 def _arrive(loop: asyncio.AbstractEventLoop, operations: deque[Operation]) -> None:
-    """Resume the waiting coroutines, with about `TURN_BYTES_MAX` of results per turn."""
+    """Resume the waiting coroutines, as many per turn as `TURN_COUNT_MAX` and `TURN_BYTES_MAX` allow."""
     size_bytes = 0
-    while operations and size_bytes < TURN_BYTES_MAX:
+    for _ in range(min(len(operations), TURN_COUNT_MAX)):
         operation = operations.popleft()
         waiter, outcome = operation.waiter, operation.outcome
         if not waiter.done():  # else it was cancelled
-            if type(outcome) is bytes:
-                size_bytes += len(outcome)
             waiter.set_result(None)  # also for a failure: asyncio would log an unretrieved exception
+            if type(outcome) is bytes and (size_bytes := size_bytes + len(outcome)) >= TURN_BYTES_MAX:
+                break
     if operations:
-        loop.call_soon(_arrive, loop, operations)
+        # Skip a turn: these coroutines run in the next one, and the sender is woken in the one after. It gets the GIL
+        # when the loop then polls, which has to be before the next coroutines run.
+        loop.call_soon(loop.call_soon, _arrive, loop, operations)

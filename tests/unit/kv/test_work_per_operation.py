@@ -1,0 +1,57 @@
+"""What one more operation costs a busy client and each member, in calls of the product's functions (ADR 18)."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.config import Limits
+from raft_actors.kv.protocol.requests import Requests
+from raft_actors.kv.server.machine import KVMachine
+
+COUNT = 200
+TESTS = str(Path(__file__).parents[2])
+STANDARD_LIBRARY = str(Path(asyncio.__file__).parents[1])
+
+
+@contextmanager
+def calls_at_most(count_max: int) -> Iterator[None]:
+    """Checks the calls of this thread, for each of `COUNT` operations. A coroutine that resumes counts again."""
+    called: list[str] = []
+
+    def profile(frame: FrameType, event: str, _: object) -> None:
+        if event == "call" and not frame.f_code.co_filename.startswith((TESTS, STANDARD_LIBRARY)):
+            called.append(frame.f_code.co_qualname)
+
+    sys.setprofile(profile)
+    try:
+        yield
+    finally:
+        sys.setprofile(None)
+    assert 0 < len(called) // COUNT <= count_max, sorted(set(called))
+
+
+@pytest.mark.parametrize(("name", "arguments", "count_max"), [("put", ("a", "x"), 27), ("get", ("a",), 25)])
+def test_an_awaited_call(store: kv.Client, name: str, arguments: tuple[str, ...], count_max: int) -> None:
+    async def main(call: Callable[..., Any]) -> None:
+        await store.aio.put("a", "x")
+        with calls_at_most(count_max):
+            await asyncio.gather(*[call(*arguments) for _ in range(COUNT)])
+
+    asyncio.run(main(getattr(store.aio, name)))
+
+
+def test_applying_a_put() -> None:
+    machine = KVMachine(Limits())
+    put = Requests(group="test", allow_pickle=False, limits=Limits()).put("a", "x", None).data
+    machine.apply(1, put)
+    with calls_at_most(8):
+        machine.apply_batch([put] * COUNT)
