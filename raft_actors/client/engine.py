@@ -328,7 +328,7 @@ class ClientEngine:
 
         A call costs the members the same whatever it carries, so a busy client gathers operations. While an answer is
         expected any moment, the next call waits until it has as many operations as the call in flight. After an answer
-        to several operations, it waits briefly for their callers to submit more.
+        to several operations, it waits briefly for their callers to submit more. `GATHERED_MAX` ends both waits.
         """
         room = self._limits.batch_count_max
         if pending.kind.is_command:

@@ -324,6 +324,6 @@ def _arrive(loop: asyncio.AbstractEventLoop, operations: deque[Operation]) -> No
             if type(outcome) is bytes and (size_bytes := size_bytes + len(outcome)) >= TURN_BYTES_MAX:
                 break
     if operations:
-        # Skip a turn: these coroutines run in the next one, and the sender is woken in the one after. It gets the GIL
-        # when the loop then polls, which has to be before the next coroutines run.
+        # Skip a turn: these coroutines run in the next one, and the sender is woken in the one after. It can take the
+        # GIL when the loop then polls, and send before the next coroutines run.
         loop.call_soon(loop.call_soon, _arrive, loop, operations)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors.client.futures import TURN_BYTES_MAX, Deliveries
+from raft_actors.client.futures import TURN_BYTES_MAX, TURN_COUNT_MAX, Deliveries
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind, OperationReport, RawRequest, Result
 from raft_actors.client.sender import NOT_SENT, SENT, GroupClient, Observe
@@ -129,6 +129,31 @@ class TestResults:
             return turns
 
         assert asyncio.run(main()) >= 8
+
+    def test_of_a_crowd_come_in_parts_and_the_sender_is_woken_between_them(self, client: GroupClient) -> None:
+        async def resume(result: asyncio.Future[None]) -> None:
+            await result
+            await put(client, b"x")
+
+        async def main() -> None:
+            deliveries = Deliveries()
+            results = [asyncio.get_running_loop().create_future() for _ in range(2 * TURN_COUNT_MAX)]
+            crowd = asyncio.gather(*map(resume, results))
+            await asyncio.sleep(0)
+            for result in results:
+                deliveries.deliver(Operation(OperationKind.READ, b"", 1, 1, waiter=result, outcome=b""))
+            deliveries.hand_over()
+            await crowd
+
+        def turn_ended(loop: asyncio.AbstractEventLoop) -> None:
+            begun_counts.append(client._pools[OperationKind.COMMAND].begun_count - before)
+            GroupClient._turn_ended(client, loop)
+
+        begun_counts: list[int] = []
+        before = client._pools[OperationKind.COMMAND].begun_count
+        client._turn_ended = turn_ended  # type: ignore[method-assign]
+        asyncio.run(main())
+        assert {TURN_COUNT_MAX, 2 * TURN_COUNT_MAX} <= set(begun_counts)
 
     def test_may_be_failures(self, client: GroupClient, servers: FakeServers) -> None:
         async def main() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.client.engine import RETURN_SHARE
+from raft_actors.client.engine import GATHERED_MAX, RETURN_SHARE
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind
 from raft_actors.core.types import LogIndex, Term
@@ -73,6 +73,15 @@ class TestBatches:
         rig.carry(rig.held.pop(0), "deliver")
         rig.pump()
         assert [len(attempt_at(call)[1].commands) for call in rig.held] == [5, 9]
+
+    def test_a_large_crowd_does_not_wait_for_all_of_it(self) -> None:
+        rig = Rig().connected()
+        rig.fate = lambda call: "hold"
+        for arriving in (GATHERED_MAX + 100, GATHERED_MAX - 1, 1):
+            for _ in range(arriving):
+                rig.submit()
+            rig.pump()
+        assert [len(attempt_at(call)[1].commands) for call in rig.held] == [GATHERED_MAX + 100, GATHERED_MAX]
 
     def test_a_call_whose_answer_is_late_holds_up_no_further_one(self) -> None:
         """It may be lost, while the group serves everybody else."""

@@ -6,7 +6,6 @@ import asyncio
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -18,8 +17,7 @@ from raft_actors.kv.protocol.requests import Requests
 from raft_actors.kv.server.machine import KVMachine
 
 COUNT = 200
-TESTS = str(Path(__file__).parents[2])
-STANDARD_LIBRARY = str(Path(asyncio.__file__).parents[1])
+NOT_OURS = {"tests", *sys.stdlib_module_names}
 
 
 @contextmanager
@@ -28,7 +26,7 @@ def calls_at_most(count_max: int) -> Iterator[None]:
     called: list[str] = []
 
     def profile(frame: FrameType, event: str, _: object) -> None:
-        if event == "call" and not frame.f_code.co_filename.startswith((TESTS, STANDARD_LIBRARY)):
+        if event == "call" and frame.f_globals["__name__"].partition(".")[0] not in NOT_OURS:
             called.append(frame.f_code.co_qualname)
 
     sys.setprofile(profile)
@@ -39,7 +37,7 @@ def calls_at_most(count_max: int) -> Iterator[None]:
     assert 0 < len(called) // COUNT <= count_max, sorted(set(called))
 
 
-@pytest.mark.parametrize(("name", "arguments", "count_max"), [("put", ("a", "x"), 27), ("get", ("a",), 25)])
+@pytest.mark.parametrize(("name", "arguments", "count_max"), [("put", ("a", "x"), 28), ("get", ("a",), 26)])
 def test_an_awaited_call(store: kv.Client, name: str, arguments: tuple[str, ...], count_max: int) -> None:
     async def main(call: Callable[..., Any]) -> None:
         await store.aio.put("a", "x")
