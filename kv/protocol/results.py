@@ -210,9 +210,9 @@ def encode_fields(fields: Iterable[Field]) -> bytes:
     return _OK + pack_many(fields)
 
 
-def encode_found(stored: Rope | None) -> bytes:
-    """Result of get: version 0, or the key's version and value, which must be joined."""
-    return _MISSING if stored is None else _VERSION.pack(OK, stored.version) + stored.parts[0]
+def encode_found(version: int, value: bytes) -> bytes:
+    """Result of get: the key's version and encoded value; 0 and no bytes for a missing key."""
+    return _VERSION.pack(OK, version) + value
 
 
 def encode_found_many(values: Iterable[Rope | None]) -> bytes:

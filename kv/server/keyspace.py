@@ -269,6 +269,14 @@ class Keyspace:
         record = self.records[key]
         return record[HEAD.size :] if isinstance(record, bytes) else b"".join(record.parts)
 
+    def versioned(self, key: bytes) -> tuple[int, bytes]:
+        """Returns the key's version and its encoded value, which it joins like `joined`; 0 and no bytes if it is
+        missing."""
+        if isinstance(record := self.records.get(key), bytes):
+            return HEAD.unpack_from(record)[0], record[HEAD.size :]
+        stored = self.joined(key)
+        return (0, b"") if stored is None else (stored.version, stored.parts[0])
+
     def pin(self) -> int:
         """Returns the present point, and keeps it readable for as long as the limit of past.py allows."""
         if self._past is None:

@@ -398,10 +398,10 @@ class KVMachine:
 
     def _get(self, query: bytes) -> bytes:
         key = commands.decode_get(query)
-        stored = self._keys.joined(key)
-        if stored is None or key >= INTERNAL:
+        version, value = self._keys.versioned(key)
+        if not version or key >= INTERNAL:
             self._limits.check_key(key)
-        return results.encode_found(stored)
+        return results.encode_found(version, value)
 
     def _read_at(self, query: bytes) -> bytes:
         """Answers a transaction's read (hazards.md#state-that-never-existed)."""

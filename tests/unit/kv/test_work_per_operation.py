@@ -53,3 +53,12 @@ def test_applying_a_put() -> None:
     machine.apply(1, put)
     with calls_at_most(8):
         machine.apply_batch([put] * COUNT)
+
+
+def test_answering_a_get() -> None:
+    machine, requests = KVMachine(Limits()), Requests(group="test", allow_pickle=False, limits=Limits())
+    machine.apply(1, requests.put("a", "x", None).data)
+    get = requests.get("a", None, None).data
+    with calls_at_most(5):
+        for _ in range(COUNT):
+            machine.query(get)

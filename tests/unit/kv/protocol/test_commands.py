@@ -284,7 +284,7 @@ class TestResults:
         assert decode_version(encode_number(7)) == 7
         assert decode_versions(encode_number(7), ["b", "a"]) == {"b": 7, "a": 8}
         assert [decode_number(encode_number(version)) for version in (7, 0)] == [7, 0]
-        assert [decode_found(encode_found(stored)) for stored in (STORED, None)] == [found, None]
+        assert [decode_found(encode_found(*stored)) for stored in ((7, b"\x01x"), (0, b""))] == [found, None]
         assert decode_found_many(encode_found_many([STORED, None]), ["a", "b"]) == [found, None]
         page = decode_page(encode_page([(b"a", STORED), ("é".encode(), STORED)], True))
         assert (page.items, page.more) == ({"a": found, "é": found}, True)
@@ -292,8 +292,8 @@ class TestResults:
     def test_they_keep_their_bytes(self) -> None:
         """All members hash them."""
         assert encode_number(7) == b"\0" + b"\x07\0\0\0\0\0\0\0"
-        assert encode_found(STORED) == b"\0" + b"\x07\0\0\0\0\0\0\0" + b"\x01x"
-        assert encode_found(None) == bytes(9)
+        assert encode_found(7, b"\x01x") == b"\0" + b"\x07\0\0\0\0\0\0\0" + b"\x01x"
+        assert encode_found(0, b"") == bytes(9)
         assert encode_found_many([STORED, None]) == b"\0" + b"\x07\xc4\x02\x01x" + b"\0\xc0"
         assert encode_page([(b"a", STORED)], True) == b"\0" + b"\xc3" + b"\xc4\x01a\x07\xc4\x02\x01x"
         assert encode_refusal(VersionMismatch.of(current=1, expected=2)) == b"\x05\x92\x01\x02"
