@@ -164,7 +164,7 @@ class _Pool:
     """Operations that count against one limit. Each counter has one writer, so the sender needs no lock."""
 
     name: str
-    """As in error messages."""
+    """Error messages call its operations so."""
     count_max: int
     waiting_bytes_max: float
     """It admits no operation that would take the bytes of all pools together beyond this."""
@@ -194,16 +194,13 @@ class GroupClient:
         limits: ClientLimits | None = None,
         rng: random.Random | None = None,
         clock: Clock | None = None,
-        client_id: bytes | None = None,
     ) -> None:
         """Starts the sender thread. `servers` is closed with the group client."""
         self.group = group
         self.servers = servers
         self._limits = limits or ClientLimits()
         self._clock = clock or MonotonicClock()
-        self._engine = ClientEngine(
-            self._limits, rng or random.Random(secrets.randbits(64)), lambda: ClientId(client_id or _draw_client_id())
-        )
+        self._engine = ClientEngine(self._limits, rng or random.Random(secrets.randbits(64)), _draw_client_id)
         self._inbox: deque[_Message] = deque()
         self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
         """Wakes the sender thread. One wake-up covers everything in the inbox."""
@@ -328,7 +325,7 @@ class GroupClient:
     def call(self, member_id: MemberId, method: str, data: bytes, done: Callable[[bytes | None], None]) -> None:
         """Call one server once. `done` gets the answer or None, from any thread, unless this client is closed first.
 
-        The call goes through the sender thread: as the only thread that calls servers, it never waits for another.
+        The call goes through the sender thread: as the only thread that begins calls, it never waits for another.
         """
         self._put(_Call(member_id, method, data, done, partial(done, None)))
         if self.closed:

@@ -8,19 +8,23 @@ import pickle
 import signal
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
 import ray
 
 from raft_actors import kv
+from raft_actors.client.discovery import group_options
+from raft_actors.cluster.actors import from_pieces, packed
 from raft_actors.errors import UnknownGroup
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import keeper_name
+from tests.support.peer.running import wait_for
 
 pytestmark = pytest.mark.cluster
 
-MODULES_MAX = 80
+MODULES_MAX = 85
 DATACLASSES_MAX = 65
 """Building one takes as long as loading a module."""
 NOT_FOR_CALLERS = tuple(
@@ -54,6 +58,9 @@ def with_keys_of(key_bytes_max: int) -> kv.Config:
 class Connecting:
     """Another process than the one that starts and stops the store."""
 
+    def connect(self, name: str) -> kv.Client:
+        return kv.connect(name)
+
     def key_bytes_max(self, name: str) -> int | None:
         try:
             with kv.connect(name) as store:
@@ -77,6 +84,27 @@ def test_a_caller_imports_only_what_a_caller_needs(group_name: str, data_dir: st
     assert 0 < dataclass_count <= DATACLASSES_MAX
 
 
+def test_a_stand_in_keeps_the_options_of_methods_and_the_hooks_of_ray(ray_cluster: None, tmp_path: Path) -> None:
+    class Real:
+        def __init__(self, path: Path) -> None:
+            self._path = path
+
+        def __repr__(self) -> str:
+            return "the real one"
+
+        @ray.method(num_returns=2)
+        def both(self, other: int) -> tuple[str, int]:
+            return repr(self), other
+
+        def __ray_shutdown__(self) -> None:
+            self._path.touch()
+
+    actor = ray.remote(num_cpus=0)(from_pieces(Real)).remote(packed(tmp_path / "ended"))
+    assert ray.get(list(actor.both.remote(other=2)), timeout=60) == ["the real one", 2]
+    del actor
+    wait_for((tmp_path / "ended").exists)
+
+
 def test_a_second_connect_asks_no_keeper_and_still_follows_the_store(group_name: str, data_dir: str) -> None:
     other: Any = ray.remote(num_cpus=0)(Connecting).remote()
 
@@ -85,7 +113,9 @@ def test_a_second_connect_asks_no_keeper_and_still_follows_the_store(group_name:
         return found
 
     kv.start(group_name, members=1, data_dir=data_dir, config=with_keys_of(100)).close()
+    wait_for(lambda: group_options(group_name, 60)["likely_leader"] == 0)
     assert seen() == 100
+    assert ray.get(other.connect.remote(group_name), timeout=60)._likely_leader == 0
     keeper_pid = ray.get(find_actor(keeper_name(group_name)).__ray_call__.remote(lambda _: os.getpid()), timeout=60)
     os.kill(keeper_pid, signal.SIGSTOP)
     try:

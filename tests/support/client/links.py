@@ -27,6 +27,9 @@ class Link:
         self.calls.append((kind, payload, Future()))
         return self.calls[-1][2]
 
+    def exchange(self, kind: IpcKind, payload: bytes, timeout_s: float) -> bytes:
+        return kind.name.encode() + payload
+
     def close(self) -> None:
         if not self.ended.done():
             self.ended.set_result(None)

@@ -8,11 +8,13 @@ from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import closing
 from typing import Any
+from unittest import mock
 
 import pytest
 from ray.exceptions import ActorDiedError, ActorUnavailableError
 
 from raft_actors.client import ray_servers
+from raft_actors.client.direct import NotSent
 from raft_actors.client.ray_servers import RayServers
 from raft_actors.core.types import MemberId
 from raft_actors.network.actors import DIRECT
@@ -237,6 +239,23 @@ class TestSockets:
         assert answers == [b"done"]
         assert not near.handle.submit.calls
 
+    @pytest.mark.usefixtures("near")
+    def test_carry_direct_attempts_which_are_recorded(self, servers: RayServers) -> None:
+        servers._records = CallRecords("me", recorder := mock.Mock(now_ns=lambda: 0))
+        assert servers.exchange(SECOND, "query", b"?", LONG_S) == b"QUERY?"
+        frame, row = recorder.record.call_args.args
+        assert (frame, row["dst"], row["outcome"], row["operations"]) == ("rpcs", SECOND, "ok", 1)
+
+    @pytest.mark.usefixtures("near")
+    @pytest.mark.parametrize("obstacle", ["no socket", "faults", "another connection"])
+    def test_leave_a_direct_attempt_to_the_sender(self, ray: Ray, servers: RayServers, obstacle: str) -> None:
+        if obstacle == "faults":
+            servers._wire = mock.Mock()
+        elif obstacle == "another connection":
+            ray.connection = "second"
+        with pytest.raises(NotSent):
+            servers.exchange(FIRST if obstacle == "no socket" else SECOND, "query", b"?", LONG_S)
+
     def test_are_not_there_for_servers_of_other_nodes(self, ray: Ray, servers: RayServers) -> None:
         ray.actors[SECOND_NAME] = handle = Handle("far", "far")
         servers.request_refresh()
@@ -324,3 +343,29 @@ class TestSockets:
         assert near.link.ended.done()
         near.handle.client_address.calls[-1].set_result("late")
         assert [made.ended.done() for made in Link.made] == [True, True]
+
+
+class TestALikelyLeader:
+    @pytest.fixture
+    def listed(self, ray: Ray, monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+        """Ray lists its two actors once this is set."""
+        listed = threading.Event()
+        ray.actors[SECOND_NAME] = Handle("second")
+        monkeypatch.setattr(ray_servers, "members_with", lambda *asked: listed.wait(LONG_S) and ray.members(*asked))
+        return listed
+
+    def test_is_called_after_one_look_up(self, ray: Ray, listed: threading.Event) -> None:
+        with closing(RayServers("g", CallRecords("me", NullRecorder()), DIRECT, SECOND)) as servers:
+            first = server(servers, SECOND)
+            assert servers.members() == (SECOND,)
+            assert servers.begin(SECOND, "submit", b"", lambda _: None)
+            assert (len(first.handle.submit.calls), ray.look_count) == (1, 0)
+            listed.set()
+            assert names(servers) == ["of the first", "second"]
+            assert server(servers, SECOND) is first
+
+    def test_that_is_gone_does_not_count_as_a_member(self, listed: threading.Event) -> None:
+        listed.set()
+        with closing(RayServers("g", CallRecords("me", NullRecorder()), DIRECT, 7)) as servers:
+            assert names(servers) == ["of the first", "second"]
+            assert servers.members() == (FIRST, SECOND)

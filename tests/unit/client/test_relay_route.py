@@ -155,7 +155,7 @@ class TestARelayThatFails:
             node.now_s += CALL_S
             return next(answers)
 
-        monkeypatch.setattr(Link, "exchange", exchange, raising=False)
+        monkeypatch.setattr(Link, "exchange", exchange)
         assert [crowd[0].exchange(IpcKind.SUBMIT, b"", 1.0) for _ in range(101)] == [b"yes"] * 100 + [None]
         with pytest.raises(NotSent):
             crowd[0].exchange(IpcKind.SUBMIT, b"", 1.0)
