@@ -96,7 +96,7 @@ class TestReader:
             pass
         assert noise.startswith(b"".join(map(encoded, found)))
 
-    @pytest.mark.parametrize("kind", [0, 20, 255])
+    @pytest.mark.parametrize("kind", [0, max(IpcKind) + 1, 255])
     def test_an_unknown_kind_is_refused_before_its_payload_comes(self, kind: int) -> None:
         with pytest.raises(Malformed, match=f"kind {kind}, length 5"):
             list(FrameReader().feed(head(5, kind)))
