@@ -46,7 +46,7 @@ class Side:
 def test_contenders_take_turns_forwards_and_backwards_and_a_warm_up_does_not_count() -> None:
     side: Any = Side()
     measured = measure("far-put", {name: Contender(side, name) for name in "ab"}, Size(turns=3), print)
-    assert "".join(side.candidates) == "ba" + "ab" + "ba" + "ab"
+    assert "".join(side.candidates) == "ab" + "ab" + "ba" + "ab"
     assert [turn["number"] for turn in measured["a"]] == [3, 6, 7]
 
 

@@ -28,8 +28,8 @@ COMPARED: Final = (
 )
 """In the order of a document's table."""
 CANDIDATES: Final = (STORE, PLAIN, *(rival.name for rival in RIVALS if rival.module is not None))
-RIVALS_SHARE: Final = 0.5
-"""The others' turns are shorter: far callers that pause for some seconds leave their relay."""
+RIVALS_SHARE: Final = 0.4
+"""The others' turns are shorter: far callers that pause for five seconds leave their relay."""
 
 
 def run_rivals(shapes: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:

@@ -31,7 +31,7 @@ ANSWER_TIMEOUT_S: Final = 600.0
 END_TIMEOUT_S: Final = 5.0
 LINES_SHOWN: Final = 15
 WARM_UP_S: Final = 0.5
-CROWD_WARM_UP_S: Final = 4.0
+RELAY_WARM_UP_S: Final = 6.0
 """Long enough for many far callers to get their relay."""
 
 Results: TypeAlias = dict[str, dict[str, list[Turn]]]
@@ -169,9 +169,9 @@ def measure(
         if (remark := side.receive()) is not None:
             say(f"{name}, {side.name}: {remark}")
     if isinstance(shape.work, Load) or shape.work == "first contact":
-        is_crowd = isinstance(shape.work, Load) and shape.work.processes > 1
-        for contender in reversed(list(contenders.values())):
-            contender.turn(CROWD_WARM_UP_S if is_crowd and contender.candidate == STORE else WARM_UP_S)
+        is_relayed = shape.store == "far" and isinstance(shape.work, Load) and shape.work.processes > 1
+        for contender in sorted(contenders.values(), key=lambda each: each.candidate == STORE):  # stores last
+            contender.turn(RELAY_WARM_UP_S if is_relayed and contender.candidate == STORE else WARM_UP_S)
     measured: dict[str, list[Turn]] = {label: [] for label in contenders}
     # A second restart would find the snapshot that the first has made.
     for number in range(1 if shape.work == "restart" else size.turns):
