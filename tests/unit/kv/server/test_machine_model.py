@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from raft_actors.kv.config import Limits
@@ -173,6 +173,7 @@ class TestTheMachineIsADict:
 
 class TestARange:
     @settings(max_examples=300)
+    @example([("put", "a", 1, None), ("put", "b", 1, None)], [("delete", "a", None)], "", None, 5)  # an older key goes
     @given(
         st.lists(CALLS, max_size=8),
         st.lists(CALLS, max_size=4),
