@@ -83,7 +83,7 @@ def group_options(group: str, timeout_s: float, *, may_be_old: bool = False) -> 
 
 
 def _remember(keeper: Any, options: RunningOptions) -> None:
-    if options["settings"] is not None and (options["recorded"] or not options["record_dir"]):
+    if options["settings"] is not None and (options.get("recorded") or not options["record_dir"]):
         if len(_answers) >= KEEPERS_MAX:
             _answers.clear()
         _answers[connection(), keeper] = options

@@ -6,9 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft_actors import __version__
+from raft_actors import __version__, kv
 from raft_actors.client import discovery
 from raft_actors.errors import UnknownGroup
+from raft_actors.kv.admin import store_options
 
 
 class Keeper:
@@ -63,6 +64,12 @@ def test_a_keeper_is_asked_again_for_what_was_still_missing(ray: SimpleNamespace
     connect()
     connect()
     assert keeper.calls == 2
+
+
+def test_a_process_connects_while_a_seeder_has_the_keepers_name(ray: SimpleNamespace) -> None:
+    """A restore or a recovery runs. A seeder answers with the bare options, without the keys that a keeper adds."""
+    ray.keeper.options.remote = store_options("g", kv.Config(), data_dir=None, members=3).public
+    assert connect() == kv.Config().settings().hex()
 
 
 def test_the_answers_are_bounded(ray: SimpleNamespace) -> None:
