@@ -92,6 +92,8 @@ def connection() -> str | None:
         return None
     if _of_worker is not None:
         return _of_worker
+    if ray_client.is_connected():  # Ray would return a context of the client, which `runtime_context` must not keep
+        return None
     context = runtime_context()
     try:
         name = f"{context.get_session_name()} {context.get_worker_id()}"
@@ -104,7 +106,7 @@ def connection() -> str | None:
 
 def this_node_id() -> str:
     """Returns Ray's id of this node. The process must be connected."""
-    node_id: str = ray.get_runtime_context().get_node_id()
+    node_id: str = runtime_context().get_node_id()
     return node_id
 
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from functools import cache
+from types import SimpleNamespace
+
 import pytest
 import ray.util.client
 
 from raft_actors import RayNotInitialised, kv
+from raft_actors.network import actors
 from raft_actors.network.actors import members_with
 
 
@@ -17,6 +21,22 @@ def test_without_ray_and_behind_ray_client_it_is_one_sentence(call: object, monk
     monkeypatch.setattr(ray.util.client.ray, "is_connected", lambda: True)
     with pytest.raises(RayNotInitialised, match=r"behind Ray Client \(ray://\)"):
         call("jobs")
+
+
+def test_a_process_that_leaves_ray_client_gets_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It does what the refusal says. Behind Ray Client, Ray returns another context, which must not be kept."""
+    own = SimpleNamespace(
+        get_session_name=lambda: "session", get_worker_id=lambda: "id", worker=SimpleNamespace(mode=0)
+    )
+    monkeypatch.setattr(actors, "runtime_context", cache(actors.runtime_context.__wrapped__))
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    with monkeypatch.context() as behind:
+        behind.setattr(ray.util.client.ray, "is_connected", lambda: True)
+        behind.setattr(ray, "get_runtime_context", object)
+        with pytest.raises(RayNotInitialised, match="behind Ray Client"):
+            kv.connect("jobs")
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: own)
+    assert actors.connection() == "session id"
 
 
 def test_an_actor_of_a_users_namespace_is_no_member(monkeypatch: pytest.MonkeyPatch) -> None:
