@@ -22,7 +22,6 @@ A client that closes ends all its leases here, but releases only those under whi
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import enum
 import math
@@ -38,6 +37,7 @@ from weakref import ReferenceType, ref
 from raft_actors.client.operation import OperationKind, RawRequest, Request
 from raft_actors.client.records import client_name
 from raft_actors.client.sender import TIMEOUT_S_MAX, GroupClient
+from raft_actors.client.shared_client import before_exit
 from raft_actors.errors import (
     ClientClosed,
     ForkedProcess,
@@ -589,6 +589,6 @@ def _end_all() -> None:
     _end(_unsettled_leases(), lambda: bool(_background))
 
 
-atexit.register(_end_all)  # registered after shared_client.py's hook, so it runs before the clients close
+before_exit(_end_all)
 os.register_at_fork(after_in_child=_unsettled.clear)  # a child must not end its parent's leases
 os.register_at_fork(after_in_child=_background.clear)

@@ -20,7 +20,7 @@ from weakref import WeakSet
 
 from ray.exceptions import ActorDiedError, RayError
 
-from raft_actors.client.shared_client import close_all
+from raft_actors.client.shared_client import close_at_exit
 from raft_actors.network.actors import connection, find_actor, result_of
 from raft_actors.network.names import recorder_name
 from raft_actors.recording.recorder import RecorderSilent, RowBuffer, RunClock, boot_id, compare
@@ -145,7 +145,7 @@ def close_recorders(group: str) -> None:
 
 def _flush_at_exit() -> None:
     """Runs at process exit: closes the clients, which may record more rows, and then sends the last rows."""
-    close_all()
+    close_at_exit()
     for recorder in list(_RECORDERS):
         recorder.flush()
 

@@ -52,6 +52,7 @@ class _Process:
 
 
 _process = _Process()
+_exit_hooks: Final[list[Callable[[], None]]] = []
 
 
 class SharedClient:
@@ -188,10 +189,24 @@ def close_all() -> None:
         entry.caller.close()
 
 
+def before_exit(hook: Callable[[], None]) -> None:
+    """Run `hook` at exit, while the callers still work. With `atexit` that would depend on the order of imports."""
+    _exit_hooks.append(hook)
+
+
+def close_at_exit() -> None:
+    """Run the hooks of `before_exit`, each once, and end every caller."""
+    try:
+        while _exit_hooks:
+            _exit_hooks.pop()()
+    finally:
+        close_all()
+
+
 def _reset_after_fork() -> None:
     global _process  # noqa: PLW0603 - a fork is what makes a second one
     _process = _Process()
 
 
-atexit.register(close_all)
+atexit.register(close_at_exit)
 os.register_at_fork(after_in_child=_reset_after_fork)

@@ -1,4 +1,5 @@
 """Whoever still waits when its client closes or its process exits gets `ClientClosed`, and no error of our insides.
+An exit also releases the leases that are not in use.
 
 Run as a program, this file is the process that exits.
 """
@@ -46,6 +47,37 @@ def test_each_waiter_gets_client_closed(end: str) -> None:
     assert sorted(done.stdout.splitlines()) == sorted(expected)
 
 
+def test_an_exit_releases_leases_whichever_name_was_imported_first() -> None:
+    command = [sys.executable, "-m", "tests.unit.kv.test_exit", "lease"]
+    done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=True)
+    assert done.stdout.split() == ["1", "0"]
+
+
+def exit_with_a_lease() -> None:
+    """Prints the number of the store's leases, before and after our exit hooks."""
+
+    def print_count() -> None:
+        machine = servers.group.machines[MemberId(0)]
+        assert isinstance(machine, KVMachine)
+        print(machine.gauges()["leases"])
+
+    atexit.register(print_count)
+
+    from raft_actors import kv
+
+    assert kv.Lease, "this loads the leases before the client"
+    from raft_actors.client.sender import GroupClient
+    from raft_actors.core.types import MemberId
+    from raft_actors.kv.server.machine import KVMachine
+    from tests.support.kv.watched import WatchedServers
+
+    servers = WatchedServers()
+    caller = GroupClient("test", servers)  # a worker that exits has left Ray, and cannot make a second one
+    lease = kv.Client("test", make_client=lambda: caller).lease(ttl_s=600)
+    atexit.register(id, lease)  # keeps it from the garbage collector
+    print_count()
+
+
 def main(end: str) -> None:
     threads: list[threading.Thread] = []
     atexit.register(lambda: [thread.join(20) for thread in threads])  # registered first, so it runs after our hooks
@@ -83,4 +115,4 @@ def main(end: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    exit_with_a_lease() if sys.argv[1] == "lease" else main(sys.argv[1])
