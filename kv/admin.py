@@ -28,7 +28,6 @@ from raft_actors.storage.wal import FileStorage
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
-
 A_STORE: Final[dict[str, Any]] = {
     "machine": KVMachine.from_settings,
     "application": KVServer,

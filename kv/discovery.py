@@ -28,7 +28,7 @@ def connect(
 ) -> Client:
     """Returns a client of a running store, in any driver, task or actor.
 
-    Only a process's first call for a store asks other processes, so each task may call it.
+    Unless the store is recorded, only a process's first call for it asks other processes. So each task may call it.
 
     Args:
         name: The store's name.

@@ -444,8 +444,7 @@ class ApplicationActor:
             self._host.detach()
             self._deliver()
 
-    # -- clients; through Ray, their bytes arrive in pieces (network/actors.py)
-    # --------------------------------------------
+    # -- clients; through Ray, their bytes arrive in pieces (network/actors.py) ----------------------------------------
 
     async def client_address(self) -> str:
         """Returns the socket address for clients on this node (client_listener.py), or "" if there is none."""

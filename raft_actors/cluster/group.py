@@ -181,8 +181,7 @@ def connect(
         connect_timeout_s: Seconds to search for the servers.
         timeout_s: Seconds that each later call may take, unless it says otherwise.
         consistency: What queries promise unless they say otherwise. "linearizable": a query sees every command that was
-        done
-            before it began. "lease": the same and faster, if the members' clocks run at the same rate within 20 %.
+            done before it began. "lease": the same and faster, if the members' clocks run at the same rate within 20 %.
             "stale": any member answers, however far behind.
         label: This client's name in a recorded run and to a fault injector.
 

@@ -46,8 +46,8 @@ ITEMS_MAX: Final = 65_536
 """Most items of one list."""
 TEXT_CHARS_MAX: Final = 4_096
 """Longest text (reasons, hints) that travels."""
-
-
+FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Longest envelope or genesis: far above `append_bytes_max` and one largest proposal, far below what hurts a peer."""
 SHORT_BYTES_MAX: Final = 1_024
 """A message this short can announce only a few megabytes, however it nests its lists."""
 
@@ -424,7 +424,3 @@ class FieldReader:
                 raise Malformed("it is cut off")
             self._chunk = chunk
             self._unpacker.feed(chunk)
-
-
-FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Longest envelope or genesis: far above `append_bytes_max` and one largest proposal, far below what hurts a peer."""

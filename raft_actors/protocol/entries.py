@@ -29,7 +29,6 @@ from raft_actors.protocol.codec import FRAME_BYTES_MAX
 CODEC_VERSION: Final = 2
 """Version of every format here and in peer_messages.py. Any other version is refused, never guessed at."""
 
-
 CHUNK_BYTES_MAX: Final = 4 * 1024 * 1024
 """Largest chunk in which a state is written and synced. Concurrent syncs of the log take 6 ms at this size."""
 
