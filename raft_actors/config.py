@@ -15,12 +15,13 @@ from raft_actors.protocol.codec import FRAME_BYTES_MAX
 MIB = 1024 * 1024
 
 
-def require_positive(settings: Any) -> None:
-    """Raise `ConfigError` unless every field of this dataclass is a whole number above 0."""
+def require_positive(settings: Any, *, or_zero: tuple[str, ...] = ()) -> None:
+    """Raise `ConfigError` unless every field of this dataclass is a whole number above 0, or 0 if in `or_zero`."""
     for field in fields(settings):
         value = getattr(settings, field.name)
-        if type(value) is not int or value <= 0:
-            raise ConfigError(f"{field.name}={value!r} must be a whole number above 0")
+        least, allowed = (0, "0 or ") if field.name in or_zero else (1, "")
+        if type(value) is not int or value < least:
+            raise ConfigError(f"{field.name}={value!r} must be {allowed}a whole number above 0")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +49,9 @@ class RaftConfig:
         append_bytes_max: Bytes of entries in one AppendEntries, so that a heartbeat never waits long behind one.
             Default: 1 MiB.
         append_entries_max: Entries in one AppendEntries. Default: 512.
+        standby_delay_ms: How long a follower that the majority does not need may wait for new entries, which it then
+            gets in one call. A stall of another member holds writes up for about this long. With 0, every follower
+            gets every entry at once. Default: 20 ms.
         apply_bytes_max: Bytes of entries in one call to the application. Default: 4 MiB.
         proposal_bytes_max: Largest single proposal; above the store's largest batch (8 MiB) and its framing.
             Default: 9 MiB.
@@ -70,7 +74,7 @@ class RaftConfig:
             answer clients. Default: 2,000 ms.
 
     Raises:
-        ConfigError: A setting is not a whole number above 0, or contradicts another.
+        ConfigError: A setting is not a whole number above 0 (`standby_delay_ms` may be 0), or contradicts another.
 
     Example:
         raft = RaftConfig(election_timeout_ms_min=2000, election_timeout_ms_max=4000, check_quorum_ms=4000)
@@ -86,6 +90,7 @@ class RaftConfig:
     appends_in_flight_max: int = 3
     append_bytes_max: int = 1 * MIB
     append_entries_max: int = 512
+    standby_delay_ms: int = 20
     apply_bytes_max: int = 4 * MIB
     proposal_bytes_max: int = 9 * MIB
     uncommitted_bytes_max: int = 64 * MIB
@@ -98,7 +103,7 @@ class RaftConfig:
     application_absent_ms_max: int = 2000
 
     def __post_init__(self) -> None:
-        require_positive(self)
+        require_positive(self, or_zero=("standby_delay_ms",))
         if self.heartbeat_interval_ms * 4 > self.election_timeout_ms_min:
             raise ConfigError(
                 f"election_timeout_ms_min={self.election_timeout_ms_min} must be at least four times "
@@ -153,6 +158,7 @@ class RaftConfig:
             appends_in_flight_max=self.appends_in_flight_max,
             append_bytes_max=self.append_bytes_max,
             append_entries_max=self.append_entries_max,
+            standby_delay_ms=self.standby_delay_ms,
             uncommitted_bytes_max=self.uncommitted_bytes_max,
             reads_waiting_max=self.reads_waiting_max,
         )

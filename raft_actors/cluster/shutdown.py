@@ -41,6 +41,8 @@ POLL_S: Final = 0.05
 ASK_TIMEOUT_S: Final = 5.0
 STAMP_S: Final = 1.0
 """Seconds that the leader gets to log the time. If it cannot, deadlines move by the time since the last entry."""
+CATCH_UP_S: Final = 1.0
+"""Seconds that the leader gets to bring its last entries to the standbys (docs/internals/adr/0032)."""
 SNAPSHOT_SHARE: Final = 0.5
 """The share of the members' time to end that they may spend on a last snapshot."""
 END_FAULTS_S: Final = 15.0
@@ -140,6 +142,7 @@ def _end_members(group: str, timeout_s: float, *, with_snapshots: bool) -> list[
     wait_for_all([ref for ref in stamped if ref is not None], STAMP_S)
     for server in servers:
         ray.kill(server, no_restart=True)
+    answers_of({each: begin(peers[each], "await_followers", CATCH_UP_S) for each in answering}, CATCH_UP_S)
     return _kill_peers(peers, answering, timeout_s)
 
 

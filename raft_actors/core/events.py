@@ -70,6 +70,13 @@ class HeartbeatDue:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class StandbysDue:
+    """The standbys' delay is over. Any other event ends it too (standby.py)."""
+
+    now_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Durable:
     """All writes up to `seq` are on the disk."""
 
@@ -257,6 +264,7 @@ Event: TypeAlias = (
     | RequestFailed
     | ElectionTimedOut
     | HeartbeatDue
+    | StandbysDue
     | Durable
     | RoomMeasured
     | Proposed

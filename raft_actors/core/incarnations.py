@@ -7,6 +7,8 @@ Never:  votes (election.py): news of an end only lets an election begin sooner t
 
 from __future__ import annotations
 
+from functools import partial
+
 from raft_actors.core.effects import Effect
 from raft_actors.core.roles import change_role, restart_election_timer
 from raft_actors.core.state import KnownLeader, State
@@ -56,16 +58,18 @@ def incarnation_ended(state: State, incarnation: Incarnation, out: list[Effect])
     _leader_is_gone(state, leader, out, why="the leader's process ended")
 
 
+def succession_order(leader_id: MemberId, member_id: MemberId) -> tuple[bool, MemberId]:
+    """Returns the key that sorts members by their turn to campaign once this leader is gone."""
+    return member_id <= leader_id, member_id
+
+
 def _leader_is_gone(state: State, leader: KnownLeader, out: list[Effect], *, why: str) -> None:
     """Schedule an election without waiting for the election timeout.
 
     The voters campaign in turn, starting with the member id after the leader's. If they campaigned together, each would
     vote for itself, and none would win before a full timeout.
     """
-
-    def place(member_id: MemberId) -> tuple[bool, MemberId]:
-        return member_id <= leader.member_id, member_id
-
+    place = partial(succession_order, leader.member_id)
     voters = [voter.member_id for voter in state.configurations.in_force.voters()]
     turn = sum(1 for each in voters if each != leader.member_id and place(each) < place(state.member_id))
     state.leader = None

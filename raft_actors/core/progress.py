@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from raft_actors.core.entries import Member
+from raft_actors.core.latency import Latency
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Room, RpcId
 
 
@@ -36,6 +37,7 @@ class Progress:
     """The room that the member reported last; None: plenty (room.py)."""
     declined_index: LogIndex | None = None
     """The entry that the member declined last, for lack of room."""
+    latency: Latency = field(default_factory=Latency)
 
     @classmethod
     def begin(cls, member: Member, next_index: LogIndex, now_ms: int) -> Progress:

@@ -24,6 +24,7 @@ from raft_actors.core.persistence import append_to_log, commit, send_request
 from raft_actors.core.progress import Progress
 from raft_actors.core.read_lease import announced_commit_index, read_leases_left_ms
 from raft_actors.core.room import has_room, is_stopped, takes
+from raft_actors.core.standby import begin_delay, is_deferred
 from raft_actors.core.state import Leading, State, per_voter
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, RpcId, WriteClass
 
@@ -88,6 +89,7 @@ def append_as_leader(state: State, leading: Leading, payload: Payload, now_ms: i
     )
     append_to_log(state, (entry,), out)
     state.log_time_at = entry_id
+    begin_delay(state, leading, now_ms)
     return entry_id
 
 
@@ -110,7 +112,7 @@ def advance_commit_index(state: State, leading: Leading, out: list[Effect]) -> N
 
 
 def feed_all(state: State, leading: Leading, out: list[Effect]) -> None:
-    """Send newly appended entries to every member."""
+    """Send newly appended entries to every member that is not on standby (standby.py)."""
     for progress in leading.progress.values():
         feed(state, leading, progress, out)
 
@@ -122,7 +124,7 @@ def feed(state: State, leading: Leading, progress: Progress, out: list[Effect]) 
             _send_append(state, leading, progress, out)
         return
     while progress.next_index <= state.log.last.index and len(progress.appends) < state.settings.appends_in_flight_max:
-        if _lacks_room(state, progress):
+        if _lacks_room(state, progress) or is_deferred(state, leading, progress):
             return
         _send_append(state, leading, progress, out)
 

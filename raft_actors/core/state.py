@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from raft_actors.core.configuration import Configurations
 from raft_actors.core.effects import HardState
 from raft_actors.core.entries import Entry, Genesis, SnapshotMeta
+from raft_actors.core.latency import Latency
 from raft_actors.core.log import Log
 from raft_actors.core.progress import Progress
 from raft_actors.core.types import (
@@ -75,6 +76,14 @@ class Transfer:
     """The TimeoutNow call in flight, if any."""
 
 
+@dataclass(frozen=True, slots=True)
+class Standbys:
+    """The voters that get new entries only at `until_ms` (standby.py)."""
+
+    directory_ids: frozenset[DirectoryId]
+    until_ms: int
+
+
 @dataclass(slots=True, kw_only=True)
 class Leading:
     """What only a leader has."""
@@ -96,6 +105,8 @@ class Leading:
     """While set, read leases of earlier terms may run, and this leader commits nothing (read_lease.py)."""
     transfer: Transfer | None = None
     """The transfer in progress, if any."""
+    standbys: Standbys | None = None
+    disk_latency: Latency = field(default_factory=Latency)
 
     @property
     def is_log_closed(self) -> bool:

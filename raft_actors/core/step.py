@@ -19,6 +19,7 @@ from raft_actors.core import (
     replication,
     roles,
     snapshotting,
+    standby,
     transfer,
 )
 from raft_actors.core.effects import Dropped, DropReason, Effect, Refuse
@@ -43,6 +44,7 @@ from raft_actors.core.events import (
     RequestReceived,
     RoomMeasured,
     SnapshotStored,
+    StandbysDue,
     StepDownRequested,
     TransferRequested,
 )
@@ -85,6 +87,9 @@ def _settle(state: State, now_ms: int, out: list[Effect]) -> None:
     if state.leading is not None:
         if read_lease.end_wait(state.leading, now_ms):
             replication.advance_commit_index(state, state.leading, out)
+        if standby.end_delay(state, state.leading, now_ms):
+            replication.feed_all(state, state.leading, out)
+        standby.observe_latencies(state, state.leading, now_ms)
         reads.grant_read_lease(state, state.leading, out)
         reads.confirm_reads(state, state.leading, now_ms, out)
         transfer.hand_over(state, state.leading, now_ms, out)
@@ -146,6 +151,8 @@ def _dispatch(state: State, event: Event, out: list[Effect]) -> None:
             roles.step_down(state, event, out)
         case PeerStarted(now_ms=now_ms):
             read_lease.note_restored_read_leases(state, now_ms)
+        case StandbysDue():
+            pass  # `_settle` ends the delay
         case _:
             assert_never(event)
 

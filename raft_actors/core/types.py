@@ -110,6 +110,7 @@ class CoreSettings:
     appends_in_flight_max: int = 3
     append_bytes_max: int = 1024 * 1024
     append_entries_max: int = 512
+    standby_delay_ms: int = 0
     uncommitted_bytes_max: int = 64 * 1024 * 1024
     reads_waiting_max: int = 10_000
     promotion_lag_max: int = 512

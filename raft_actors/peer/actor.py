@@ -66,6 +66,7 @@ class RayPeer(Peer):
     snapshot_header = ray.method(concurrency_group="snapshots")(Peer.snapshot_header)
     save_snapshot = ray.method(concurrency_group="save")(Peer.save_snapshot)
     shorten_replay = ray.method(concurrency_group="save")(Peer.shorten_replay)
+    await_followers = ray.method(concurrency_group="save")(Peer.await_followers)
     ask = ray.method(concurrency_group="ask")(Peer.ask)
     _member = "?"
     """The id, for `repr`, which must work at any time."""

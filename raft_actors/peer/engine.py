@@ -106,11 +106,24 @@ class PeerEngine:
     def now_ms(self) -> int:
         return self._clock.now_ms()
 
+    def deadline(self) -> tuple[int, Callable[[PeerEngine], None]] | None:
+        """Returns when to call which method: a leader feeds its standbys, the others campaign. For any thread."""
+        if (due_ms := self._standbys_due_ms()) is not None:
+            return due_ms, PeerEngine.standbys_due
+        election = self.election_timer.deadline
+        return None if election is None else (election.at_ms, PeerEngine.election_due)
+
+    def _standbys_due_ms(self) -> int | None:
+        leading = self.state.leading
+        standbys = None if leading is None else leading.standbys
+        return None if standbys is None else standbys.until_ms
+
     # -- what happens -------------------------------------------------------------------------------------------------
 
     def handle(self, event: events.Event) -> None:
         """Process one event, and all events that it causes within this peer."""
         self._note_incarnation(event)
+        due_ms = self._standbys_due_ms()
         self._internal.append(event)
         while self._internal:
             following = self._internal.popleft()
@@ -119,6 +132,8 @@ class PeerEngine:
             if isinstance(following, events.Durable):
                 self._leave(self._outbox.durable(following.seq))
                 self.snapshots.durable()
+        if self._standbys_due_ms() not in (None, due_ms):
+            self._ports.timers_changed()
         if self._check_every_event:
             check_state(self.state, entries_max=EVENT_CHECK_ENTRIES)
         if self.state.role is Role.LEADER:  # clients wait for the leader's application
@@ -212,6 +227,10 @@ class PeerEngine:
         generation = self.election_timer.fire(now_ms)
         if generation is not None:
             self.handle(events.ElectionTimedOut(now_ms=now_ms, generation=generation))
+
+    def standbys_due(self) -> None:
+        """Feed the standbys, unless an earlier event has done so."""
+        self.handle(events.StandbysDue(now_ms=self._clock.now_ms()))
 
     def call_ended(self, rpc_id: RpcId, to: MemberId, envelope: Envelope | None) -> None:
         """Handle a call's reply, or its failure (None). A reply after the deadline is still accepted."""

@@ -173,4 +173,4 @@ class Ports(ChainPorts, SnapshotPorts, InvitationPorts, Protocol):
         """Request an early `tick`: within `TICK_S` (effect_runner.py), instead of after the usual interval."""
 
     def timers_changed(self) -> None:
-        """Wake the timer daemons: the election deadline moved earlier, or the role changed."""
+        """Wake the timer daemons: the election deadline moved earlier, the role changed, or a standby's delay began."""

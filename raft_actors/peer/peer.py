@@ -441,6 +441,11 @@ class Peer:
         if (runtime := self.runtime) is not None:
             runtime.save_snapshot(int(timeout_s * 1000), only_for_long_replay=True)
 
+    def await_followers(self, timeout_s: float) -> None:
+        """Before a shutdown: if this peer leads, wait until the followers in step hold its log, or for `timeout_s`."""
+        if (runtime := self.runtime) is not None:
+            runtime.await_followers(int(timeout_s * 1000))
+
     def read_snapshot(self, data: bytes) -> tuple[Slice, bytes] | None:
         runtime = self.runtime
         return None if runtime is None else runtime.read_snapshot(data)

@@ -47,6 +47,7 @@ T = TypeVar("T")
 
 ASK_TIMEOUT_MS: Final = 1000
 """Default timeout of a question to the leader."""
+FOLLOWERS_POLL_MS: Final = 10
 
 
 class Gauges(TypedDict, total=False):
@@ -112,7 +113,7 @@ class Runtime:
         self._daemons = [
             Daemon(OWNER, self._own, self._daemon_died, queues.inbox.wake),
             *writers,
-            Daemon("election timer", self._watch_election_timer, self._daemon_died, queues.wake_timers),
+            Daemon("election timer", self._watch_deadlines, self._daemon_died, queues.wake_timers),
             Daemon("heartbeats", self._beat, self._daemon_died, queues.wake_timers),
             Daemon(queues.calls.name, queues.calls.run, self._daemon_died, queues.calls.wake),
             Daemon(queues.applies.name, queues.applies.run, self._daemon_died, queues.applies.wake),
@@ -337,6 +338,12 @@ class Runtime:
         answer: Answer | None = self._queues.waiting.wait(number, mailbox, timeout_ms)
         return answer
 
+    def await_followers(self, timeout_ms: int) -> None:
+        """Wait until no follower in step lacks an entry, as a standby does during its delay, or for `timeout_ms`."""
+        deadline_ms = self._clock.now_ms() + timeout_ms
+        while (left_ms := deadline_ms - self._clock.now_ms()) > 0 and self.query(_has_lagging_follower, left_ms):
+            time.sleep(min(FOLLOWERS_POLL_MS, left_ms) / 1000)
+
     def query(self, question: Callable[[PeerEngine], object], timeout_ms: int) -> object | None:
         """Run `question` on the engine in the owner's turn. Returns its result, or None on timeout."""
         mailbox: Mailbox = queue.SimpleQueue()
@@ -372,19 +379,20 @@ class Runtime:
             self._queues.ticked_s, self._queues.tick_at_s = now_s, now_s + 2 * self._heartbeat_interval_s
             engine.tick()
 
-    def _watch_election_timer(self, stop: threading.Event) -> None:
-        """Wake the owner at the election deadline. The owner rechecks it, as earlier jobs may have moved it."""
+    def _watch_deadlines(self, stop: threading.Event) -> None:
+        """Wake the owner at each deadline. The owner rechecks it, as earlier jobs may have moved it."""
         reported = None
         with self._queues.timers:  # so that no notification is lost between the check and the wait
             while not stop.is_set():
-                deadline = self.engine.election_timer.deadline
+                deadline = self.engine.deadline()
                 if deadline is None:
                     self._queues.timers.wait()
                     continue
-                wait_s = (deadline.at_ms - self._clock.now_ms()) / 1000
+                at_ms, job = deadline
+                wait_s = (at_ms - self._clock.now_ms()) / 1000
                 if wait_s <= 0:
-                    if deadline is not reported:
-                        self._queues.inbox.put(PeerEngine.election_due)
+                    if deadline != reported:
+                        self._queues.inbox.put(job)
                     reported, wait_s = deadline, TICK_S
                 self._queues.timers.wait(wait_s)
 
@@ -411,6 +419,13 @@ class Runtime:
 
     def _daemon_died(self, name: str, failure: BaseException) -> None:
         self._failed(f"{name}: {type(failure).__name__}: {failure}", failure)
+
+
+def _has_lagging_follower(engine: PeerEngine) -> bool:
+    leading, last_index = engine.state.leading, engine.state.log.last.index
+    return leading is not None and any(
+        not each.probing and each.match_index < last_index for each in leading.progress.values()
+    )
 
 
 def _abandon(queues: Queues, read_id: int, engine: PeerEngine) -> None:

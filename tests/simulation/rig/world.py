@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.config import RaftConfig
@@ -61,7 +62,7 @@ class SteppedGroup:
         config: RaftConfig | None = None,
         sessions: SessionLimits | None = None,
     ) -> None:
-        self.config = config or RaftConfig()
+        self.config = replace(config or RaftConfig(), standby_delay_ms=0)  # the tests move each message by hand
         self.disks: Disks = disks or MemoryDisks()
         self.rng = random.Random(seed)
         self.clock = ManualClock()

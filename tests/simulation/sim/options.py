@@ -296,6 +296,7 @@ def _draw_config(rng: random.Random, *, slow: bool) -> RaftConfig:
         appends_in_flight_max=in_flight,
         append_bytes_max=bytes_max,
         append_entries_max=rng.choice((1, 2, 4, 512)),
+        standby_delay_ms=_fork(rng).choice((0, 0, 5, 20, 100)),
         apply_bytes_max=rng.choice((1, 500, 4 << 20)),
         proposal_bytes_max=1 << 20,
         uncommitted_bytes_max=rng.choice((1 << 20, 64 << 20)),
@@ -306,6 +307,11 @@ def _draw_config(rng: random.Random, *, slow: bool) -> RaftConfig:
         idle_mark_ms=100,
         application_absent_ms_max=rng.choice((300, 1000, 2000)),
     )
+
+
+def _fork(rng: random.Random) -> random.Random:
+    """Random numbers that leave the other draws of a seed as they are."""
+    return random.Random(repr(rng.getstate()))
 
 
 def _draw_snapshot_log_bytes(rng: random.Random) -> int:

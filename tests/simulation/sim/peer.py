@@ -25,6 +25,7 @@ from raft_actors.core.events import (
     ReplyReceived,
     RequestReceived,
     SnapshotStored,
+    StandbysDue,
 )
 from raft_actors.core.messages import Envelope
 from raft_actors.core.state import State
@@ -101,6 +102,8 @@ class WatchedEngine(PeerEngine):
     def handle(self, event: Event) -> None:
         if type(event) is SnapshotStored:
             self._world.watch.snapshot_stored(self.state, event.snapshot)
+        if type(event) is StandbysDue:
+            self._world.watch.count("a timer fed the standbys")
         if type(event) is ReleaseRequested:
             self._world.watch.count("covered entries released from memory")
         if type(event) is CompactionRequested:

@@ -26,6 +26,7 @@ from raft_actors.core.events import (
     RequestFailed,
     RequestReceived,
     SnapshotStored,
+    StandbysDue,
     StepDownRequested,
     TransferRequested,
 )
@@ -63,6 +64,8 @@ def _event(event: Event) -> str:
             return f"election timer {generation} fires"
         case HeartbeatDue():
             return "heartbeat due"
+        case StandbysDue():
+            return "standbys due"
         case Durable(seq=seq):
             return f"write {seq} is durable"
         case Proposed(proposal_id=proposal_id, data=data):

@@ -32,11 +32,11 @@ class Timers:
         self._tick_at(self._member.world.options.tick_us)
 
     def changed(self) -> None:
-        """The election deadline came nearer, or the role is another one."""
+        """The engine's deadline came nearer, or the role is another one."""
         engine = self._process.engine
-        deadline = engine.election_timer.deadline
+        deadline = engine.deadline()
         if deadline is not None:
-            delay_us = self._member.clock.until_us(deadline.at_ms)
+            delay_us = self._member.clock.until_us(deadline[0])
             at_us = self._timeline.now_us + delay_us
             if self._timer_us is None or at_us < self._timer_us:
                 self._timer_us = at_us
@@ -49,9 +49,11 @@ class Timers:
         if at_us != self._timer_us:
             return  # an earlier one was set meanwhile
         self._timer_us = None
-        deadline = self._process.engine.election_timer.deadline
-        if deadline is not None and deadline.at_ms <= self._member.clock.now_ms():
-            self._process.engine.election_due()
+        deadline = self._process.engine.deadline()
+        if deadline is not None:
+            at_ms, job = deadline
+            if at_ms <= self._member.clock.now_ms():
+                job(self._process.engine)
         self.changed()
 
     def interval_us(self) -> int:

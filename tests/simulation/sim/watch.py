@@ -82,6 +82,7 @@ MUST_BE_SEEN: Final = (
     "log compacted",
     "idle log compacted to the newest snapshot",
     "covered entries released from memory",
+    "a timer fed the standbys",
     "application restored from a snapshot",
     "application cut off behind a compaction",
     "state chain agreed",

@@ -1,0 +1,100 @@
+"""Thrifty replication: new entries go at once to just a majority (docs/internals/adr/0032).
+
+Here:   which voters are on standby, and for how long.
+Never:  what is sent (replication.py). Only the moment of sending is decided here, so no safety argument depends on it.
+
+A new entry begins a delay of `standby_delay_ms`, unless one is running. The leader then picks the *prompt* voters,
+which form a majority with it. The other voters that are in step are on *standby*: they get the entries of the whole
+delay in one append at its end. The next entry picks again, so a stalled member holds up about one delay's writes.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raft_actors.core.configuration import majority
+from raft_actors.core.incarnations import succession_order
+from raft_actors.core.progress import Progress
+from raft_actors.core.state import Leading, Standbys, State
+
+SLOWER_FACTOR_MAX: Final = 1.5
+SLOWER_MS_MAX: Final = 2
+"""A member is quick if it takes at most this factor, plus this time, of what the quickest majority takes."""
+
+
+def observe_latencies(state: State, leading: Leading, now_ms: int) -> None:
+    """Time our own disk and every other member. Runs after each event."""
+    if sample_ms_max := 2 * state.settings.standby_delay_ms:
+        leading.disk_latency.observe(state.log.last.index, state.durable_index, now_ms, sample_ms_max)
+        for progress in leading.progress.values():
+            progress.latency.observe(progress.next_index - 1, progress.match_index, now_ms, sample_ms_max)
+
+
+def begin_delay(state: State, leading: Leading, now_ms: int) -> None:
+    """Put the voters on standby that the entry just appended does not need, unless a delay is running."""
+    delay_ms = state.settings.standby_delay_ms
+    if (
+        delay_ms
+        and leading.standbys is None
+        and _is_steady(state, leading)
+        and (spare := _spare(state, leading, now_ms))
+    ):
+        leading.standbys = Standbys(frozenset(each.directory_id for each in spare), until_ms=now_ms + delay_ms)
+
+
+def end_delay(state: State, leading: Leading, now_ms: int) -> bool:
+    """Returns True once, when the standbys are to get what they lack."""
+    if leading.standbys is None or (now_ms < leading.standbys.until_ms and _is_steady(state, leading)):
+        return False
+    leading.standbys = None
+    return True
+
+
+def is_deferred(state: State, leading: Leading, progress: Progress) -> bool:
+    """Whether the member is on standby, and what it lacks does not fill an append yet."""
+    if leading.standbys is None or progress.directory_id not in leading.standbys.directory_ids:
+        return False
+    count = state.log.last.index - progress.next_index + 1
+    return count < state.settings.append_entries_max and state.log.size_of_last(count) < state.settings.append_bytes_max
+
+
+def _is_steady(state: State, leading: Leading) -> bool:
+    """Whether no hand-over runs, and the configuration and an entry of our term are committed."""
+    return (
+        leading.transfer is None
+        and state.configurations.in_force_index <= state.commit_index
+        and leading.term_start_index < state.commit_index
+    )
+
+
+def _spare(state: State, leading: Leading, now_ms: int) -> list[Progress]:
+    """Returns the voters in step that are not prompt.
+
+    The prompt ones are the quick ones that campaign first when our process ends: a standby would lose that election.
+    None is spare if our own disk is slow, or if a round outlasts the delay: the delay would then add to the round.
+    """
+    configuration = state.configurations.in_force
+    needed = majority(len(configuration.voters())) - 1
+    in_step = [
+        each
+        for each in leading.progress.values()
+        if configuration.is_voter(each.directory_id) and _is_in_step(state, each)
+    ]
+    if len(in_step) <= needed or not configuration.is_voter(state.directory_id):
+        return []
+    round_ms = sorted(each.latency.expected_ms(now_ms) for each in in_step)[needed - 1]
+    quick_ms = round_ms * SLOWER_FACTOR_MAX + SLOWER_MS_MAX
+    if quick_ms > state.settings.standby_delay_ms or leading.disk_latency.expected_ms(now_ms) > quick_ms:
+        return []
+    in_step.sort(
+        key=lambda each: (
+            each.latency.expected_ms(now_ms) > quick_ms,
+            succession_order(state.member_id, each.member_id),
+        )
+    )
+    return in_step[needed:]
+
+
+def _is_in_step(state: State, progress: Progress) -> bool:
+    """Whether the member has ample room, and was sent all entries but the one just appended."""
+    return not progress.probing and progress.room is None and progress.next_index == state.log.last.index
