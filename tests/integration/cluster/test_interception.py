@@ -37,6 +37,7 @@ PATIENT = RaftConfig(
     election_timeout_ms_max=900,
     check_quorum_ms=10_000,
     rpc_deadline_ms=10_000,
+    standby_delay_ms=0,  # the tests hold the messages of a write to both followers
     snapshot_log_bytes=300_000,
 )
 PATIENT_S = 20.0
