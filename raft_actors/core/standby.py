@@ -3,7 +3,7 @@
 Here:   which voters are on standby, and for how long.
 Never:  what is sent (replication.py). Only the moment of sending is decided here, so no safety argument depends on it.
 
-A new entry begins a delay of `standby_delay_ms`, unless one is running. The leader then picks the *prompt* voters,
+A new entry begins a delay of `standby_delay_ms`, unless one is running. The leader then picks the *active* voters,
 which form a majority with it. The other voters that are in step are on *standby*: they get the entries of the whole
 delay in one append at its end. The next entry picks again, so a stalled member holds up about one delay's writes.
 """
@@ -68,9 +68,9 @@ def _is_steady(state: State, leading: Leading) -> bool:
 
 
 def _spare(state: State, leading: Leading, now_ms: int) -> list[Progress]:
-    """Returns the voters in step that are not prompt.
+    """Returns the voters in step that are not active.
 
-    The prompt ones are the quick ones that campaign first when our process ends: a standby would lose that election.
+    The active ones are the quick ones that campaign first when our process ends: a standby would lose that election.
     None is spare if our own disk is slow, or if a round outlasts the delay: the delay would then add to the round.
     """
     configuration = state.configurations.in_force

@@ -47,9 +47,9 @@ def steady(peer: Peer | None = None) -> Peer:
 
 def write(peer: Peer, *, ms_of: dict[int, int]) -> set[int]:
     """One write, which each member (0: our disk) stores in so many ms. Returns who got it at once."""
-    prompt = set(fed(peer.propose()))
+    active = set(fed(peer.propose()))
     began_ms = peer.now_ms
-    ends = [(ms + (0 if member in {0, *prompt} else DELAY_MS), member) for member, ms in ms_of.items()]
+    ends = [(ms + (0 if member in {0, *active} else DELAY_MS), member) for member, ms in ms_of.items()]
     for ms, member in sorted([(DELAY_MS, -1), *ends]):
         peer.now_ms = began_ms + ms
         if member == -1:
@@ -58,7 +58,7 @@ def write(peer: Peer, *, ms_of: dict[int, int]) -> set[int]:
             peer.sync()
         else:
             peer.accepted(member)
-    return prompt
+    return active
 
 
 class TestAStandby:
@@ -102,11 +102,11 @@ class TestAStandby:
         assert set(fed(peer.propose())) == {1, 2, 3}
 
 
-class TestThePromptVoters:
-    @pytest.mark.parametrize(("size", "member", "prompt"), [(2, 0, {1}), (3, 1, {2}), (4, 0, {1, 2}), (5, 3, {4, 0})])
-    def test_form_a_majority_and_campaign_first(self, size: int, member: int, prompt: set[int]) -> None:
+class TestTheActiveVoters:
+    @pytest.mark.parametrize(("size", "member", "active"), [(2, 0, {1}), (3, 1, {2}), (4, 0, {1, 2}), (5, 3, {4, 0})])
+    def test_form_a_majority_and_campaign_first(self, size: int, member: int, active: set[int]) -> None:
         peer = steady(elected(restored(size, log=log_of(1), settings=THRIFTY, member=member)))
-        assert set(fed(peer.propose())) == prompt
+        assert set(fed(peer.propose())) == active
 
     def test_are_all_without_a_delay(self) -> None:
         assert set(fed(steady(leader(log=log_of(1))).propose())) == {1, 2}
@@ -146,7 +146,7 @@ class TestASlowMember:
         assert peer.state.commit_index == peer.state.log.last.index
         assert fed(peer.propose()) == {2: 1}
 
-    def test_is_prompt_again_once_it_is_quick(self) -> None:
+    def test_is_active_again_once_it_is_quick(self) -> None:
         peer = steady()
         assert [write(peer, ms_of={0: 1, 1: 10, 2: 1}) for _ in range(20)][5:] == [{2}] * 15
         assert [write(peer, ms_of={0: 1, 1: 2, 2: 1}) for _ in range(20)][15:] == [{1}] * 5
