@@ -141,7 +141,7 @@ class TestOneEntryDoesBoundedWork:
         for count in (6000, 0):
             one.pass_time(1)
             other.pass_time(1)
-            assert (len(one.machine), one.snapshot()) == (count, other.snapshot())
+            assert (len(one.machine), b"".join(one.snapshot())) == (count, b"".join(other.snapshot()))
 
     def test_a_lock_is_free_before_its_keys_are_gone(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
@@ -176,7 +176,7 @@ def test_a_restored_replica_goes_on_like_the_others() -> None:
     for stamp_ms in (0, 30, 60, 100):
         for store in (one, other):
             store.pass_time(stamp_ms)
-        assert one.snapshot() == other.snapshot()
+        assert b"".join(one.snapshot()) == b"".join(other.snapshot())
         assert (one.machine.size_bytes, one.machine.next_due_ms) == (
             other.machine.size_bytes,
             other.machine.next_due_ms,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cache
 from types import SimpleNamespace
 
 import pytest
@@ -28,7 +27,6 @@ def test_a_process_that_leaves_ray_client_gets_a_connection(monkeypatch: pytest.
     own = SimpleNamespace(
         get_session_name=lambda: "session", get_worker_id=lambda: "id", worker=SimpleNamespace(mode=0)
     )
-    monkeypatch.setattr(actors, "runtime_context", cache(actors.runtime_context.__wrapped__))
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     with monkeypatch.context() as behind:
         behind.setattr(ray.util.client.ray, "is_connected", lambda: True)

@@ -116,4 +116,4 @@ def test_leases_end_at_once_and_their_keys_go_in_steps() -> None:
         for each in (store, twin):
             each.pass_time(stamp_ms)
             assert (len(each.machine), each.machine.next_due_ms) == (count, due_ms)
-        assert store.snapshot() == twin.snapshot()
+        assert b"".join(store.snapshot()) == b"".join(twin.snapshot())

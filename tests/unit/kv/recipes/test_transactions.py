@@ -78,7 +78,7 @@ class TestTransact:
             outside(store.put, "a", random.random())
 
         with pytest.raises(kv.Conflict, match=r"others changed what the function had read, [1-9]") as caught:
-            store.transact(never, timeout_s=0.05)
+            store.transact(never, timeout_s=1)  # the first run has to fit, also on a busy machine
         assert caught.value.outcome == "not_done"
         assert pickle.loads(pickle.dumps(caught.value)).outcome == "not_done"
         assert store.get("b") is None

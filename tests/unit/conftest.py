@@ -1,0 +1,17 @@
+"""What all unit tests share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raft_actors.network import actors
+
+
+@pytest.fixture(autouse=True)
+def _forget_the_runtime_context() -> Iterator[None]:
+    """A process keeps Ray's context for good, and some tests stand in for Ray."""
+    actors.runtime_context.cache_clear()
+    yield
+    actors.runtime_context.cache_clear()
