@@ -22,7 +22,16 @@ from raft_actors.network.actors import call_with_bytes, find_actor, this_node_id
 from raft_actors.network.names import server_name
 from raft_actors.process import pid_behind
 from raft_actors.protocol.bundles import relay_address
-from tests.support.cluster.world import FAST, PATIENCE_S, REPOSITORY, eventually, kill_process, run_script
+from tests.support.cluster.world import (
+    FAST,
+    PATIENCE_S,
+    REPOSITORY,
+    eventually,
+    kill_process,
+    leader_of,
+    row_of,
+    run_script,
+)
 
 pytestmark = pytest.mark.cluster
 
@@ -97,6 +106,13 @@ def relay_in_use(group: str, callers: list[Any]) -> psutil.Process:
     return relay
 
 
+def require_each_once(group: str, callers: list[Any]) -> None:
+    counts = ray.get([caller.stop.remote() for caller in callers], timeout=PATIENCE_S)
+    with kv.connect(group, timeout_s=PATIENCE_S) as store:
+        for number, count in enumerate(counts):
+            assert store.get(f"key-{number}") == "".join(f"{each} " for each in range(count))
+
+
 @pytest.mark.long
 def test_a_crowd_gets_a_relay_whose_pause_and_death_lose_and_double_nothing(
     group_name: str, data_dir: str, tmp_path: Path
@@ -125,12 +141,21 @@ def test_a_crowd_gets_a_relay_whose_pause_and_death_lose_and_double_nothing(
     kill_process(first.pid)
     second = relay_in_use(group_name, callers)
 
-    counts = ray.get([caller.stop.remote() for caller in callers], timeout=PATIENCE_S)
-    with kv.connect(group_name, timeout_s=PATIENCE_S) as store:
-        for number, count in enumerate(counts):
-            assert store.get(f"key-{number}") == "".join(f"{each} " for each in range(count))
+    require_each_once(group_name, callers)
     kv.shutdown(group_name)
     second.wait(15.0)  # sooner than it would end by itself
+
+
+@pytest.mark.long
+def test_a_crowd_returns_to_its_relay_after_the_leaders_death(group_name: str, data_dir: str) -> None:
+    kv.start(group_name, data_dir=data_dir, config=kv.Config(raft=FAST)).close()
+    callers = [FarCaller.remote(group_name, f"key-{number}") for number in range(SEATS)]  # type: ignore[attr-defined]
+    eventually(lambda: least(callers, "relayed_in_a_row") >= 10)
+    leader = row_of(group_name, leader_of(group_name))
+    kill_process(leader.pid, leader.server_pid)
+    done = least(callers, "done")
+    eventually(lambda: 10 <= least(callers, "relayed_in_a_row") < least(callers, "done") - done)
+    require_each_once(group_name, callers)
 
 
 def test_a_relay_without_calls_exits(group_name: str, data_dir: str) -> None:
