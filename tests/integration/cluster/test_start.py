@@ -99,7 +99,9 @@ class TestStartingWhatRuns:
             kv.start(running, config=kv.Config(raft=FAST, limits=Limits(key_bytes_max=100)))
 
     def test_another_version_is_refused(self, running: str, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("raft_actors.cluster.lifecycle.__version__", "99.0")
+        for module in ("cluster.lifecycle", "client.discovery"):
+            monkeypatch.setattr(f"raft_actors.{module}.__version__", "99.0")
+        monkeypatch.setattr("raft_actors.client.discovery._answers", {})  # this process has had another version
         for call in (kv.start, kv.connect, kv.status):
             with pytest.raises(raft_actors.VersionDiffers, match=r"this process has 99\.0.*raft-kv dump"):
                 call(running)

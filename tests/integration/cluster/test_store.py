@@ -139,7 +139,7 @@ class TestWhatEachCallMeans:
     def test_a_stale_read_comes_from_any_member(self, store: kv.Client) -> None:
         store.put("st", "new")
         eventually(lambda: {store.get("st", consistency="stale") for _ in range(6)} == {"new"})
-        with pytest.raises(kv.KVError, match='must be "linearizable" or "stale"'):
+        with pytest.raises(kv.KVError, match='must be "linearizable", "lease" or "stale"'):
             store.get("st", consistency="weak")  # type: ignore[arg-type]
 
     def test_pipelined_calls(self, store: kv.Client) -> None:
