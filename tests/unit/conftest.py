@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from raft_actors.network import actors
+from raft_actors.network.actors import runtime_context
 
 
 @pytest.fixture(autouse=True)
 def _forget_the_runtime_context() -> Iterator[None]:
     """A process keeps Ray's context for good, and some tests stand in for Ray."""
-    actors.runtime_context.cache_clear()
+    runtime_context.cache_clear()
     yield
-    actors.runtime_context.cache_clear()
+    runtime_context.cache_clear()
