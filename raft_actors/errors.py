@@ -285,6 +285,10 @@ class BackupOlder(BackupRefused):
 # -- peers ----------------------------------------------------------------------------------------------------------
 
 
+class BucketError(RaftActorsError):
+    """A call to the bucket or the shared folder failed; the message has the path and the cause."""
+
+
 class PeerFailed(RaftActorsError):
     """A peer recorded failures before it ended; `failures` lists their messages, each with its daemon's name."""
 
