@@ -25,7 +25,7 @@ from raft_actors.protocol.codec import require_whole
 
 
 MACHINE_VERSION: Final = 7
-"""Version of commands, results and `apply`. Another meaning of the same bytes needs another number.
+"""Version of commands, results and `apply`. Since 1.0.0 bytes keep their meaning, so it stays (ADR 43).
 
 2: a delete says its number. 3: commands and results begin with one byte that says what follows. 4: commits.
 5: leases, queues, counters and rate limiters. 6: settings, wait queues and expiry in the store; a quota.
