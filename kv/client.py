@@ -20,7 +20,7 @@ from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.sender import TIMEOUT_S_MAX, GroupClient
 from raft_actors.client.shared_client import SharedClient, shared_caller
 from raft_actors.errors import UnknownGroup
-from raft_actors.kv import recipes
+from raft_actors.kv import recipes, stand_ins
 from raft_actors.kv.calls import Asked, Calls, LoopWaiter, ThreadWaiter, awaited, blocking, left_s, submitted
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT, encode_name
@@ -30,6 +30,7 @@ from raft_actors.kv.protocol.names import NAMES_MAX, Named, NameKind
 from raft_actors.kv.protocol.requests import LEASE_TTL_S, NOTHING, LeaseToken, Requests
 from raft_actors.kv.protocol.results import Committed, Contender, Quota
 from raft_actors.kv.recipes.lease import AsyncLease, HeldLease, Lease, Leases
+from raft_actors.kv.recipes.renewal import process_renewer
 from raft_actors.kv.recipes.steps import delete_prefix
 from raft_actors.kv.recipes.watch_defaults import SILENCE_S, is_there
 from raft_actors.network.actors import head_timeout
@@ -113,6 +114,9 @@ class Client:
             ArgumentInvalid: `label` cannot be a name, or `consistency` is unknown.
         """
         self.group = check_group(group)
+        stand_in = stand_ins.find(group) if make_client is None else None
+        if stand_in is not None:
+            self.group, limits = stand_in.name, stand_in.limits
         if label is not None:
             encode_name(label)
         self.began: Began | None = None
@@ -125,12 +129,15 @@ class Client:
         self._faults = faults
         self._likely_leader = likely_leader
         records = Records(record, label)
-        if make_client is None:
+        renewer = process_renewer
+        if stand_in is not None:
+            shared, renewer = stand_ins.shared_caller(self.group), stand_ins.renewer_of(self.group)
+        elif make_client is None:
             shared = shared_caller(group, faults=faults, records=records, likely_leader=likely_leader)
         else:
             shared = SharedClient(group, make_client)
         self._calls = Calls(self._requests, shared, records, timeout_s)
-        self._leases = Leases(self._calls, label)
+        self._leases = Leases(self._calls, label, renewer)
         self._waiter = ThreadWaiter(self._calls)
         self.aio = AsyncClient(self)
         """The calls of this client for coroutines: `await store.aio.put("a", 1)`."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from raft_actors.client.discovery import group_options, may_have_faults, recorder_of
+from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import decode_genesis_settings
 from raft_actors.network.actors import head_timeout
@@ -49,6 +50,8 @@ def connect(
         HeadUnreachable: Ray's head does not answer in time.
     """
     check_group(name)
+    if stand_ins.find(name) is not None:
+        return Client(name, timeout_s=timeout_s, allow_pickle=allow_pickle, consistency=consistency, label=label)
     with head_timeout(connect_timeout_s):
         running = group_options(name, connect_timeout_s, may_be_old=True)
         settings = bytes.fromhex(running.get("settings") or "")

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+pytest_plugins = ["raft_actors.kv.pytest_plugin"]  # also where the package is not installed
+
 settings.register_profile("repeatable", deadline=None, derandomize=True)  # a red run must be red again, on any machine
 settings.load_profile("repeatable")
 

@@ -21,7 +21,6 @@ from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.names import Declared
 from raft_actors.kv.protocol.queues import UNTRIED, WAITER_TTL_MS, Enqueue, Item, NewItem, Release, text_of
 from raft_actors.kv.protocol.requests import StoreRequest
-from raft_actors.kv.recipes import renewal
 from raft_actors.kv.recipes.lease import AsyncLease, BaseLease, HeldLease, Lease, Leases, Phase
 
 # -- what a user holds ------------------------------------------------------------------------------------------------
@@ -227,7 +226,7 @@ class HeldClaim(HeldLease):
 
     def limit_to(self, max_s: float) -> None:
         """Ends the claim `max_s` seconds from now, however long this process lives."""
-        self._max_s, self._overrun_s = max_s, renewal.clock_s() + max_s
+        self._max_s, self._overrun_s = max_s, self.renewer.clock_s() + max_s
 
     @property
     def until_s(self) -> float:
@@ -235,7 +234,7 @@ class HeldClaim(HeldLease):
 
     @property
     def _has_overrun(self) -> bool:
-        return renewal.clock_s() >= self._overrun_s
+        return self.renewer.clock_s() >= self._overrun_s
 
     def should_renew(self) -> bool:
         return super().should_renew() and not self._has_overrun

@@ -51,8 +51,7 @@ from raft_actors.kv.errors import KVError, LeaseEnded, NotHeld, UseAio
 from raft_actors.kv.protocol.encoded import pack
 from raft_actors.kv.protocol.requests import LeaseToken, StoreRequest
 from raft_actors.kv.protocol.values import plain
-from raft_actors.kv.recipes import renewal
-from raft_actors.kv.recipes.renewal import clock_s
+from raft_actors.kv.recipes.renewal import Renewer, interval_s
 from raft_actors.network.actors import leave_ray
 
 T = TypeVar("T")
@@ -107,7 +106,7 @@ class BaseLease(LeaseToken):
     def _note_refusal(self, refusal: LeaseEnded | NotHeld) -> None:
         if self._is_fence or isinstance(refusal, LeaseEnded):
             self._held.mark_ended()
-            renewal.renew_soon()  # after a restore the other leases have ended, too
+            self._held.renewer.renew_soon()  # after a restore the other leases have ended, too
 
 
 class Lease(BaseLease):
@@ -239,6 +238,7 @@ class HeldLease:
     def __init__(self, leases: Leases, ttl_s: float, *, expires_locally: bool = True) -> None:
         self.leases: Final = leases
         self.shared = leases.calls.shared
+        self.renewer: Final = leases.renewer()
         self.ttl_s: float = plain(ttl_s)
         self.id = 0
         """0 until it is granted."""
@@ -263,6 +263,7 @@ class HeldLease:
         handler may be waiting for the sender thread that ends the lease."""
         self._was_revoked = False
         """Whether the release found that the store had already ended the lease, unknown to this process."""
+        self._is_cut_off = False
 
     @property
     def phase(self) -> Phase:
@@ -277,7 +278,7 @@ class HeldLease:
 
     async def acquire(self, waiter: Waiter, timeout_s: float | None) -> None:
         """Acquires a plain lease. One that is granted after its caller gave up has no keys, and is left to expire."""
-        self._sent_s = clock_s()
+        self._sent_s = self.renewer.clock_s()
         self.mark_granted(await waiter.call(self.leases.grant(self.ttl_s), timeout_s))
 
     def request(self, waiter: Waiter, request: Request[T], until_s: float) -> Future[T]:
@@ -287,7 +288,7 @@ class HeldLease:
             self._mark_unsettled()  # first: `end_all` either finds the lease, or has set `is_ending` in time
             if self.leases.is_ending:
                 raise _closing()
-            self._sent_s = clock_s()
+            self._sent_s = self.renewer.clock_s()
             self.granting = waiter.submit(request, min(left_s(until_s) + self.ttl_s, TIMEOUT_S_MAX))
         except BaseException:
             self.mark_settled()
@@ -325,9 +326,9 @@ class HeldLease:
         """Records the grant, and starts renewing. From now on a closing client releases the lease."""
         self.id = lease_id  # first: a closing client needs it
         self._mark_unsettled()
-        self.renew_at_s = self._sent_s + renewal.interval_s(self.ttl_s)
+        self.renew_at_s = self._sent_s + interval_s(self.ttl_s)
         self._reached.add(Phase.GRANTED)
-        renewal.start(self)
+        self.renewer.add(self)
 
     def mark_renewed(self, sent_s: float) -> None:
         """Extends the lease, even past its local deadline: if the store stalled, so did log time, and no other process
@@ -345,7 +346,7 @@ class HeldLease:
         """Seconds until the lease expires. Ends a lease that has expired, so that an answer of 0 is final."""
         if self.phase in (Phase.REQUESTED, Phase.ENDED):
             return 0.0
-        remaining_s = max(0.0, self.until_s - clock_s()) if self.expires_locally else math.inf
+        remaining_s = max(0.0, self.until_s - self.renewer.clock_s()) if self.expires_locally else math.inf
         if not remaining_s:
             self._reached.add(Phase.ENDED)
         return remaining_s
@@ -365,7 +366,7 @@ class HeldLease:
 
     def is_overdue(self) -> bool:
         """Whether the lease has expired by the local clock, but is not known to have ended."""
-        return self.should_renew() and clock_s() >= self.until_s
+        return self.should_renew() and self.renewer.clock_s() >= self.until_s
 
     # -- in use -------------------------------------------------------------------------------------------------------
 
@@ -447,9 +448,15 @@ class HeldLease:
     def mark_ended(self) -> None:
         """Ends the lease here and stops renewing it. The store has ended it, or will."""
         self._reached.add(Phase.ENDED)
-        renewal.stop(self)
+        self.renewer.drop(self)
         if (on_end := self.on_end) is not None:
             on_end()
+
+    def cut_off(self) -> None:
+        """Ends the lease here, and never asks the store to end it: as if this process had died."""
+        self._is_cut_off = True
+        self.mark_ended()
+        self.mark_settled()
 
     def end_in_background(self) -> None:
         """Asks the store to end the lease, so that others need not wait for its expiry. Does not wait."""
@@ -460,6 +467,8 @@ class HeldLease:
         return self.leases.requests.end_lease(self.id)
 
     def _send_end(self, command: bytes) -> None:
+        if self._is_cut_off:
+            return
         try:
             client = self._last_client or self.shared.get()
             client.begin(
@@ -487,7 +496,7 @@ class HeldLease:
         return self._error(self.loss_class.sentence, "not_done")
 
     def _error(self, sentence: str, outcome: Outcome) -> LeaseEnded:
-        stalled_s = renewal.stalled_s(self._sent_s)
+        stalled_s = self.renewer.stalled_s(self._sent_s)
         why = f". This process ran no Python for {stalled_s:.1f} s" if stalled_s else ""
         return self.loss_class(sentence + why, outcome=outcome, stalled_s=stalled_s)
 
@@ -515,8 +524,10 @@ def _current_task() -> asyncio.Task[Any] | None:
 class Leases:
     """What the leases of one client share."""
 
-    def __init__(self, calls: Calls, label: str | None) -> None:
+    def __init__(self, calls: Calls, label: str | None, renewer: Callable[[], Renewer]) -> None:
         self.calls: Final = calls
+        self.renewer: Final = renewer
+        """Returns the renewer for a new lease. A fork has another one, and so has each test's store."""
         self.group: Final = calls.requests.group
         self.requests: Final = calls.requests
         self.is_ending = False
@@ -533,7 +544,7 @@ class Leases:
     def end_all(self) -> None:
         """Ends all leases of this client, and releases those that are not in use. Waits at most `EXIT_S`."""
         self.is_ending = True
-        _end([lease for lease in _unsettled_leases() if lease.leases is self], lambda: self in [*_background.values()])
+        _end([lease for lease in unsettled_leases() if lease.leases is self], lambda: self in [*_background.values()])
 
     def finish_before_closing(self, operation: Future[T], then: Callable[[Future[T]], None] | None = None) -> None:
         """Makes a closing client wait for the operation, and for the callback `then`. Raises `TooManyCallbacks`."""
@@ -553,7 +564,8 @@ class Leases:
             raise
 
 
-def _unsettled_leases() -> list[HeldLease]:
+def unsettled_leases() -> list[HeldLease]:
+    """Returns the leases of this process that a store may have."""
     return [lease for reference in list(_unsettled) if (lease := reference()) is not None]
 
 
@@ -586,7 +598,7 @@ def _end(leases: list[HeldLease], is_busy: Callable[[], bool]) -> None:
 
 def _end_all() -> None:
     leave_ray()
-    _end(_unsettled_leases(), lambda: bool(_background))
+    _end(unsettled_leases(), lambda: bool(_background))
 
 
 before_exit(_end_all)

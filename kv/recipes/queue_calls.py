@@ -39,7 +39,6 @@ from raft_actors.kv.protocol.queues import (
 from raft_actors.kv.protocol.requests import LEASE_TTL_S, LeaseToken, StoreRequest, check_count
 from raft_actors.kv.protocol.values import plain
 from raft_actors.kv.protocol.watch import DRAINED_NEWS, turn_news
-from raft_actors.kv.recipes import renewal
 from raft_actors.kv.recipes.claim import BaseClaim, HeldClaim
 from raft_actors.kv.recipes.handle import NamedHandle
 from raft_actors.kv.recipes.queue_errors import QueueEmpty, QueueFull
@@ -180,7 +179,7 @@ class QueueCalls(NamedHandle):
             try:
                 granted = await self._request_items(contender, least, most, ack, ttl_s)
             except GrantsPaused:
-                renewal.renew_soon()  # the store was restored, so what this process holds has ended
+                self._leases.renewer().renew_soon()  # the store was restored, so what this process holds has ended
                 if not contender.has_time:
                     raise
                 await self._waiter.sleep(min(POLL_S, left_s(contender.until_s)))

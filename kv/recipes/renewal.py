@@ -15,7 +15,7 @@ import os
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, Protocol
 from weakref import ReferenceType, ref
@@ -65,43 +65,25 @@ class Renewable(Protocol):
     def mark_ended(self) -> None: ...
 
 
-def start(lease: Renewable) -> None:
-    """Renews the lease from now on."""
-    _renewer.add(lease)
-
-
-def stop(lease: Renewable) -> None:
-    _renewer.drop(lease)
-
-
-def renew_soon() -> None:
-    """Renews all leases at the next check, because the store may have ended them."""
-    _renewer.is_due = True
-
-
 def interval_s(ttl_s: float) -> float:
     """Returns the seconds after which a lease with this TTL is due for renewal."""
     return min(ttl_s / RENEWED_PER_TTL, INTERVAL_S_MAX)
 
 
-def stalled_s(since_s: float) -> float:
-    """Returns the length in seconds of this process's latest stall after `since_s`; 0: none worth reporting."""
-    return _renewer.stalled_s(since_s)
+def process_renewer() -> Renewer:
+    """Returns the renewer of this process's leases on Ray."""
+    return _renewer
 
 
-class _Renewer:
-    """Renews all leases of a process, with one request per store. Its thread runs only while there are leases."""
+class Renewer:
+    """Renews leases on one clock, with one request per store, whenever `renew_due` is called."""
 
-    def __init__(self) -> None:
-        self._lock = threading.RLock()
-        """Guards the start and exit of the thread. Reentrant, like the lock of a `GroupClient`."""
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self.clock_s: Final = clock
+        """Returns the time in seconds by which these leases are judged."""
         self._held: dict[ReferenceType[Renewable], Renewable | None] = {}
         """The leases to renew. The value is a strong reference if the lease `is_kept`."""
-        self._thread: threading.Thread | None = None
-        self.is_due = False
-        self._polled_s = 0.0
-        self._stall_s, self._stalled_until_s = 0.0, 0.0
-        """Duration and end time of this process's latest stall."""
+        self._is_due = False
 
     def held(self) -> list[Renewable]:
         held = []
@@ -113,17 +95,90 @@ class _Renewer:
         return held
 
     def add(self, lease: Renewable) -> None:
+        """Renews the lease from now on."""
+        self._held[ref(lease)] = lease if lease.is_kept else None
+
+    def drop(self, lease: Renewable) -> None:
+        """Stops renewing the lease. Lock-free: a signal handler may be waiting for the calling sender thread."""
+        self._held.pop(ref(lease), None)
+
+    def renew_soon(self) -> None:
+        """Renews all leases at the next check, because the store may have ended them."""
+        self._is_due = True
+
+    def stalled_s(self, since_s: float) -> float:
+        """Returns the length in seconds of this process's latest stall after `since_s`; 0: none worth reporting."""
+        return 0.0
+
+    def renew_due(self) -> None:
+        """Begins the renewals that are due. Does not wait."""
+        now_s = self.clock_s()
+        is_due, self._is_due = self._is_due, False
+        for client, leases in self._by_client().items():
+            if is_due or any(lease.renew_at_s <= now_s for lease in leases):
+                for first in range(0, len(leases), CALL_KEYS_MAX):
+                    self._renew(client, leases[first : first + CALL_KEYS_MAX])
+
+    def _renew(self, client: GroupClient, leases: list[Renewable]) -> None:
+        """Renews these leases with one request."""
+        sent_s = self.clock_s()
+        for lease in leases:
+            lease.renew_at_s = sent_s + interval_s(lease.ttl_s)
+        timeout_s = min(min(lease.ttl_s for lease in leases) / RENEWED_PER_TTL, TIMEOUT_S_MAX)
+        renewal = RawRequest(encode_renew([lease.id for lease in leases]), OperationKind.URGENT, len(leases))
+        client.begin(renewal, timeout_s, partial(self._answered, leases, sent_s))
+
+    @staticmethod
+    def _answered(leases: Iterable[Renewable], sent_s: float, result: Result, report: OperationReport) -> None:
+        """Handles the result of a renewal. Runs in the sender thread."""
+        try:
+            if isinstance(result, KVError):
+                raise result
+            ended = set(decode_ended(result))
+        except KVError:
+            for lease in leases:
+                lease.renew_at_s = 0.0  # retry at the next check
+            return
+        for lease in leases:
+            if lease.id in ended:
+                lease.mark_ended()
+            else:
+                lease.mark_renewed(sent_s)
+
+    def _by_client(self) -> dict[GroupClient, list[Renewable]]:
+        """Groups the renewable leases by their sender. Those of a closed client are left to expire."""
+        by_client: defaultdict[GroupClient, list[Renewable]] = defaultdict(list)
+        for lease in self.held():
+            try:
+                if lease.should_renew():
+                    by_client[lease.shared.get()].append(lease)
+                else:
+                    lease.mark_ended()
+            except RaftActorsError:
+                self.drop(lease)
+        return by_client
+
+
+class ThreadedRenewer(Renewer):
+    """The renewer of a process, on the machine's clock. Its thread runs only while there are leases."""
+
+    def __init__(self) -> None:
+        super().__init__(clock_s)
+        self._lock = threading.RLock()
+        """Guards the start and exit of the thread. Reentrant, like the lock of a `GroupClient`."""
+        self._thread: threading.Thread | None = None
+        self._polled_s = 0.0
+        self._stall_s, self._stalled_until_s = 0.0, 0.0
+        """Duration and end time of this process's latest stall."""
+
+    def add(self, lease: Renewable) -> None:
         with self._lock:
             if self._thread is None:
                 self._polled_s = clock_s()
                 thread = threading.Thread(target=self._run, name="raft-leases", daemon=True)
                 thread.start()
                 self._thread = thread  # set after the start: if that fails, the next lease tries again
-            self._held[ref(lease)] = lease if lease.is_kept else None
-
-    def drop(self, lease: Renewable) -> None:
-        """Stops renewing the lease. Lock-free: a signal handler may be waiting for the calling sender thread."""
-        self._held.pop(ref(lease), None)
+            super().add(lease)
 
     def stalled_s(self, since_s: float) -> float:
         late_s = clock_s() - self._polled_s - POLL_S
@@ -148,60 +203,16 @@ class _Renewer:
         if now_s - self._polled_s > POLL_S + STALL_S:
             self._stall_s, self._stalled_until_s = now_s - self._polled_s - POLL_S, now_s
         self._polled_s = now_s
-        is_due, self.is_due = self.is_due, False
-        for client, leases in _by_client(self.held()).items():
-            if is_due or any(lease.renew_at_s <= now_s for lease in leases):
-                for first in range(0, len(leases), CALL_KEYS_MAX):
-                    self._renew(client, leases[first : first + CALL_KEYS_MAX])
-
-    def _renew(self, client: GroupClient, leases: list[Renewable]) -> None:
-        """Renews these leases with one request."""
-        sent_s = clock_s()
-        for lease in leases:
-            lease.renew_at_s = sent_s + interval_s(lease.ttl_s)
-        timeout_s = min(min(lease.ttl_s for lease in leases) / RENEWED_PER_TTL, TIMEOUT_S_MAX)
-        renewal = RawRequest(encode_renew([lease.id for lease in leases]), OperationKind.URGENT, len(leases))
-        client.begin(renewal, timeout_s, partial(self._answered, leases, sent_s))
-
-    @staticmethod
-    def _answered(leases: Iterable[Renewable], sent_s: float, result: Result, report: OperationReport) -> None:
-        """Handles the result of a renewal. Runs in the sender thread."""
-        try:
-            if isinstance(result, KVError):
-                raise result
-            ended = set(decode_ended(result))
-        except KVError:
-            for lease in leases:
-                lease.renew_at_s = 0.0  # retry at the next check
-            return
-        for lease in leases:
-            if lease.id in ended:
-                lease.mark_ended()
-            else:
-                lease.mark_renewed(sent_s)
+        self.renew_due()
 
 
-def _by_client(leases: Iterable[Renewable]) -> dict[GroupClient, list[Renewable]]:
-    """Groups the renewable leases by the client that sends for them. A closed client's leases are left to expire."""
-    by_client: defaultdict[GroupClient, list[Renewable]] = defaultdict(list)
-    for lease in leases:
-        try:
-            if lease.should_renew():
-                by_client[lease.shared.get()].append(lease)
-            else:
-                lease.mark_ended()
-        except RaftActorsError:
-            _renewer.drop(lease)
-    return by_client
-
-
-_renewer = _Renewer()
+_renewer = ThreadedRenewer()
 
 
 def _reset_after_fork() -> None:
     """Resets the renewer in a forked child, which has no renewal thread and must not renew its parent's leases."""
     global _renewer  # noqa: PLW0603 - a fork is what makes a second one
-    _renewer = _Renewer()
+    _renewer = ThreadedRenewer()
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)

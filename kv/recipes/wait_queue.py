@@ -159,14 +159,14 @@ class WaitQueue(NamedHandle):
         try:
             position = await self._waiter.result(entering, answer_by_s, partial(self._check, attempt))
         except GrantsPaused:
-            renewal.renew_soon()
+            self._leases.renewer().renew_soon()
             raise
         self._mark_compared()
         if position is None:
             attempt.lease.mark_withdrawn()
             return None
         if position.pause_ms:
-            renewal.renew_soon()  # the store was restored, so what this process holds has ended
+            self._leases.renewer().renew_soon()  # the store was restored, so what this process holds has ended
         attempt.lease.mark_granted(position.lease_id)
         self._check(attempt)  # `cancel` may have come before this contender existed
         return position

@@ -42,8 +42,10 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("raft_actors.kv.protocol.*",),
     ("raft_actors.kv.calls",),
     ("raft_actors.kv.server.*", "raft_actors.kv.recipes.*"),
+    ("raft_actors.kv.stand_ins",),
     ("raft_actors.kv.client", "raft_actors.kv.discovery", "raft_actors.kv.admin", "raft_actors.kv.backup"),
     ("raft_actors.kv",),
+    ("raft_actors.kv.testing.*", "raft_actors.kv.pytest_plugin"),
     ("raft_actors.analysis.*",),
     ("raft_actors.kv.cli.*", "raft_actors.kv.__main__"),
 )
@@ -78,6 +80,7 @@ RAY_AT_THE_RIM = (
     "kv/server/actor.py",
     "kv/client.py",
     "kv/admin.py",
+    "kv/testing/on_ray.py",
     "kv/cli/*",
 )
 
@@ -301,6 +304,7 @@ BANS = (
             "raft_actors/faults/__init__.py",
             "raft_actors/network/__init__.py",
             "kv/recipes/__init__.py",
+            "kv/testing/__init__.py",
             "kv/__init__.py",
             "analysis/__init__.py",
             "analysis/run.py",  # Run.plot: who reads runs without drawing them needs no matplotlib

@@ -11,19 +11,19 @@ import random
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from typing import Any, cast
 
 from raft_actors.application.host import ApplicationHost
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.proposals import Proposal
-from raft_actors.application.settings import SessionLimits, Ticket
-from raft_actors.client.direct import NotSent
+from raft_actors.application.settings import SessionLimits
 from raft_actors.client.engine import ClientEngine
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind, OperationReport, Result, ServerCall
-from raft_actors.core.entries import Command
-from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term, WriteClass
+from raft_actors.core.types import DirectoryId, MemberId, Term, WriteClass
+from raft_actors.kv.testing.group import EPOCH, MemoryGroup, MemoryServers
 from raft_actors.protocol.application_messages import (
     LogFull,
     NotLeader,
@@ -34,17 +34,14 @@ from raft_actors.protocol.batches import Batch, ClientId, decode_batch
 from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
-    QueryAnswer,
     decode_query,
     decode_submit,
 )
-from tests.support.application.builders import EPOCH, Committed, Journal, apply_request
-
-FOREVER_MS = 10**9
+from tests.support.application.builders import Journal
 
 
-class FakeGroup:
-    """Members 0, 1 ...; whoever is `leader` appends and everyone applies at once."""
+class FakeGroup(MemoryGroup):
+    """Members 0, 1 ...; only the `leader` appends, and its peer may refuse."""
 
     def __init__(
         self,
@@ -53,25 +50,16 @@ class FakeGroup:
         machine: Callable[[], StateMachine] = Journal,
         sessions: SessionLimits | None = None,
     ) -> None:
-        self.members = tuple(MemberId(number) for number in range(size))
-        self._fresh = lambda made: ApplicationHost(made, sessions or SessionLimits())
-        self._machine = machine
-        self.machines = [machine() for _ in self.members]
-        self.hosts = [self._fresh(made) for made in self.machines]
-        for host in self.hosts:
-            host.attach(EPOCH)
+        self._machine, self._sessions = machine, sessions or SessionLimits()
+        super().__init__([machine() for _ in range(size)], self._sessions)
         self.leader: MemberId | None = MemberId(0)
         self.hints: dict[int, int | None] = {}
         """What a follower names instead of the true leader."""
         self.refusal: LogFull | Overloaded | None = None
         """What the leader's peer says to proposals."""
         self.refused_classes = set(WriteClass)
-        self.term = Term(1)
-        self.stamp_ms = 0
-        self.index = LogIndex(0)
         self.batches: list[tuple[int, int]] = []
         """(member, number of commands or queries) of every call that was served."""
-        self._tickets = 0
 
     def elect(self, leader: int | None) -> None:
         self.leader = None if leader is None else MemberId(leader)
@@ -84,56 +72,35 @@ class FakeGroup:
     def go_back_to(self, saved: bytes) -> None:
         """Another life begins from this state, in which a log as short as it was then goes on."""
         self.machines = [self._machine() for _ in self.members]
-        self.hosts = [self._fresh(made) for made in self.machines]
+        self.hosts = [ApplicationHost(made, self._sessions) for made in self.machines]
         for host in self.hosts:
             host.restore([memoryview(saved)])
             host.attach(EPOCH)
-        self.index = self.hosts[0].applied_index
 
-    def submit(self, member_id: int, data: bytes) -> bytes:
-        attempt, _ = decode_submit(data)
-        self.batches.append((member_id, attempt.command_count))
+    def submit(self, member_id: MemberId, data: bytes) -> bytes:
+        self.batches.append((member_id, decode_submit(data)[0].command_count))
         if member_id != self.leader:
             return ANSWER.encode(self._not_leader(member_id))
-        host, ticket = self.hosts[member_id], self._ticket()
-        host.submit(ticket, attempt, FOREVER_MS)
-        while (proposal := host.next_proposal()) is not None:
-            if self.refusal is not None and proposal.write_class in self.refused_classes:
-                host.proposal_refused(proposal.number, self.refusal)
-                continue
-            self.index = LogIndex(self.index + 1)
-            self._apply(proposal, by=host)
-        [(_, answer)] = host.take_answers()[0]
-        return ANSWER.encode(answer)
+        return super().submit(member_id, data)
 
-    def query(self, member_id: int, data: bytes) -> bytes:
+    def propose(self, host: ApplicationHost, proposal: Proposal) -> None:
+        if self.refusal is not None and proposal.write_class in self.refused_classes:
+            host.proposal_refused(proposal.number, self.refusal)
+        else:
+            super().propose(host, proposal)
+
+    def query(self, member_id: MemberId, data: bytes) -> bytes:
         request = decode_query(data)
         if request.consistency != "stale" and member_id != self.leader:
-            answer: QueryAnswer = self._not_leader(member_id)
+            answer = QUERY_ANSWER.encode(self._not_leader(member_id))
         else:
-            host = self.hosts[member_id]
-            host.read(self._ticket(), request.requests, LogIndex(0), FOREVER_MS)
-            [(_, answer)] = host.take_answers()[1]
+            answer = super().query(member_id, data)
         self.batches.append((member_id, len(request.requests)))  # last: who waits for it writes then
-        return QUERY_ANSWER.encode(answer)
-
-    def serve(self, member_id: int, method: str, data: bytes) -> bytes:
-        return self.submit(member_id, data) if method == "submit" else self.query(member_id, data)
-
-    def _apply(self, proposal: Proposal, by: ApplicationHost) -> None:
-        for host in self.hosts:
-            entry = Committed(
-                Command(data=proposal.data), self.term, self.stamp_ms, proposal.number if host is by else None
-            )
-            host.apply(apply_request(self.index, entry))
+        return answer
 
     def _not_leader(self, member_id: int) -> NotLeader:
         named = self.hints.get(member_id, self.leader)
         return NotLeader(leader=None if named is None else MemberId(named))
-
-    def _ticket(self) -> Ticket:
-        self._tickets += 1
-        return Ticket(self._tickets)
 
 
 @dataclass
@@ -272,17 +239,18 @@ class Rig:
         return self
 
 
-class FakeServers:
+class FakeServers(MemoryServers):
     """`Servers` in front of a `FakeGroup`, answered at once and in the calling thread, or at `release`, or never."""
 
+    group: FakeGroup
+
     def __init__(self, group: FakeGroup | None = None) -> None:
-        self.group = group or FakeGroup()
+        super().__init__(group or FakeGroup())
         self.answering = True
         self.holding = False
         self.closed = False
         self.was_told_to_look = threading.Event()
-        self._held: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._lock = threading.Lock()
+        self._held: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
 
     def on_change(self, changed: Callable[[], None]) -> None:
         self.changed = changed
@@ -290,33 +258,19 @@ class FakeServers:
     def request_refresh(self) -> None:
         self.was_told_to_look.set()
 
-    def members(self) -> tuple[MemberId, ...]:
-        return self.group.members
-
     def begin(
         self, member_id: MemberId, method: str, data: bytes, done: Callable[[bytes | None], None], operations: int = 0
     ) -> bool:
-        def serve() -> None:
-            with self._lock:
-                answer = self.group.serve(member_id, method, data)
-            done(answer)
-
+        serve = partial(super().begin, member_id, method, data, done)
         if self.holding:
             self._held.put(serve)
         elif self.answering:
             serve()
         return True
 
-    def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> bytes | None:
-        """As for a server on another node: the sender carries direct attempts, by `begin`."""
-        raise NotSent
-
     def release(self) -> None:
         """Answer the next call that is or will be held."""
         self._held.get(timeout=30.0)()
-
-    def cached_handles(self) -> list[Any]:
-        return []
 
     def handles(self, timeout_s: float) -> list[Any]:
         return [f"handle {member_id}" for member_id in self.group.members]

@@ -19,6 +19,7 @@ LAZY_FACADES = frozenset(
         "raft_actors",
         "raft_actors.faults",
         "raft_actors.network",
+        "raft_actors.kv.testing",
         "raft_actors.kv",
         "raft_actors.kv.recipes",
         "raft_actors.analysis",

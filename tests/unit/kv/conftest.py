@@ -24,8 +24,7 @@ def servers() -> WatchedServers:
 @pytest.fixture
 def clocks(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
     clocks = Clocks(servers)
-    for module in ("renewal", "lease"):
-        monkeypatch.setattr(f"raft_actors.kv.recipes.{module}.clock_s", lambda: clocks.now_s)
+    monkeypatch.setattr(renewal, "clock_s", lambda: clocks.now_s)
     monkeypatch.setattr(renewal, "_renewer", ByHand())
     lease._unsettled.clear()
     lease._background.clear()

@@ -1,0 +1,41 @@
+"""The fixtures that pytest finds wherever raft-actors is installed.
+
+Never:  hooks, options, markers, fixtures that are used unasked, or an import of Ray before a test needs a store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv import testing
+
+
+@pytest.fixture
+def kv_store_options() -> dict[str, Any]:
+    """Arguments of `kv.start` for `kv_store` and `kv_ray_store`. Override it: `{"name": "jobs", "members": 1}`."""
+    return {}
+
+
+@pytest.fixture
+def kv_clock() -> testing.Clock:
+    """The time of `kv_store`. It stands still until `kv_clock.advance(seconds)`."""
+    return testing.Clock()
+
+
+@pytest.fixture
+def kv_store(kv_store_options: dict[str, Any], kv_clock: testing.Clock) -> Iterator[kv.Client]:
+    """A client of an empty store in this process's memory. `kv.connect` and `kv.start` find it under any name."""
+    name, config = kv_store_options.get("name", "default"), kv_store_options.get("config")
+    with testing.memory_store(name, config=config, clock=kv_clock, any_name=True) as store:
+        yield store
+
+
+@pytest.fixture
+def kv_ray_store(kv_store_options: dict[str, Any]) -> Iterator[kv.Client]:
+    """A client of an empty store on Ray, for tests with tasks and actors. Starts a local Ray if none is connected."""
+    with testing.ray_store(**kv_store_options) as store:
+        yield store

@@ -1,0 +1,166 @@
+"""A test's clock: the log time of stores in memory, and the time by which their holders judge their leases.
+
+Never:  timeouts. They count real seconds, so that a call which cannot succeed still ends.
+
+The clock moves in steps (docs/internals/adr/0040). A step ends where the next thing is due in a store, and never later
+than the next renewal. So what follows from an expiry, such as the next waiter's turn, is counted from the right moment, and no
+living holder expires.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import wait
+from typing import Final
+
+from raft_actors.client.operation import OperationKind, RawRequest
+from raft_actors.errors import ConfigError, RaftActorsError
+from raft_actors.kv.protocol.leases import encode_renew
+from raft_actors.kv.protocol.values import plain
+from raft_actors.kv.recipes.lease import HeldLease, Phase, unsettled_leases
+from raft_actors.kv.recipes.renewal import Renewer, interval_s
+from raft_actors.kv.testing.group import MemoryServers
+
+ADVANCE_S_MAX: Final = 10 * 366 * 86_400
+ANSWER_S: Final = 30.0
+"""Real seconds that a step waits for a client's sender thread. Only a bug lets them run out."""
+TICK_S: Final = 0.01
+"""Real seconds between two moves of a running clock."""
+POLL_S: Final = 0.001
+
+
+class Clock:
+    """The time of stores in memory. It stands still until the test moves it. Thread-safe.
+
+    Expiry, delays, back-off, rate limits, leases and a claim's `max_s` follow it. Timeouts and `time.time` do not.
+
+    Example:
+        def test_a_result_expires(kv_store, kv_clock):
+            kv_store.put("result", 1, ttl_s=3600)
+            kv_clock.advance(3600)
+            assert "result" not in kv_store
+    """
+
+    def __init__(self) -> None:
+        self._now_ms = 0
+        self._lock = threading.RLock()
+        """Held while a step is chosen and made. So a lease that read the time before a step was known to that step."""
+        self._advancing = threading.RLock()
+        self._stores: list[MemoryServers] = []
+        self._renewer = Renewer(lambda: self.now_s)
+
+    @property
+    def now_s(self) -> float:
+        """Seconds that it has been advanced by so far."""
+        with self._lock:
+            return self._now_ms / 1000
+
+    def advance(self, seconds: float) -> None:
+        """Lets time pass, and returns when the stores have done all that became due.
+
+        Living holders and waiters are renewed on the way, and at the end. A thread or task that this wakes goes on at
+        its own pace, so the test has to wait for it.
+
+        Args:
+            seconds: From 0 to ten years; rounded to milliseconds.
+
+        Raises:
+            ConfigError: `seconds` is not such a number.
+        """
+        if type(plain(seconds)) not in (int, float) or not 0 <= seconds <= ADVANCE_S_MAX:
+            raise ConfigError(f"seconds={seconds!r:.80} must be a number from 0 to {ADVANCE_S_MAX}")
+        with self._advancing:
+            until_ms = self._now_ms + round(seconds * 1000)
+            self._renew()
+            while self._now_ms < until_ms:
+                self._step(until_ms)
+                self._renew()
+
+    @contextlib.contextmanager
+    def running(self, speed: float = 1.0) -> Iterator[None]:
+        """`with kv_clock.running(speed=100):`: advances by itself during the block, for code that waits for the store's
+        time in the test's own thread, such as a rate limiter's `take`.
+
+        Args:
+            speed: Seconds of this clock in one real second; above 0, at most a million.
+
+        Raises:
+            ConfigError: `speed` is not such a number.
+        """
+        if type(plain(speed)) not in (int, float) or not 0 < speed <= 1e6:
+            raise ConfigError(f"speed={speed!r:.80} must be a number above 0, at most a million")
+        tick_s, stop = max(TICK_S, 0.001 / speed), threading.Event()
+
+        def run() -> None:
+            while not stop.wait(tick_s):
+                self.advance(tick_s * speed)
+
+        thread = threading.Thread(target=run, name="raft-test-clock", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
+
+    @contextlib.contextmanager
+    def _driving(self, store: MemoryServers) -> Iterator[None]:
+        """Makes this clock the store's log time during the block."""
+        with self._lock:
+            store.group.stamp_ms = self._now_ms
+            self._stores.append(store)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._stores.remove(store)
+
+    def _leases(self) -> list[HeldLease]:
+        """Returns the leases on this clock that are held, or asked for."""
+        return [each for each in unsettled_leases() if each.renewer is self._renewer and each.phase is not Phase.ENDED]
+
+    def _step(self, until_ms: int) -> None:
+        """Moves to the next moment at which a store or a holder has something to do."""
+        with self._lock, contextlib.ExitStack() as locks:
+            stops_ms = [until_ms]
+            for store in self._stores:
+                locks.enter_context(store.lock)
+                stops_ms.append(store.group.hosts[0].next_due_ms() or until_ms)
+            for lease in self._leases():
+                stops_ms.append(self._now_ms + math.floor(interval_s(lease.ttl_s) * 1000))
+                if lease.phase is not Phase.REQUESTED:  # a claim with `max_s` ends although it is renewed
+                    stops_ms.append(math.ceil(lease.until_s * 1000))
+            self._now_ms = max(self._now_ms + 1, min(stops_ms))
+            for store in self._stores:
+                store.group.stamp_ms = self._now_ms
+                store.applied()
+
+    def _renew(self) -> None:
+        """Renews all leases, and waits until the stores have applied that and the releases that it causes."""
+        senders = set()
+        for lease in unsettled_leases():
+            if lease.renewer is self._renewer:
+                with contextlib.suppress(RaftActorsError):  # its client is closed, so it is left to expire
+                    senders.add(lease.shared.get())
+                    _adopt_grant(lease)
+        self._renewer.renew_soon()
+        self._renewer.renew_due()
+        # Urgent commands of one sender keep their order, so one more of them ends after the others.
+        last = RawRequest(encode_renew([0]), OperationKind.URGENT)
+        wait([sender.begin(last, ANSWER_S) for sender in senders])
+
+
+def _adopt_grant(lease: HeldLease) -> None:
+    """Records a grant for a holder that has not yet run to do so. A real holder has seconds for that, but this clock
+    may pass an hour first, and may do so in the thread of the holder's event loop."""
+    until_s = time.monotonic() + ANSWER_S
+    while lease.phase is Phase.REQUESTED and lease in unsettled_leases() and time.monotonic() < until_s:
+        if (granting := lease.granting) is not None and granting.done():
+            if granting.exception() is None and (granted := granting.result()) is not None:
+                lease.mark_granted(granted.lease_id)
+            return
+        time.sleep(POLL_S)

@@ -1,0 +1,154 @@
+"""A group without Raft: real application hosts on a log that commits at once, and the `Servers` in front of them.
+
+Never:  Ray, a disk, the passing of log time (clock.py).
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from raft_actors.application.host import ApplicationHost
+from raft_actors.application.machine import StateMachine
+from raft_actors.application.proposals import Proposal
+from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
+from raft_actors.client.direct import NotSent
+from raft_actors.clock import monotonic_ms
+from raft_actors.core.entries import Command, Entry, Noop, Payload
+from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
+from raft_actors.kv.server.change_log import Watched, Watchers
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.protocol.application_messages import Apply, Epoch
+from raft_actors.protocol.client_messages import ANSWER, QUERY_ANSWER, decode_query, decode_submit
+
+EPOCH: Final = Epoch(bytes(16))
+NO_DEADLINE_MS: Final = 2**62
+"""A host answers before its call returns, so no caller needs a deadline."""
+WATCHERS_MAX: Final = 4
+"""A process has one call of its watches in flight."""
+
+
+class MemoryGroup:
+    """One member for each machine. Any member appends, and all apply at once. Used by one thread at a time."""
+
+    def __init__(
+        self, machines: Sequence[StateMachine], sessions: SessionLimits, limits: HostLimits | None = None
+    ) -> None:
+        self.members = tuple(map(MemberId, range(len(machines))))
+        self.machines = list(machines)
+        self.hosts = [ApplicationHost(machine, sessions, limits) for machine in machines]
+        for host in self.hosts:
+            host.attach(EPOCH)
+        self.term = Term(1)
+        self.stamp_ms = 0
+        """Log time: the stamp of the next entry."""
+        self._tickets = map(Ticket, itertools.count(1))
+
+    @property
+    def index(self) -> LogIndex:
+        """The index of the last entry."""
+        return self.hosts[0].applied_index
+
+    def serve(self, member_id: MemberId, method: str, data: bytes) -> bytes:
+        """Answers a client's call of "submit" or "query"."""
+        return self.submit(member_id, data) if method == "submit" else self.query(member_id, data)
+
+    def submit(self, member_id: MemberId, data: bytes) -> bytes:
+        host = self.hosts[member_id]
+        host.submit(next(self._tickets), decode_submit(data)[0], NO_DEADLINE_MS)
+        while (proposal := host.next_proposal()) is not None:
+            self.propose(host, proposal)
+        [(_, answer)] = host.take_answers()[0]
+        return ANSWER.encode(answer)
+
+    def query(self, member_id: MemberId, data: bytes) -> bytes:
+        host = self.hosts[member_id]
+        host.read(next(self._tickets), decode_query(data).requests, self.index, NO_DEADLINE_MS)
+        [(_, answer)] = host.take_answers()[1]
+        return QUERY_ANSWER.encode(answer)
+
+    def propose(self, host: ApplicationHost, proposal: Proposal) -> None:
+        self.append(Command(data=proposal.data), {host: proposal.number})
+
+    def append(self, payload: Payload, proposed_by: dict[ApplicationHost, int] | None = None) -> None:
+        """Commits one entry. `proposed_by`: the host that waits for it, with the number of its proposal."""
+        index = LogIndex(self.index + 1)
+        entry = Entry(id=EntryId(self.term, index), payload=payload, stamp_ms=self.stamp_ms)
+        for host in self.hosts:
+            proposals = {index: proposed_by[host]} if proposed_by and host in proposed_by else {}
+            host.apply(Apply(epoch=EPOCH, first_index=index, entries=(entry,), proposals=proposals))
+
+    def apply_due(self) -> None:
+        """Appends empty entries while the machine has work that is due, as a leader does."""
+        while (due_ms := self.hosts[0].next_due_ms()) is not None and due_ms <= self.stamp_ms:
+            self.append(Noop())
+
+
+class MemoryServers:
+    """The `Servers` of a `MemoryGroup`, which answer in the calling thread. Thread-safe."""
+
+    def __init__(self, group: MemoryGroup) -> None:
+        self.group = group
+        self.lock = threading.RLock()
+        """Guards the group and the watchers: a server does one thing at a time."""
+        self.watchers = {
+            member_id: Watchers(partial(self._watched, member_id), self._confirm, WATCHERS_MAX)
+            for member_id in group.members
+        }
+
+    def begin(
+        self, member_id: MemberId, method: str, data: bytes, done: Callable[[bytes | None], None], operations: int = 0
+    ) -> bool:
+        with self.lock:
+            if method == "watch":
+                self.watchers[member_id].watch(data, monotonic_ms(), done)
+                return True
+            answer = self.group.serve(member_id, method, data)
+            self.applied()
+        done(answer)
+        return True
+
+    def applied(self) -> None:
+        """Answers the watchers that the last entries concern."""
+        with self.lock:
+            for watchers in self.watchers.values():
+                watchers.applied()
+
+    def expire(self, now_ms: int) -> None:
+        """Answers the watchers that have waited for `HOLD_MS` on the monotonic clock."""
+        with self.lock:
+            for watchers in self.watchers.values():
+                watchers.expire(now_ms)
+
+    def _watched(self, member_id: MemberId) -> Watched:
+        machine = self.group.machines[member_id]
+        assert isinstance(machine, KVMachine), "only a store is watched"
+        return machine.watched()
+
+    def _confirm(self, done: Callable[[bool], None]) -> None:
+        done(True)
+
+    def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> bytes | None:
+        """Leaves every call to the sender thread: Ctrl-C in a user's thread could tear the machine's state."""
+        raise NotSent
+
+    def members(self) -> tuple[MemberId, ...]:
+        return self.group.members
+
+    def on_change(self, changed: Callable[[], None]) -> None:
+        """The members never change."""
+
+    def request_refresh(self) -> None:
+        """The members never change."""
+
+    def cached_handles(self) -> list[Any]:
+        return []
+
+    def handles(self, timeout_s: float) -> list[Any]:
+        return []
+
+    def close(self) -> None:
+        """The group outlives its clients."""

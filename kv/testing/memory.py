@@ -1,0 +1,101 @@
+"""A store in this process's memory, which stands in for one on Ray (kv/stand_ins.py)."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+import weakref
+from collections.abc import Iterator
+from typing import Final
+
+from raft_actors.application.settings import HostLimits
+from raft_actors.client.sender import GroupClient
+from raft_actors.clock import monotonic_ms
+from raft_actors.core.entries import Command
+from raft_actors.kv import stand_ins
+from raft_actors.kv.client import Client
+from raft_actors.kv.config import Config
+from raft_actors.kv.protocol.commands import encode_skip
+from raft_actors.kv.recipes.lease import unsettled_leases
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.kv.testing.clock import Clock
+from raft_actors.kv.testing.group import NO_DEADLINE_MS, MemoryGroup, MemoryServers
+from raft_actors.network.names import check_group
+from raft_actors.protocol.batches import join_batches, raw_batch
+
+EXPIRE_S: Final = 0.25
+"""Real seconds between two checks for watchers that need an answer, without which they take the store for silent."""
+
+
+@contextlib.contextmanager
+def memory_store(
+    name: str = "default", *, config: Config | None = None, clock: Clock | None = None, any_name: bool = False
+) -> Iterator[Client]:
+    """`with memory_store("jobs") as store:`: an empty store in this process, without Ray and without a disk.
+
+    During the block, `kv.connect(name)` and `kv.start(name)` return clients of it in every thread, and
+    `kv.shutdown(name)` leaves it as it is. Other processes cannot reach it.
+
+    Args:
+        name: The store's name.
+        config: Its limits and sessions; by default `Config()`.
+        clock: Its time; by default a new clock, which stands still. Several stores may share one.
+        any_name: Whether all names lead to it, but for those of other stores in memory.
+
+    Raises:
+        ConfigError: Another store in memory has this name, or both have `any_name`.
+        InvalidName: The name is not valid.
+    """
+    clock = clock or Clock()
+    store = _MemoryStore(check_group(name), config or Config(), clock)
+    with store.running(), clock._driving(store), stand_ins.installed(store, any_name=any_name), Client(name) as client:
+        client.began = "created"
+        yield client
+
+
+class _MemoryStore(MemoryServers):
+    """The servers of a store of one member, as a `StandIn`."""
+
+    def __init__(self, name: str, config: Config, clock: Clock) -> None:
+        limits = HostLimits(proposal_bytes_max=config.raft.proposal_bytes_max)
+        super().__init__(MemoryGroup([KVMachine(config.limits)], config.sessions, limits))
+        self.name = name
+        self.limits = config.limits
+        self.renewer = clock._renewer
+        self._senders = weakref.WeakSet[GroupClient]()
+        # Versions begin as high as a real store's, so that no test comes to rely on 1, 2, 3.
+        skip = encode_skip(time.time_ns() // 1000, from_a_state=False)
+        self.group.append(Command(data=join_batches([raw_batch([skip])])))
+
+    def make_client(self) -> GroupClient:
+        self._senders.add(sender := GroupClient(self.name, self))
+        return sender
+
+    def applied(self) -> None:
+        with self.lock:
+            self.group.apply_due()
+            super().applied()
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Answers idle watchers during the block. Afterwards ends all leases, calls and threads of its clients."""
+        stop = threading.Event()
+
+        def answer_watchers() -> None:
+            while not stop.wait(EXPIRE_S):
+                self.expire(monotonic_ms())
+
+        thread = threading.Thread(target=answer_watchers, name=f"raft-memory-{self.name}", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
+            for lease in unsettled_leases():
+                if lease.renewer is self.renewer and lease.leases.group == self.name:
+                    lease.cut_off()
+            for sender in list(self._senders):
+                sender.close()
+            self.expire(NO_DEADLINE_MS)  # the watch hub's thread then notices the end at once

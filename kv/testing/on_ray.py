@@ -1,0 +1,52 @@
+"""A real store on Ray that lasts for one block."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import ray
+
+from raft_actors.errors import ConfigError, UnknownGroup
+from raft_actors.kv import stand_ins
+from raft_actors.kv.admin import shutdown, start
+from raft_actors.kv.client import Client
+from raft_actors.kv.config import Config
+
+
+@contextlib.contextmanager
+def ray_store(name: str = "default", *, config: Config | None = None, **options: Any) -> Iterator[Client]:
+    """`with ray_store("jobs") as store:`: an empty store on Ray, which is removed with its data after the block.
+
+    It uses the Ray that this process is connected to. If there is none, it starts a local one for the block.
+
+    Args:
+        name: The store's name.
+        config: Its timing, sizes and limits; by default `Config()`. Any file system may hold its data.
+        options: Further arguments of `kv.start`, except `data_dir`: the data lies in a temporary folder.
+
+    Raises:
+        OptionsDiffer: A store of this name runs already. It is left alone.
+        ConfigError: A store in memory answers to this name, or an option is invalid.
+    """
+    if stand_ins.find(name) is not None:
+        raise ConfigError(f"a store in memory answers to the name {name!r}: use kv_store or kv_ray_store, not both")
+    config = replace(config or Config(), allow_unsafe_data_dir=True)  # temporary folders are often in memory
+    with contextlib.ExitStack() as stack:
+        data_dir = stack.enter_context(tempfile.TemporaryDirectory(prefix="raft-actors-"))
+        if not ray.is_initialized():
+            stack.callback(ray.shutdown)
+            ray.init(address="local", include_dashboard=False)
+        client = start(name, config=config, data_dir=data_dir, **options)
+        stack.callback(_remove, name)
+        with client:
+            yield client
+
+
+def _remove(name: str) -> None:
+    if ray.is_initialized():  # the code under test may have stopped Ray, or the store
+        with contextlib.suppress(UnknownGroup):
+            shutdown(name, delete_data=True)
