@@ -6,6 +6,7 @@ See also: what keeps a group alive (raft_actors/cluster), single operations (kv/
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,7 +15,7 @@ from typing import Any, Final
 from raft_actors.cluster.group import MemberStatus, group_status, start_and_write
 from raft_actors.cluster.lifecycle import Progress, ignore_progress
 from raft_actors.cluster.membership import Members
-from raft_actors.cluster.options import MEMBERS_DEFAULT, GroupOptions, data_root, run_root
+from raft_actors.cluster.options import MEMBERS_DEFAULT, GroupOptions, copy_options, data_root, run_root
 from raft_actors.cluster.shutdown import stop_group
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, Limits, without_quota
@@ -66,6 +67,11 @@ def start(
     *,
     members: int | None = None,
     data_dir: str | None = None,
+    storage_path: str | os.PathLike[str] | None = None,
+    storage_options: Mapping[str, str] | None = None,
+    upload_every_s: float | None = None,
+    take_over: bool = False,
+    restore_point: str | None = None,
     placement: Sequence[Mapping[str, str]] | None = None,
     config: Config | None = None,
     record_dir: str | None = None,
@@ -87,6 +93,12 @@ def start(
         members: Number of members, 1 to 15; 3 for a new store by default.
         data_dir: Root of the data directories, expanded on each member's node; by default `$RAFT_ACTORS_HOME` or
             `~/.raft_actors`, with `<name>/<member>` below. Existing data is found and resumed.
+        storage_path: Where a copy outlives the cluster, below `<storage_path>/<name>`: an `s3://`, `gs://` or `az://`
+            URI, or a folder that the members' nodes share. Without local data, the start restores that copy.
+        storage_options: The bucket's `endpoint` and `region`. Never a secret: the nodes have the credentials.
+        upload_every_s: Seconds between two uploads of the committed log; 5 by default.
+        take_over: Whether to take `storage_path` from an owner that still runs, which then stops serving.
+        restore_point: The name of an earlier point of the copy to restore. Local data is set aside.
         placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
             their addresses.
         config: Timing, sizes and limits; by default `Config()`.
@@ -130,11 +142,17 @@ def start(
         replace_after_s=replace_after_s,
         faults=faults,
         must_exist=must_exist,
+        copy=copy_options(storage_path, storage_options, upload_every_s, runtime_env),
+        take_over=take_over,
+        restore_point=restore_point,
         runtime_env=runtime_env,
     )
     passed = {
         "members": members,
         "data_dir": data_dir,
+        "storage_path": storage_path,
+        "storage_options": storage_options,
+        "upload_every_s": upload_every_s,
         "placement": placement,
         "record_dir": record_dir,
         "replace_after_s": replace_after_s,

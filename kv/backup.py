@@ -18,7 +18,7 @@ from raft_actors.application.settings import SessionLimits
 from raft_actors.client.discovery import RunningOptions, group_options
 from raft_actors.cluster.backup import Backup, OnCount, restore_group, save_group
 from raft_actors.cluster.group import start_and_write
-from raft_actors.cluster.options import GroupOptions, data_root
+from raft_actors.cluster.options import GroupOptions, copy_options, data_root
 from raft_actors.cluster.recovery import RecoveryPlan, carry_out
 from raft_actors.cluster.recovery import plan_recovery as plan_of
 from raft_actors.config import RaftConfig
@@ -301,6 +301,7 @@ def _options_of_running(name: str, running: RunningOptions) -> GroupOptions:
         replace_after_s=running["replace_after_s"],
         faults=running["faults"],
         runtime_env=running["runtime_env"],
+        copy=copy_options(running["storage_path"], running["storage_options"], running["upload_every_s"]),
     )
 
 

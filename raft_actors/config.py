@@ -5,7 +5,9 @@ Never:  limits of sessions and values: everything that `apply` reads is in the r
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, fields
+import math
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
 from raft_actors.core.types import CoreSettings
@@ -13,15 +15,16 @@ from raft_actors.errors import ConfigError
 from raft_actors.protocol.codec import FRAME_BYTES_MAX
 
 MIB = 1024 * 1024
+UPLOAD_EVERY_S = 5.0
 
 
 def require_positive(settings: Any, *, or_zero: tuple[str, ...] = ()) -> None:
     """Raise `ConfigError` unless every field of this dataclass is a whole number above 0, or 0 if in `or_zero`."""
-    for field in fields(settings):
-        value = getattr(settings, field.name)
-        least, allowed = (0, "0 or ") if field.name in or_zero else (1, "")
+    for knob in fields(settings):
+        value = getattr(settings, knob.name)
+        least, allowed = (0, "0 or ") if knob.name in or_zero else (1, "")
         if type(value) is not int or value < least:
-            raise ConfigError(f"{field.name}={value!r} must be {allowed}a whole number above 0")
+            raise ConfigError(f"{knob.name}={value!r} must be {allowed}a whole number above 0")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,3 +169,25 @@ class RaftConfig:
     def to_dict(self) -> dict[str, int]:
         """All knobs by name, for meta.json and for comparing two groups."""
         return asdict(self)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CopyOptions:
+    """Where a group keeps the copy that outlives its cluster; the arguments of `start` with these names."""
+
+    storage_path: str
+    storage_options: Mapping[str, str] = field(default_factory=dict)
+    upload_every_s: float = UPLOAD_EVERY_S
+
+    def __post_init__(self) -> None:
+        if "://" not in self.storage_path and not self.storage_path.startswith(("/", "~", "$")):
+            raise ConfigError(
+                f"storage_path={self.storage_path!r} is a relative path, which may differ from node to node: give a "
+                "URI, or begin it with /, ~ or a $VARIABLE"
+            )
+        if type(self.upload_every_s) not in (int, float) or not 0 < self.upload_every_s < math.inf:
+            raise ConfigError(f"upload_every_s={self.upload_every_s!r} must be a number of seconds above 0")
+
+    def uri(self, group: str) -> str:
+        """The path of this group's copy."""
+        return f"{self.storage_path}/{group}"

@@ -38,6 +38,10 @@ class RunningOptions(TypedDict, total=False):
     replace_after_s: float | None
     faults: bool
     runtime_env: dict[str, Any] | None
+    storage_path: str | None
+    storage_options: dict[str, str] | None
+    upload_every_s: float | None
+    """These three are None for a group without a copy."""
     settings: str | None
     """Settings of the state machine in hexadecimal; None until a member reports them."""
     version: str

@@ -311,6 +311,7 @@ class Actors:
                 data_dir=options.data_dir,
                 allow_unsafe_data_dir=options.allow_unsafe_data_dir,
                 open_storage=options.open_storage,
+                copy=options.copy,
             )
             actor_options = {**peer_actor_options(peer), **own_variables(**self._priority), **pin}
             pair.peer = _created(RAFT_PEER, actor_options, peer_options)

@@ -218,6 +218,7 @@ def _as_members_run(options: GroupOptions, deadline_s: float) -> GroupOptions:
         data_dir=made_with.data_dir,
         allow_unsafe_data_dir=made_with.allow_unsafe_data_dir,
         open_storage=made_with.open_storage,
+        copy=made_with.copy,
     )
 
 

@@ -20,7 +20,7 @@ from raft_actors._version import __version__
 from raft_actors.application.machine import MachineSource
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.limits import require_room_for_batches
-from raft_actors.config import RaftConfig
+from raft_actors.config import UPLOAD_EVERY_S, CopyOptions, RaftConfig
 from raft_actors.errors import ConfigError, RefusedError
 from raft_actors.network.actors import inherited_environment
 from raft_actors.storage.inspection import root_without
@@ -96,6 +96,12 @@ class GroupOptions:
     """Whether the start must resume existing data and may not create a new group."""
     runtime_env: dict[str, Any] | None = None
     """Ray's runtime environment of the keeper, and so of all members; None: what is installed on the nodes."""
+    copy: CopyOptions | None = None
+    """Where the group outlives its cluster; None: it does not."""
+    take_over: bool = False
+    """Whether the start takes the copy's path from a living owner, or from another group's data."""
+    restore_point: str | None = None
+    """The point of return that the start restores, whatever local data there is; None: the start decides."""
     expected: Mapping[str, Any] = field(default_factory=dict)
     """The values of `IN_THE_LOG` that the starter named; existing data with other values is not resumed."""
     version: str = __version__
@@ -126,6 +132,12 @@ class GroupOptions:
                     "operators such as 'in(a, b)' and '!a' are not supported, because a member must restart where its "
                     "data is"
                 )
+        if self.copy is None and (self.take_over or self.restore_point is not None):
+            raise ConfigError("take_over and restore_point concern a copy: give its storage_path too")
+        if self.copy is not None and not self.uses_files:
+            raise ConfigError(
+                "storage_path needs the members' own files, from which a restore begins: leave storage out"
+            )
         if self.runtime_env is not None:
             try:
                 ray.remote(lambda: None).options(runtime_env=self.runtime_env)
@@ -149,13 +161,41 @@ class GroupOptions:
             "replace_after_s": self.replace_after_s,
             "faults": self.faults,
             "runtime_env": self.runtime_env,
+            "storage_path": self.copy and self.copy.storage_path,
+            "storage_options": self.copy and dict(self.copy.storage_options),
+            "upload_every_s": self.copy and self.copy.upload_every_s,
             "settings": self.settings.hex(),
             "version": self.version,
         }
 
     def request(self) -> dict[str, Any]:
         """Everything by which a keeper decides whether it refuses a start."""
-        return {**self.public(), "must_exist": self.must_exist, "expected": dict(self.expected)}
+        return {
+            **self.public(),
+            "must_exist": self.must_exist,
+            "take_over": self.take_over,
+            "restore_point": self.restore_point,
+            "expected": dict(self.expected),
+        }
+
+
+def copy_options(
+    storage_path: str | os.PathLike[str] | None,
+    storage_options: Mapping[str, str] | None = None,
+    upload_every_s: float | None = None,
+    runtime_env: Mapping[str, Any] | None = None,
+) -> CopyOptions | None:
+    """Gathers these arguments of `start`. A folder is expanded as `data_root` expands one. Raises `ConfigError`."""
+    if storage_path is None:
+        if storage_options is not None or upload_every_s is not None:
+            raise ConfigError("storage_options and upload_every_s concern a copy: give its storage_path too")
+        return None
+    path = data_root(os.fspath(storage_path), runtime_env) or ""
+    return CopyOptions(
+        storage_path=re.sub(r"(?<=[^:/])/+$", "", path),
+        storage_options=dict(storage_options or {}),
+        upload_every_s=UPLOAD_EVERY_S if upload_every_s is None else upload_every_s,
+    )
 
 
 def data_root(data_dir: str | None, runtime_env: Mapping[str, Any] | None = None) -> str | None:

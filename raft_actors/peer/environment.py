@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Protocol, TypeAlias
 
-from raft_actors.config import RaftConfig
+from raft_actors.config import CopyOptions, RaftConfig
 from raft_actors.core.effects import (
     Answer,
     Persist,
@@ -106,6 +106,8 @@ class PeerOptions:
     """Root of the data directories, expanded on the node; None: the default."""
     allow_unsafe_data_dir: bool = False
     open_storage: OpenStorage = FileStorage.open
+    copy: CopyOptions | None = None
+    """Where the leader uploads the committed log; None: nowhere."""
 
 
 class Environment(Protocol):
