@@ -25,7 +25,7 @@ from raft_actors.kv.calls import Asked, Calls, LoopWaiter, ThreadWaiter, awaited
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT, encode_name
 from raft_actors.kv.protocol.conditions import Condition
-from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.kv.protocol.names import NAMES_MAX, Named, NameKind
 from raft_actors.kv.protocol.requests import LEASE_TTL_S, NOTHING, LeaseToken, Requests
 from raft_actors.kv.protocol.results import Committed, Contender, Quota
@@ -723,6 +723,20 @@ class Client:
 
     # -- the client itself ----------------------------------------------------------------------------------------
 
+    def encode(self, value: Any) -> Encoded:
+        """Returns the value as this client would store it, and sends nothing. Every write takes the result in place of
+        the value, and `kv.decode` opens it.
+
+        Args:
+            value: The value. What the store cannot hold natively is pickled.
+
+        Raises:
+            ValueTooLarge: It is beyond the store's limit.
+            ValueNotNative: It needs a pickle, which this client forbids or which fails.
+            ValueInvalid: It holds a text with a lone surrogate.
+        """
+        return self._requests.encode(value)
+
     @property
     def servers(self) -> list[Any]:
         """The servers' actor handles, in the order of members. Raises `UnknownGroup`, `HeadUnreachable`."""
@@ -817,6 +831,10 @@ class AsyncClient:
     contenders = awaited(Client.contenders)
     names = awaited(Client.names)
     end_lease = awaited(Client.end_lease)
+
+    def encode(self, value: Any) -> Encoded:
+        """Like `Client.encode`, and not awaited."""
+        return self._requests.encode(value)
 
     async def scan_iter(
         self,

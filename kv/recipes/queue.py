@@ -258,9 +258,13 @@ class Queue(QueueCalls):
     # -- counting -----------------------------------------------------------------------------------------------------
 
     @blocking
-    async def state(self) -> QueueState:
-        """How many items are in each state, how many calls wait, and the first 1,000 items (see `has_more`)."""
-        return await self._state(ITEMS_SHOWN_MAX)
+    async def state(self, *, limit: int = ITEMS_SHOWN_MAX) -> QueueState:
+        """How many items are in each state, how many calls wait, and the first items (see `has_more`).
+
+        Args:
+            limit: The most items to list, up to 1,000. With 0 the call only counts.
+        """
+        return await self._listed_state(limit)
 
     @blocking
     async def qsize(self) -> int:

@@ -303,6 +303,9 @@ class QueueCalls(NamedHandle):
         await self._compare_settings(until_s)
         return await self._waiter.call(self._requests.queue(self._name, items_max), self._answer_s(until_s))
 
+    async def _listed_state(self, limit: int) -> QueueState:
+        return await self._state(min(_number("limit", limit, least=0), ITEMS_SHOWN_MAX))
+
     async def _maxsize(self) -> int:
         return (await self._state()).maxsize
 

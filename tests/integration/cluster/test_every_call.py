@@ -88,6 +88,7 @@ async def keys(store: Noted) -> None:
     await store.put("gone/now", 1)
     assert (await store.contains("gone/now"), await store.count("gone/")) == (True, 1)
     assert await store.delete_prefix("gone/") == 1
+    assert kv.decode(await store.encode({"a": 1})) == {"a": 1}
     quota = await store.quota()
     assert await store.set_quota(quota.state_bytes_max) == quota
     assert await store.wait_for("k/d") == 3

@@ -34,6 +34,16 @@ def test_every_coordination_call_is_on_aio(store: kv.Client) -> None:
         assert inspect.signature(twins[0]).parameters == inspect.signature(twins[1]).parameters
 
 
+def test_a_client_encodes_a_value_as_it_would_store_it(store: kv.Client) -> None:
+    store.put("a", store.encode({1, 2}))
+    assert store.get("a") == kv.decode(store.aio.encode({1, 2})) == {1, 2}
+    strict = kv.Client("test", allow_pickle=False, limits=kv.Limits(value_bytes_max=10))
+    with pytest.raises(kv.ValueNotNative):
+        strict.encode({1, 2})
+    with pytest.raises(kv.ValueTooLarge):
+        strict.encode(bytes(11))
+
+
 def test_a_queue_has_the_calls_and_errors_of_rays(store: kv.Client) -> None:
     def arguments(call: Any) -> list[tuple[str, Any]]:
         return [(each.name, each.default) for each in inspect.signature(call).parameters.values()]

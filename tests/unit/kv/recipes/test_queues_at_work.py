@@ -481,6 +481,13 @@ def test_a_key_adds_nothing_while_its_item_is_unfinished(queues: Queues) -> None
     assert (jobs.put("d", key="doc-17"), jobs.get()) == (True, "d")
 
 
+@pytest.mark.parametrize(("limit", "listed"), [(0, 0), (2, 2), (5_000, 1_000)])
+def test_the_state_counts_all_items_and_lists_as_many_as_asked(queues: Queues, limit: int, listed: int) -> None:
+    queues().put_nowait_batch(range(1_001))
+    state = queues().state(limit=limit)
+    assert (state.waiting, len(state.items), state.has_more) == (1_001, listed, True)
+
+
 def test_bad_input_is_refused_by_name_and_changes_nothing(queues: Queues, commands: list[bytes]) -> None:
     jobs = queues()
     jobs.put("a")
@@ -497,6 +504,7 @@ def test_bad_input_is_refused_by_name_and_changes_nothing(queues: Queues, comman
         ("backoff_s", lambda: queues(backoff_s=(2, 1))),
         ("number", lambda: jobs.drop_dead(0)),
         ("limit", lambda: jobs.dead_letters(limit=0)),
+        ("limit", lambda: jobs.state(limit=-1)),
     ]
     for named, call in bad:
         with pytest.raises(kv.ArgumentInvalid, match=named):
