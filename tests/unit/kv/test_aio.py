@@ -30,6 +30,7 @@ from tests.support.kv.watched import WatchedServers
 
 LONG_S = 30.0
 NOT_WAITING = {
+    "encode",
     "transact",
     "transaction",
     "lease",
