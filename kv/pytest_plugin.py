@@ -21,13 +21,13 @@ def kv_store_options() -> dict[str, Any]:
 
 
 @pytest.fixture
-def kv_clock() -> testing.Clock:
+def kv_clock() -> testing.ManualClock:
     """The time of `kv_store`. It stands still until `kv_clock.advance(seconds)`."""
-    return testing.Clock()
+    return testing.ManualClock()
 
 
 @pytest.fixture
-def kv_store(kv_store_options: dict[str, Any], kv_clock: testing.Clock) -> Iterator[kv.Client]:
+def kv_store(kv_store_options: dict[str, Any], kv_clock: testing.ManualClock) -> Iterator[kv.Client]:
     """A client of an empty store in this process's memory. `kv.connect` and `kv.start` find it under any name."""
     name, config = kv_store_options.get("name", "default"), kv_store_options.get("config")
     with testing.memory_store(name, config=config, clock=kv_clock, any_name=True) as store:

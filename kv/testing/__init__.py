@@ -1,13 +1,13 @@
 """Stores for your own tests. With pytest, the fixtures `kv_store`, `kv_clock` and `kv_ray_store` are made of these.
 
-- `memory_store`: the real client on the real state machine, in this process; its `Clock` moves when the test says so.
+- `memory_store`: the real client on the real state machine, in this process; its `ManualClock` moves when the test says so.
 - `ray_store`: a real store on Ray, which the block starts and removes.
 - `crash`: ends a holder as the death of its process would, on either store.
 
 Example:
     from raft_actors.kv import testing
 
-    clock = testing.Clock()
+    clock = testing.ManualClock()
     with testing.memory_store("jobs", clock=clock) as store:
         testing.crash(store.lock("weights", ttl_s=15).acquire())
         clock.advance(16)
@@ -20,15 +20,15 @@ import importlib
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from raft_actors.kv.testing.clock import Clock
+    from raft_actors.kv.testing.clock import ManualClock
     from raft_actors.kv.testing.crashes import crash
     from raft_actors.kv.testing.memory import memory_store
     from raft_actors.kv.testing.on_ray import ray_store
 
-__all__ = ["Clock", "crash", "memory_store", "ray_store"]
+__all__ = ["ManualClock", "crash", "memory_store", "ray_store"]
 
 _MODULES: Final = {
-    "Clock": "raft_actors.kv.testing.clock",
+    "ManualClock": "raft_actors.kv.testing.clock",
     "crash": "raft_actors.kv.testing.crashes",
     "memory_store": "raft_actors.kv.testing.memory",
     "ray_store": "raft_actors.kv.testing.on_ray",

@@ -3,8 +3,7 @@
 Never:  timeouts. They count real seconds, so that a call which cannot succeed still ends.
 
 The clock moves in steps (docs/internals/adr/0040). A step ends where the next thing is due in a store, and never later
-than the next renewal. So what follows from an expiry, such as the next waiter's turn, is counted from the right moment, and no
-living holder expires.
+than the next renewal. So things happen in the order of their times, and no living holder expires.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ TICK_S: Final = 0.01
 POLL_S: Final = 0.001
 
 
-class Clock:
+class ManualClock:
     """The time of stores in memory. It stands still until the test moves it. Thread-safe.
 
     Expiry, delays, back-off, rate limits, leases and a claim's `max_s` follow it. Timeouts and `time.time` do not.

@@ -19,7 +19,7 @@ from raft_actors.kv.config import Config
 from raft_actors.kv.protocol.commands import encode_skip
 from raft_actors.kv.recipes.lease import unsettled_leases
 from raft_actors.kv.server.machine import KVMachine
-from raft_actors.kv.testing.clock import Clock
+from raft_actors.kv.testing.clock import ManualClock
 from raft_actors.kv.testing.group import NO_DEADLINE_MS, MemoryGroup, MemoryServers
 from raft_actors.network.names import check_group
 from raft_actors.protocol.batches import join_batches, raw_batch
@@ -30,7 +30,7 @@ EXPIRE_S: Final = 0.25
 
 @contextlib.contextmanager
 def memory_store(
-    name: str = "default", *, config: Config | None = None, clock: Clock | None = None, any_name: bool = False
+    name: str = "default", *, config: Config | None = None, clock: ManualClock | None = None, any_name: bool = False
 ) -> Iterator[Client]:
     """`with memory_store("jobs") as store:`: an empty store in this process, without Ray and without a disk.
 
@@ -47,7 +47,7 @@ def memory_store(
         ConfigError: Another store in memory has this name, or both have `any_name`.
         InvalidName: The name is not valid.
     """
-    clock = clock or Clock()
+    clock = clock or ManualClock()
     store = _MemoryStore(check_group(name), config or Config(), clock)
     with store.running(), clock._driving(store), stand_ins.installed(store, any_name=any_name), Client(name) as client:
         client.began = "created"
@@ -57,7 +57,7 @@ def memory_store(
 class _MemoryStore(MemoryServers):
     """The servers of a store of one member, as a `StandIn`."""
 
-    def __init__(self, name: str, config: Config, clock: Clock) -> None:
+    def __init__(self, name: str, config: Config, clock: ManualClock) -> None:
         limits = HostLimits(proposal_bytes_max=config.raft.proposal_bytes_max)
         super().__init__(MemoryGroup([KVMachine(config.limits)], config.sessions, limits))
         self.name = name

@@ -10,11 +10,11 @@ import pytest
 
 from raft_actors import ConfigError, kv
 from raft_actors.kv.recipes import renewal
-from raft_actors.kv.testing import Clock, crash, memory_store
+from raft_actors.kv.testing import ManualClock, crash, memory_store
 from tests.support.kv.waiters import LONG_S, standing, until
 
 
-def test_a_key_expires_to_the_millisecond(kv_store: kv.Client, kv_clock: Clock) -> None:
+def test_a_key_expires_to_the_millisecond(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     kv_store.put("a", 1, ttl_s=30 * 86_400)
     kv_clock.advance(30 * 86_400 - 0.001)
     assert "a" in kv_store
@@ -23,14 +23,14 @@ def test_a_key_expires_to_the_millisecond(kv_store: kv.Client, kv_clock: Clock) 
     kv_store.put("b", 1)  # its session has expired long ago
 
 
-def test_more_keys_expire_than_one_entry_removes(kv_store: kv.Client, kv_clock: Clock) -> None:
+def test_more_keys_expire_than_one_entry_removes(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     for part in "ab":
         kv_store.put_many({f"{part}{number}": 0 for number in range(6_000)}, ttl_s=1)
     kv_clock.advance(1)
     assert kv_store.count() == 0
 
 
-def test_living_holders_and_waiters_are_renewed(kv_store: kv.Client, kv_clock: Clock) -> None:
+def test_living_holders_and_waiters_are_renewed(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     kv_store.queue("jobs").put("job")
     with ThreadPoolExecutor(1) as thread, kv_store.lease(ttl_s=5) as lease, kv_store.queue("jobs").claim() as claim:
         with kv_store.lock("x") as held:
@@ -43,7 +43,7 @@ def test_living_holders_and_waiters_are_renewed(kv_store: kv.Client, kv_clock: C
         waiting.result(LONG_S).release()
 
 
-def test_a_holder_that_has_not_yet_seen_its_grant_is_renewed(kv_store: kv.Client, kv_clock: Clock) -> None:
+def test_a_holder_that_has_not_yet_seen_its_grant_is_renewed(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     async def work() -> int:
         async with await kv_store.aio.queue("jobs").claim() as claim:
             return claim.tries
@@ -58,7 +58,7 @@ def test_a_holder_that_has_not_yet_seen_its_grant_is_renewed(kv_store: kv.Client
     asyncio.run(main())
 
 
-def test_a_crashed_holder_expires_after_its_ttl_and_three_percent(kv_store: kv.Client, kv_clock: Clock) -> None:
+def test_a_crashed_holder_expires_after_its_ttl_and_three_percent(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     held = kv_store.lock("x", ttl_s=100).acquire()
     kv_clock.advance(7)
     crash(held)
@@ -68,7 +68,7 @@ def test_a_crashed_holder_expires_after_its_ttl_and_three_percent(kv_store: kv.C
     assert not kv_store.lock("x").locked()
 
 
-def test_a_back_off_ends_to_the_millisecond(kv_store: kv.Client, kv_clock: Clock) -> None:
+def test_a_back_off_ends_to_the_millisecond(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     jobs = kv_store.queue("jobs", backoff_s=(50, 50))
     jobs.put("job")
     jobs.claim().release()
@@ -78,7 +78,7 @@ def test_a_back_off_ends_to_the_millisecond(kv_store: kv.Client, kv_clock: Clock
     assert jobs.claim(timeout_s=0).tries == 2
 
 
-def test_a_claim_ends_after_max_s(kv_store: kv.Client, kv_clock: Clock) -> None:
+def test_a_claim_ends_after_max_s(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     jobs = kv_store.queue("jobs", backoff_s=(10, 10))
     jobs.put("job")
     claim = jobs.claim(max_s=20)
@@ -88,7 +88,7 @@ def test_a_claim_ends_after_max_s(kv_store: kv.Client, kv_clock: Clock) -> None:
     assert jobs.claim(timeout_s=0).tries == 2
 
 
-def test_a_rate_limiter_refills_by_it(kv_store: kv.Client, kv_clock: Clock) -> None:
+def test_a_rate_limiter_refills_by_it(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     limiter = kv_store.rate_limiter("llm", per_s=0.1, burst=1)
     limiter.take()
     with pytest.raises(kv.RateExceeded):
@@ -97,14 +97,14 @@ def test_a_rate_limiter_refills_by_it(kv_store: kv.Client, kv_clock: Clock) -> N
     limiter.take(timeout_s=0)
 
 
-def test_a_running_clock_ends_a_wait_of_the_tests_own_thread(kv_store: kv.Client, kv_clock: Clock) -> None:
+def test_a_running_clock_ends_a_wait_of_the_tests_own_thread(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     kv_store.queue("jobs").put("job", delay_s=60)
     with kv_clock.running(speed=10_000):
         assert kv_store.queue("jobs").get(timeout=LONG_S) == "job"
     assert kv_clock.now_s >= 60
 
 
-def test_it_moves_all_its_stores_and_no_other(kv_store: kv.Client, kv_clock: Clock) -> None:
+def test_it_moves_all_its_stores_and_no_other(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     with memory_store("shares", clock=kv_clock) as shares, memory_store("apart") as apart, apart.lease() as lease:
         for store in (kv_store, shares, apart):
             store.put("a", 1, ttl_s=60)
@@ -114,7 +114,7 @@ def test_it_moves_all_its_stores_and_no_other(kv_store: kv.Client, kv_clock: Clo
 
 
 @pytest.mark.parametrize("number", [-1, math.nan, math.inf, "1", None, True])
-def test_bad_numbers_are_refused(kv_clock: Clock, number: float) -> None:
+def test_bad_numbers_are_refused(kv_clock: ManualClock, number: float) -> None:
     with pytest.raises(ConfigError, match="seconds="):
         kv_clock.advance(number)
     with pytest.raises(ConfigError, match="speed="), kv_clock.running(number):

@@ -1,0 +1,109 @@
+"""How code under test finds the fixture `kv_store`, and that nothing of it outlasts its test."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from raft_actors import ConfigError, RayNotInitialised, UnknownGroup, kv
+from raft_actors.kv.recipes import watch_hub
+from raft_actors.kv.server import change_log
+from raft_actors.kv.testing import crash, memory, memory_store, ray_store
+from tests.support.kv.waiters import LONG_S, standing, until
+
+
+def test_every_way_to_a_store_leads_to_it_under_any_name(kv_store: kv.Client) -> None:
+    started = kv.start("jobs", members=5, data_dir="/nowhere")
+    clients = [started, kv.connect("other"), kv.connect(), kv.Client("third"), pickle.loads(pickle.dumps(started))]
+    with kv_store.lock("x") as held:
+        for client in clients:
+            client.append("seen", "x", fence=held)
+    kv.shutdown("jobs", delete_data=True)
+    assert (kv_store.get("seen"), started.began) == ("xxxxx", "running")
+
+
+def test_a_store_with_a_name_of_its_own_is_apart(kv_store: kv.Client) -> None:
+    with memory_store("other") as other:
+        kv.connect("other").put("a", 1)
+        assert (other.count(), kv_store.count()) == (1, 0)
+
+
+def test_only_its_name_leads_to_a_store_without_any_name() -> None:
+    with memory_store("jobs"), pytest.raises(RayNotInitialised):
+        kv.connect("other")
+    with pytest.raises(RayNotInitialised):
+        kv.connect("jobs")
+
+
+def test_two_stores_cannot_share_a_name(kv_store: kv.Client) -> None:
+    for second in (memory_store(), memory_store("other", any_name=True), ray_store("other")):
+        with pytest.raises(ConfigError, match="store in memory"), second:
+            pass
+    kv.connect().put("a", 1)
+    assert kv_store.get("a") == 1
+
+
+class TestWithOptions:
+    @pytest.fixture
+    def kv_store_options(self) -> dict[str, object]:
+        return {"name": "jobs", "members": 1, "config": kv.Config(limits=kv.Limits(value_bytes_max=10))}
+
+    def test_it_has_their_name_and_limits(self, kv_store: kv.Client) -> None:
+        assert kv_store.group == "jobs"
+        with pytest.raises(kv.ValueTooLarge):
+            kv.connect("jobs").put("a", bytes(11))
+
+
+def test_a_client_that_the_code_keeps_goes_on_with_the_next_tests_store() -> None:
+    with memory_store():
+        kept = kv.connect()
+        kept.put("a", 1)
+        held = kept.lock("x").acquire()
+    assert not held.alive
+    with pytest.raises(UnknownGroup, match="fixture"):
+        kept.get("a")
+    with memory_store() as store, kept.lock("x"):
+        assert (kept.get("a"), store.lock("x").locked()) == (None, True)
+
+
+def test_its_end_ends_all_waits_and_threads() -> None:
+    before = set(threading.enumerate())
+    with ThreadPoolExecutor(3) as threads:
+        with memory_store() as store:
+            other = kv.connect()
+            other.lock("x").acquire()
+            calls = [other.lock("x").acquire, other.queue("jobs").get, other.watch().__next__]
+            waits = [threads.submit(call) for call in calls]
+            until(lambda: standing(store) == 3)
+        assert [type(each.exception(LONG_S)) in (kv.ClientClosed, UnknownGroup) for each in waits] == [True] * 3
+    until(lambda: set(threading.enumerate()) <= before)
+
+
+def test_an_idle_watch_does_not_take_the_store_for_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(change_log, "HOLD_MS", 0)
+    monkeypatch.setattr(memory, "EXPIRE_S", 0.001)
+    with memory_store() as store, store.watch():
+        hub, began_s = watch_hub.hub_of(store._calls.shared.get()), time.monotonic()
+        until(lambda: hub._answered_s > began_s + 0.05)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_fork_does_not_write_to_a_copy(kv_store: kv.Client) -> None:
+    if not (child := os.fork()):
+        try:
+            kv_store.put("a", 1)
+        except UnknownGroup:
+            os._exit(0)
+        finally:
+            os._exit(1)
+    assert os.waitpid(child, 0)[1] == 0
+
+
+def test_only_a_holder_can_crash(kv_store: kv.Client) -> None:
+    with pytest.raises(kv.ArgumentInvalid, match="holds nothing"):
+        crash(kv_store.lock("x"))
