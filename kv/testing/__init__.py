@@ -1,6 +1,6 @@
 """Stores for your own tests. With pytest, the fixtures `kv_store`, `kv_clock` and `kv_ray_store` are made of these.
 
-- `memory_store`: the real client on the real state machine, in this process; its `ManualClock` moves when the test says so.
+- `memory_store`: the real client on the real state machine, in this process. Its time is a `ManualClock`.
 - `ray_store`: a real store on Ray, which the block starts and removes.
 - `crash`: ends a holder as the death of its process would, on either store.
 
