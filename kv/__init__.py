@@ -17,6 +17,8 @@ Example:
 Begin with `help(kv.start)` and `help(kv.Client)`. The names, by purpose:
 
 - Run a store: `start`, `connect`, `status`, `membership`, `shutdown`; `Config` and `Limits` are its settings.
+- Keep an actor's state: `durable` and `persisted`; `once`, `stale`, `interleaved`, `atomic` and `enqueue` in its
+  methods; `list_durable`, `read_durable` and `delete_durable` from outside.
 - Read and write: `Client`, and `AsyncClient` (`store.aio`) for coroutines.
 - Change several keys at once: `Transaction`; `version_of` and `value_of` make the conditions of a commit.
 - Coordinate, through methods of the client: `Lock`, `Semaphore`, `Election`, `Barrier`, `Lease`, `Counter`,
@@ -53,6 +55,18 @@ if TYPE_CHECKING:
     from raft_actors.kv.client import AsyncClient, Client
     from raft_actors.kv.config import Config, Limits
     from raft_actors.kv.discovery import connect
+    from raft_actors.kv.durable_actors.decorator import atomic, durable, enqueue, interleaved, once, persisted, stale
+    from raft_actors.kv.durable_actors.errors import (
+        ActorReplaced,
+        ActorUnnamed,
+        BlockAwaited,
+        ClassOutdated,
+        FieldReadOnly,
+        FieldUnavailable,
+        MigrationFailed,
+        UnknownActor,
+    )
+    from raft_actors.kv.durable_actors.inspection import DurableState, delete_durable, list_durable, read_durable
     from raft_actors.kv.errors import *
     from raft_actors.kv.errors import KVError
     from raft_actors.kv.protocol.commands import ConditionKind
@@ -76,6 +90,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "MISSING",
+    "ActorReplaced",
+    "ActorUnnamed",
     "AnswerMalformed",
     "ArgumentInvalid",
     "AsyncBarrier",
@@ -96,11 +112,13 @@ __all__ = [
     "BarrierResult",
     "BatchClaim",
     "BatchTooLarge",
+    "BlockAwaited",
     "BurstExceeded",
     "Cancelled",
     "Change",
     "Claim",
     "ClaimLost",
+    "ClassOutdated",
     "Client",
     "ClientClosed",
     "CommandMalformed",
@@ -114,9 +132,12 @@ __all__ = [
     "CounterOverflow",
     "DeadLetter",
     "DiskFull",
+    "DurableState",
     "Election",
     "Empty",
     "Encoded",
+    "FieldReadOnly",
+    "FieldUnavailable",
     "Full",
     "GrantsPaused",
     "HeadUnreachable",
@@ -134,6 +155,7 @@ __all__ = [
     "Limits",
     "Lock",
     "LogFull",
+    "MigrationFailed",
     "Named",
     "NoQuorum",
     "NotANumber",
@@ -161,6 +183,7 @@ __all__ = [
     "TooManyLimiters",
     "Transaction",
     "TypeMismatch",
+    "UnknownActor",
     "UseAio",
     "ValueInvalid",
     "ValueKind",
@@ -173,14 +196,24 @@ __all__ = [
     "Watch",
     "WriteInTransaction",
     "__version__",
+    "atomic",
     "connect",
     "decode",
+    "delete_durable",
+    "durable",
+    "enqueue",
+    "interleaved",
+    "list_durable",
     "membership",
+    "once",
+    "persisted",
     "plan_recovery",
+    "read_durable",
     "recover",
     "restore_snapshot",
     "save_snapshot",
     "shutdown",
+    "stale",
     "start",
     "status",
     "value_of",
@@ -205,6 +238,26 @@ _MODULES: Final = {
     "raft_actors.kv.protocol.conditions": ("Condition", "MISSING", "value_of", "version_of"),
     "raft_actors.kv.config": ("Config", "Limits"),
     "raft_actors.kv.discovery": ("connect",),
+    "raft_actors.kv.durable_actors.decorator": (
+        "atomic",
+        "durable",
+        "enqueue",
+        "interleaved",
+        "once",
+        "persisted",
+        "stale",
+    ),
+    "raft_actors.kv.durable_actors.errors": (
+        "ActorReplaced",
+        "ActorUnnamed",
+        "BlockAwaited",
+        "ClassOutdated",
+        "FieldReadOnly",
+        "FieldUnavailable",
+        "MigrationFailed",
+        "UnknownActor",
+    ),
+    "raft_actors.kv.durable_actors.inspection": ("DurableState", "delete_durable", "list_durable", "read_durable"),
     "raft_actors.kv.protocol.encoded": ("Encoded", "ValueKind", "Versioned"),
     "raft_actors.kv.protocol.names": ("Named",),
     "raft_actors.kv.protocol.queues": ("QueueItem", "QueueState"),

@@ -730,19 +730,20 @@ class Client:
 
     # -- the client itself ----------------------------------------------------------------------------------------
 
-    def encode(self, value: Any) -> Encoded:
+    def encode(self, value: Any, *, allow_handles: bool = True) -> Encoded:
         """Returns the value as this client would store it, and sends nothing. Every write takes the result in place of
         the value, and `kv.decode` opens it.
 
         Args:
             value: The value. What the store cannot hold natively is pickled.
+            allow_handles: Whether it may hold the handle of a Ray actor, which means nothing in another cluster.
 
         Raises:
             ValueTooLarge: It is beyond the store's limit.
-            ValueNotNative: It needs a pickle, which this client forbids or which fails.
+            ValueNotNative: It needs a pickle, which this client forbids or which fails, or holds a forbidden handle.
             ValueInvalid: It holds a text with a lone surrogate.
         """
-        return self._requests.encode(value)
+        return self._requests.encode(value, allow_handles)
 
     @property
     def servers(self) -> list[Any]:
@@ -839,9 +840,9 @@ class AsyncClient:
     names = awaited(Client.names)
     end_lease = awaited(Client.end_lease)
 
-    def encode(self, value: Any) -> Encoded:
+    def encode(self, value: Any, *, allow_handles: bool = True) -> Encoded:
         """Like `Client.encode`, and not awaited."""
-        return self._requests.encode(value)
+        return self._requests.encode(value, allow_handles)
 
     async def scan_iter(
         self,

@@ -632,11 +632,16 @@ class Requests:
     def _encode_changes(self, changes: Mapping[str, Any | Missing]) -> dict[str, Encoded | None]:
         return {plain(key): None if value is MISSING else self.encode(value) for key, value in _items(changes)}
 
-    def encode(self, value: Any) -> Encoded:
+    def encode(self, value: Any, allow_handles: bool = True) -> Encoded:
         """The value as the store holds it. Raises `ValueTooLarge`, `ValueInvalid`, `ValueNotNative`."""
         if value is MISSING:  # otherwise the marker would be pickled and stored
             raise ArgumentInvalid("kv.MISSING is not a value, only a marker for `commit`: use delete(key)")
-        return encode(value, allow_pickle=self.allow_pickle, value_bytes_max=self.limits.value_bytes_max)
+        return encode(
+            value,
+            allow_pickle=self.allow_pickle,
+            allow_handles=allow_handles,
+            value_bytes_max=self.limits.value_bytes_max,
+        )
 
 
 def key_ttl_ms(ttl_s: float) -> int:

@@ -49,11 +49,12 @@ _LEAVES: Final = frozenset({type(None), bool, float, str, bytes})
 """Types whose values are always native."""
 
 
-def encode(value: Any, *, allow_pickle: bool = True, value_bytes_max: int) -> Encoded:
+def encode(value: Any, *, allow_pickle: bool = True, allow_handles: bool = True, value_bytes_max: int) -> Encoded:
     """Encodes a value for the store. An `Encoded`, such as a pickle that was read unopened, passes through.
 
     Raises `ValueTooLarge` beyond value_bytes_max bytes, `ValueInvalid` for a text with a lone surrogate, and
-    `ValueNotNative` where the value is not native and allow_pickle is False, or where cloudpickle cannot take it.
+    `ValueNotNative` where the value is not native and allow_pickle is False, or where cloudpickle cannot take it,
+    or where it holds an actor's handle and allow_handles is False.
     """
     kind = type(value)
     if kind in _LEAVES or (kind is int and INT64_MIN <= value <= INT64_MAX):
@@ -63,7 +64,7 @@ def encode(value: Any, *, allow_pickle: bool = True, value_bytes_max: int) -> En
     elif (foreign := _foreign(value, value_bytes_max)) is None:
         encoded = _encode_native(plain(value))
     elif allow_pickle:
-        encoded = Encoded(_OPAQUE + _pickled(value, foreign))
+        encoded = Encoded(_OPAQUE + _pickled(value, foreign, allow_handles))
     else:
         raise ValueNotNative(
             f"the value holds {foreign}, and only None, bool, int64, float, str, bytes, list, tuple and dict with str "
@@ -112,19 +113,25 @@ class _Reference(Exception):
     """A ray.ObjectRef within the value."""
 
 
+class _Handle(Exception):
+    """A handle of a Ray actor within the value."""
+
+
 @cache
-def _pickler_of(library: Any) -> Any:
+def _pickler_of(library: Any, allow_handles: bool) -> Any:
     class Pickler(library.Pickler):  # type: ignore[misc]
         def reducer_override(self, obj: Any) -> Any:
             kind = type(obj)
             if kind.__name__ == "ObjectRef" and kind.__module__.startswith("ray"):  # by name: this loads without Ray
                 raise _Reference
+            if not allow_handles and kind.__name__ == "ActorHandle" and kind.__module__.startswith("ray"):
+                raise _Handle
             return super().reducer_override(obj)
 
     return Pickler
 
 
-def _pickled(value: Any, foreign: str) -> bytes:
+def _pickled(value: Any, foreign: str, allow_handles: bool) -> bytes:
     """Pickles the value, with Ray's own copy of cloudpickle if Ray is loaded.
 
     A class from the user's script is pickled by value, and each copy of cloudpickle rebuilds it as a separate class. A
@@ -133,12 +140,14 @@ def _pickled(value: Any, foreign: str) -> bytes:
     library = sys.modules.get("ray.cloudpickle", cloudpickle)
     try:
         with io.BytesIO() as file:
-            _pickler_of(library)(file).dump(value)
+            _pickler_of(library, allow_handles)(file).dump(value)
             pickled = file.getvalue()
     except _Reference:
         raise ValueNotNative(
             "a reference into Ray's object store is of no use once its owner has ended: store the value itself"
         ) from None
+    except _Handle:
+        raise ValueNotNative("an actor's handle is of no use in the next cluster: store the actor's name") from None
     except Exception as failure:  # a value's own __reduce__ may raise anything
         raise ValueNotNative(f"the value holds {foreign}, which cannot be pickled either: convert it") from failure
     _log_pickled(foreign)

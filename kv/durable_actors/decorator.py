@@ -1,0 +1,400 @@
+"""What the author of a durable class writes, and how its methods become calls.
+
+See also: what a call does (instance.py).
+
+Ray pickles a class with its methods, and takes only real functions as methods. So each wrapper is a function with its
+method's signature, and refers to nothing but what can be imported.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from types import MethodType
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+
+from raft_actors.errors import ConfigError
+from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors import ray_host
+from raft_actors.kv.durable_actors.errors import BlockAwaited
+from raft_actors.kv.durable_actors.fields import INSTANCE, SETTINGS, PersistedField, as_value
+from raft_actors.kv.durable_actors.host import Host, LocalHost
+from raft_actors.kv.durable_actors.instance import Body, DurableInstance
+from raft_actors.kv.durable_actors.settings import DurableSettings, Method, Migration
+from raft_actors.kv.durable_actors.waiting import Blocking, Suspending, is_on_event_loop
+from raft_actors.kv.errors import ArgumentInvalid, UseAio
+
+if TYPE_CHECKING:
+    from raft_actors.kv.recipes.queue import AsyncQueue, Queue
+
+T = TypeVar("T")
+C = TypeVar("C", bound=type)
+F = TypeVar("F", bound=Callable[..., Any])
+
+MARKS: Final = "_kv_durable_marks"
+"""The attribute of a function that holds its marks, as fields of `Method`."""
+WRAPPED: Final = "_kv_durable_method"
+"""The attribute of a wrapper that holds its `Method`."""
+PLAIN_METHODS: Final = "_kv_durable_plain_methods"
+"""The attribute of Ray's subclass that holds the plain methods which it has replaced by coroutine functions."""
+
+
+# -- the class --------------------------------------------------------------------------------------------------------
+
+
+def durable(
+    store: str = "default",
+    *,
+    key: str | Callable[..., str] | None = None,
+    version: int = 1,
+    migrate: Migration | None = None,
+    timeout_s: float = 30.0,
+    allow_pickle: bool = True,
+    keep_calls: int = 10_000,
+    keep_s: float = 300.0,
+    keep_after_start_s: float = 3600.0,
+) -> Callable[[C], C]:
+    """Makes a class keep its `persisted` fields in a store. Write it below `@ray.remote`.
+
+    Each call of a method is one commit, and is answered after it. A call that Ray repeats gets the stored result. An
+    exception undoes the call's changes to the fields. Bodies run one at a time. Subclasses are durable too.
+
+    Args:
+        store: The store's name.
+        key: The name of the state, or a function that computes it from the constructor's arguments. By default
+            "namespace/name" of the Ray actor, or its name alone in an anonymous namespace. Without Ray: the
+            class's name.
+        version: The version of the fields' layout. A class refuses a state with a higher one.
+        migrate: `migrate(fields, version)` is given the stored fields of a lower version as a dict, and returns those
+            of this version. Without it the fields stay as they are.
+        timeout_s: Seconds after which a call that has sent nothing fails if the store is down.
+        allow_pickle: Whether fields, results and items may be pickled and unpickled.
+        keep_calls: The last so many calls that changed something are remembered.
+        keep_s: So are all such calls of the last so many seconds.
+        keep_after_start_s: The calls that an instance finds at its start are remembered for so many seconds.
+
+    Raises:
+        ConfigError: An argument is invalid, the class has a public generator method, or the decorator stands above
+            `@ray.remote`.
+
+    Example:
+        @ray.remote(max_restarts=-1, max_task_retries=-1)
+        @kv.durable(store="jobs")
+        class Tickets:
+            issued: int = kv.persisted(0)
+
+            def take(self) -> int:
+                self.issued += 1
+                return self.issued
+
+        tickets = Tickets.options(name="tickets").remote()
+    """
+    settings = DurableSettings(
+        store=store,
+        key=key,
+        version=version,
+        migrate=migrate,
+        timeout_s=timeout_s,
+        allow_pickle=allow_pickle,
+        keep_calls=keep_calls,
+        keep_s=keep_s,
+        keep_after_start_s=keep_after_start_s,
+    )
+
+    def decorate(cls: C) -> C:
+        if not isinstance(cls, type):
+            raise ConfigError("kv.durable decorates a class: write it below @ray.remote, directly above `class`")
+        if not hasattr(cls, SETTINGS):
+            _extend_to_subclasses(cls)
+        setattr(cls, SETTINGS, settings)
+        _wrap_methods(cls)
+        return cls
+
+    return decorate
+
+
+@overload
+def persisted(default: type[dict[Any, Any]]) -> dict[str, Any]: ...
+@overload
+def persisted(default: Callable[[], T]) -> T: ...
+@overload
+def persisted(default: T) -> T: ...
+def persisted(default: Any) -> Any:
+    """Declares a field of a `durable` class that is saved. It holds any value that the store can hold, but no handle.
+
+    Args:
+        default: The first value, or a function without arguments that returns it. `dict`, or a dict, declares a mapping
+            with str keys, in key order, whose entries are saved one by one. Any other field is saved as one value.
+    """
+    return PersistedField(default)
+
+
+def _extend_to_subclasses(cls: type[Any]) -> None:
+    own_hook = vars(cls).get("__init_subclass__")
+
+    def hook(subclass: type, /, **options: Any) -> None:
+        if own_hook is None:
+            super(cls, subclass).__init_subclass__(**options)
+        else:
+            own_hook.__get__(None, subclass)(**options)
+        _adapt_subclass(subclass)
+
+    cls.__init_subclass__ = classmethod(hook)  # type: ignore[assignment]
+
+
+def _adapt_subclass(cls: type) -> None:
+    if ray_host.is_actor_factory(cls):
+        return
+    if not ray_host.is_actor_class(cls):
+        _wrap_methods(cls)
+    elif _is_async(cls):
+        # Ray would run a plain method on the event loop, where it could wait neither for its turn nor for its commit.
+        methods = {name: each for name, each in _functions(cls).items() if hasattr(each, WRAPPED)}
+        plain = {name: each for name, each in methods.items() if not inspect.iscoroutinefunction(each)}
+        for name, wrapper in plain.items():
+            setattr(cls, name, _suspending(getattr(wrapper, WRAPPED)))
+        setattr(cls, PLAIN_METHODS, plain)
+
+
+def _functions(cls: type) -> dict[str, Any]:
+    """Returns the methods that can be calls: no static or class methods, and of the special ones only `__call__`."""
+    names = [name for name in dir(cls) if name == "__call__" or not (name.startswith("__") and name.endswith("__"))]
+    members = {name: inspect.getattr_static(cls, name, None) for name in names}
+    return {name: member for name, member in members.items() if inspect.isfunction(member)}
+
+
+def _is_async(cls: type) -> bool:
+    """Whether Ray runs the class on an event loop."""
+    members = [inspect.getattr_static(cls, name, None) for name in dir(cls)]
+    functions = [getattr(member, "__func__", member) for member in members]
+    return any(inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each) for each in functions)
+
+
+def _wrap_methods(cls: type[Any]) -> None:
+    for name, function in _functions(cls).items():
+        if hasattr(function, WRAPPED):
+            continue
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            if name.startswith("_") and name != "__call__":
+                continue  # a helper, which runs as a part of the call that iterates over it
+            raise ConfigError(
+                f"{cls.__name__}.{name} is a generator, whose items would leave before their commit: return a list, or "
+                "begin its name with _ if only other methods use it"
+            )
+        marks = getattr(function, MARKS, {})
+        method = Method(name=name, function=function, is_async=inspect.iscoroutinefunction(function), **marks)
+        setattr(cls, name, _suspending(method) if method.is_async else _blocking(method))
+    if not hasattr(cls.__init__, WRAPPED):
+        cls.__init__ = _constructor(_no_constructor if cls.__init__ is object.__init__ else cls.__init__)
+
+
+def _no_constructor(self: object) -> None:
+    """Loads the persisted fields."""
+
+
+def _constructor(init: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(init)
+    def construct(self: Any, /, *args: Any, **kwargs: Any) -> None:
+        if INSTANCE in vars(self):  # called by a subclass's constructor
+            init(self, *args, **kwargs)
+        else:
+            _start(self, init, args, kwargs)
+
+    construct.__name__ = "__init__"
+    setattr(construct, WRAPPED, None)
+    return construct
+
+
+def _start(actor: object, init: Callable[..., None], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    cls = type(actor)
+    key = getattr(cls, SETTINGS).key
+    instance = vars(actor)[INSTANCE] = DurableInstance(
+        cls,
+        choose_host(cls),
+        key(*args, **kwargs) if callable(key) else key,
+        functools.partial(init, actor, *args, **kwargs),
+        is_async=_is_async(cls),
+    )
+    for name, method in getattr(cls, PLAIN_METHODS, {}).items():  # Ray calls the class's, and the actor calls these
+        vars(actor)[name] = MethodType(method, actor)
+    run(instance.start(Blocking()))
+
+
+def choose_host(cls: type) -> Host:
+    return ray_host.RayHost() if ray_host.is_actor_class(cls) else LocalHost(cls.__name__)
+
+
+def _instance_of(actor: object) -> DurableInstance:
+    instance = getattr(actor, INSTANCE, None)
+    if not isinstance(instance, DurableInstance):
+        raise ArgumentInvalid(f"a {type(actor).__name__} is no object of a durable class: pass `self` in a method")
+    return instance
+
+
+def _blocking(method: Method) -> Callable[..., Any]:
+    @functools.wraps(method.function)
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        instance = _instance_of(self)
+        if not instance.is_new_call():
+            return method.function(self, *args, **kwargs)
+        return run(instance.call(Blocking(), method, self, args, kwargs)).unwrap()
+
+    setattr(call, WRAPPED, method)
+    return call
+
+
+def _suspending(method: Method) -> Callable[..., Any]:
+    @functools.wraps(method.function)
+    async def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        instance = _instance_of(self)
+        if not instance.is_new_call():
+            result = method.function(self, *args, **kwargs)
+            return await result if method.is_async else result
+        return (await instance.call(Suspending(), method, self, args, kwargs)).unwrap()
+
+    setattr(call, WRAPPED, method)
+    return call
+
+
+# -- marks of a method ------------------------------------------------------------------------------------------------
+
+
+def once(*, by: str) -> Callable[[F], F]:
+    """Makes an argument the id of a method's calls, in place of Ray's task id. A second call with that value gets the
+    first one's result, as long as that call is remembered. A caller that Ray restarts needs this.
+
+    Args:
+        by: The argument's name. Its value is a str, an int or a UUID. Each method has ids of its own.
+
+    Raises:
+        ConfigError: The method has no such argument, or another mark.
+    """
+
+    def mark(method: F) -> F:
+        _require_unmarked(method)
+        parameters = list(inspect.signature(method).parameters.values())[1:]
+        if not any(each.name == by and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):
+            raise ConfigError(f"{method.__name__} has no argument {by!r:.80}: give kv.once the name of one")
+        setattr(method, MARKS, {"once_by": by})
+        return method
+
+    return mark
+
+
+def stale(method: F) -> F:
+    """Marks a method that only reads, and answers without asking the store. It sees only what is committed, but an
+    instance that has been replaced may answer from its old state.
+
+    Args:
+        method: A method of a `durable` class.
+
+    Raises:
+        ConfigError: The method has another mark.
+    """
+    _require_unmarked(method)
+    setattr(method, MARKS, {"is_stale": True})
+    return method
+
+
+def interleaved(method: F) -> F:
+    """Marks a method that runs beside the other calls, because it waits for them or for something slow. It uses fields
+    only inside `atomic` blocks. Each block is a commit, and a repeat of the call runs all of them again.
+
+    Args:
+        method: A method of a `durable` class.
+
+    Raises:
+        ConfigError: The method has another mark.
+    """
+    _require_unmarked(method)
+    setattr(method, MARKS, {"is_interleaved": True})
+    return method
+
+
+def _require_unmarked(method: object) -> None:
+    if not inspect.isfunction(method) or hasattr(method, MARKS):
+        raise ConfigError("kv.once, kv.stale and kv.interleaved each mark an ordinary method: use one of them on it")
+
+
+# -- inside a method --------------------------------------------------------------------------------------------------
+
+
+def enqueue(
+    actor: object, queue: str | Queue | AsyncQueue, item: Any, *, key: str | None = None, delay_s: float = 0
+) -> None:
+    """Appends an item to a queue in the commit of the running call or block. It does not block, and is not awaited.
+
+    The commit does not wait for room: the call then raises `Full`, and is undone.
+
+    Args:
+        actor: `self`.
+        queue: The name of a queue in the actor's store, or a result of `store.queue`.
+        item: The item, any value that the store can hold. It is encoded now.
+        key: Adds nothing while an item of this key waits, is delayed or is claimed.
+        delay_s: Seconds from the commit until the item can be claimed.
+
+    Raises:
+        FieldUnavailable: No call or block is running.
+        FieldReadOnly: It is `__init__`, or a stale method.
+    """
+    _instance_of(actor).workspace().enqueue(queue, as_value(item), key, delay_s)
+
+
+class atomic:
+    """`with kv.atomic(self):`, or `async with`: a block that may use the fields, and commits like a call at its end.
+
+    It is for interleaved methods, background work and tests. Its body must not await. Inside a call or another block it
+    is simply a part of that. Leaving it raises `Conflict` if it has seen a state that was undone or replaced.
+
+    Example:
+        @kv.interleaved
+        async def fetch(self, url):
+            page = await download(url)
+            async with kv.atomic(self):
+                self.sizes[url] = len(page)
+    """
+
+    def __init__(self, actor: object) -> None:
+        """Makes a block for one use.
+
+        Args:
+            actor: An object of a `durable` class, usually `self`.
+        """
+        self._instance = _instance_of(actor)
+        self._function = sys._getframe(1).f_code.co_name
+        self._body: Body | None = None
+        """None: the block is part of a call."""
+        self._has_awaited = False
+
+    def __enter__(self) -> None:
+        if not self._instance.has_turn():
+            if self._instance.is_async and is_on_event_loop():
+                raise UseAio("this block would hold up the event loop, and nothing was done: write `async with`")
+            self._body = run(self._instance.begin_block(Blocking(), self._function))
+
+    def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        body, self._body = self._body, None
+        if body is not None:
+            run(self._instance.end_block(Blocking(), body, failure))
+
+    async def __aenter__(self) -> None:
+        if not self._instance.has_turn():
+            self._body = await self._instance.begin_block(Suspending(), self._function)
+            self._has_awaited = False
+            self._probe = asyncio.get_running_loop().call_soon(setattr, self, "_has_awaited", True)
+
+    async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        body, self._body = self._body, None
+        if body is None:
+            return
+        self._probe.cancel()
+        if failure is None and self._has_awaited:
+            refusal = BlockAwaited(
+                "a block keeps all other calls waiting, so it is undone: await before it or after it"
+            )
+            await self._instance.end_block(Suspending(), body, refusal)
+            raise refusal
+        await self._instance.end_block(Suspending(), body, failure)

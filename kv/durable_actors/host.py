@@ -1,0 +1,57 @@
+"""What an instance needs of the process that it runs in, and the answers for an object that is no Ray actor."""
+
+from __future__ import annotations
+
+import os
+from typing import Protocol
+
+
+class Host(Protocol):
+    """The place in which an instance runs."""
+
+    actor_id: str
+    """32 hex digits, the same in all processes of one Ray actor."""
+
+    def default_key(self) -> str:
+        """Returns the key of an actor whose class gives none. Raises `ActorUnnamed` and `HeadUnreachable`."""
+
+    def is_restarted(self) -> bool:
+        """Whether an earlier process of this actor may have run the calls that arrive."""
+
+    def is_call(self) -> bool:
+        """Whether a method that begins now was invoked by a caller, and not by a thread of the actor's own."""
+
+    def call_id(self, method: str) -> str | None:
+        """Returns the id that a repeat of the present call would have too; None: it cannot be repeated."""
+
+    def restart(self) -> None:
+        """Ends the process at once, without any answer, so that the open calls are repeated in the next one."""
+
+    def end(self) -> None:
+        """Ends the actor for good, after the answers of its open calls."""
+
+
+class LocalHost:
+    """The host of an ordinary object, as in a test. Each object counts as an actor of its own."""
+
+    def __init__(self, class_name: str) -> None:
+        self._class_name = class_name
+        self.actor_id = os.urandom(16).hex()
+
+    def default_key(self) -> str:
+        return self._class_name
+
+    def is_restarted(self) -> bool:
+        return False
+
+    def is_call(self) -> bool:
+        return True
+
+    def call_id(self, method: str) -> str | None:
+        return None
+
+    def restart(self) -> None:
+        raise AssertionError("no other instance has this object's random actor id")
+
+    def end(self) -> None:
+        """The object stays, and each of its calls raises `ActorReplaced`."""

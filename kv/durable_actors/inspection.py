@@ -1,0 +1,95 @@
+"""The state of durable actors from outside: list, read, delete. None of this needs the actor or its class."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+from raft_actors.kv import discovery
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.errors import UnknownActor
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, ActorKeys, Manifest
+from raft_actors.kv.errors import ArgumentInvalid
+from raft_actors.kv.protocol.conditions import MISSING, version_of
+
+
+@dataclass(frozen=True, slots=True)
+class DurableState:
+    """The stored state of one durable actor, without its values."""
+
+    key: str
+    """The actor's "namespace/name", its name, or the key that its class gives."""
+    class_name: str
+    """The class that has started last."""
+    version: int
+    """The version of that class."""
+    fields: tuple[str, ...]
+    """The names of the stored fields."""
+
+
+def list_durable(store: Client, prefix: str = "") -> list[DurableState]:
+    """Lists the durable actors that have a state in the store, whether they run or not, ascending by key.
+
+    Args:
+        store: A client of the store.
+        prefix: Only keys that begin with it.
+    """
+    manifests = {key: Manifest.decode(value) for key, value in store.scan_iter(MANIFESTS + _checked(prefix))}
+    return [
+        DurableState(key.removeprefix(MANIFESTS), each.class_name, each.version, tuple(sorted(each.fields)))
+        for key, each in manifests.items()
+    ]
+
+
+def read_durable(store: Client, key: str) -> dict[str, Any]:
+    """Returns an actor's committed fields by name, as they were between two of its calls.
+
+    Args:
+        store: A client of the store.
+        key: The actor's key, as `list_durable` shows it.
+
+    Raises:
+        UnknownActor: The store has no state with this key.
+    """
+    keys = ActorKeys(_checked(key))
+    found = store.get_versioned(keys.manifest, consistency="linearizable")
+    while found is not None:
+        manifest = Manifest.decode(found.value)
+        prefix, values = keys.prefix(manifest.fields_generation), {}
+        with store.watch(prefix) as watch:  # unlike the pages of a scan, its first state is of one moment
+            while not watch.synced:
+                change = next(watch)
+                values[change.key.removeprefix(prefix)] = change.value
+        before, found = found, store.get_versioned(keys.manifest, consistency="linearizable")
+        if found == before:
+            return manifest.assemble(dict(sorted(values.items())))
+    raise UnknownActor(
+        f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys"
+    )
+
+
+def delete_durable(store: Client, key: str) -> bool:
+    """Removes an actor's fields and the records of its calls, for all readers at once. An instance that still runs goes
+    on from the fields' first values. If this call is interrupted, a second one frees the remaining space.
+
+    Args:
+        store: A client of the store.
+        key: The actor's key, as `list_durable` shows it.
+
+    Returns:
+        Whether there was such a state.
+    """
+    keys = ActorKeys(_checked(key))
+    existed = bool(store.commit(then={keys.manifest: MISSING, keys.head: MISSING}).versions[keys.manifest])
+    with discovery.connect(store.group, allow_pickle=False) as reader:  # the values' classes need not be here
+        while page := [each for each, _ in islice(reader.scan_iter(keys.data, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:
+            if not store.commit(compare=version_of(keys.head) == 0, then=dict.fromkeys(page, MISSING)).held:
+                break  # an instance has started, and removes the rest itself
+    return existed
+
+
+def _checked(key: str) -> str:
+    if not isinstance(key, str):
+        raise ArgumentInvalid(f"the key of a durable actor is a str, not {type(key).__name__}: see kv.list_durable")
+    return key

@@ -1,0 +1,158 @@
+"""The start of an instance: take the head, read the state, and make it fit the class.
+
+Each step is safe to repeat, and every write compares the head. So after any failure the whole load begins again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from raft_actors.kv.durable_actors.errors import ClassOutdated, MigrationFailed
+from raft_actors.kv.durable_actors.fields import PersistedField, checked_entries
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, CommitRecord, Manifest, entry_path, new_generation
+from raft_actors.kv.durable_actors.owner import HeadChanged, Owner
+from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.errors import BatchTooLarge
+from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.values import decode
+
+
+@dataclass(frozen=True, slots=True)
+class StoredState:
+    """What the store holds of an actor."""
+
+    manifest: Manifest
+    values: dict[str, Encoded]
+    """The fields, by path."""
+    records: list[CommitRecord]
+    """Oldest first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Loader:
+    """Loads the state for one class."""
+
+    owner: Owner
+    settings: DurableSettings
+    class_name: str
+    fields: Mapping[str, PersistedField]
+
+    def load(self) -> StoredState:
+        """Raises `ActorReplaced`, `ClassOutdated`, `MigrationFailed`, and the store's errors."""
+        while True:
+            try:
+                state = self._read(self._take())
+                if self.settings.migrate is not None and state.manifest.version < self.settings.version:
+                    state = self._migrate(state)
+                state = self._complete(state)
+                self.owner.compare()  # the pages were of one state only if no successor wrote between them
+                return state
+            except HeadChanged:
+                continue
+
+    def _take(self) -> Manifest | None:
+        """Takes the head, unless this class could not use the state: it would depose an instance that can."""
+        head_version = self.owner.require_latest()
+        found = self.owner.store.get_versioned(self.owner.keys.manifest)
+        manifest = None if found is None else Manifest.decode(found.value)
+        if manifest is not None:
+            self._require_usable(manifest)
+        self.owner.take(head_version, 0 if found is None else found.version)
+        return manifest
+
+    def _require_usable(self, manifest: Manifest) -> None:
+        version = self.settings.version
+        if manifest.version > version:
+            raise ClassOutdated(
+                f"the state of {self.owner.key!r} has version {manifest.version}, and {self.class_name} has {version}: "
+                "create the actor from the newer class"
+            )
+        if manifest.version == version or self.settings.migrate is None:
+            for name, field in self.fields.items():
+                if (kind := manifest.fields.get(name, field.kind)) != field.kind:
+                    raise MigrationFailed(
+                        f"the field {name} of {self.owner.key!r} is stored as a {kind}, and declared as a "
+                        f"{field.kind}: raise the class's version, and convert the field with migrate="
+                    )
+
+    def _read(self, manifest: Manifest | None) -> StoredState:
+        """Reads the current generations, and removes what an interrupted migration or deletion has left."""
+        manifest = manifest or Manifest(
+            class_name="",
+            version=self.settings.version,
+            fields={},
+            fields_generation=new_generation(),
+            records_generation=new_generation(),
+        )
+        state, prefix, leftovers = StoredState(manifest, {}, []), self.owner.keys.data, []
+        for key, value in self.owner.store.scan_iter(prefix, limit=KEYS_AT_ONCE):
+            generation, _, name = key.removeprefix(prefix).partition("/")
+            if generation == manifest.fields_generation:
+                state.values[name] = self.owner.encode(value)
+            elif generation == manifest.records_generation:
+                state.records.append(CommitRecord.decode(name, value))
+            else:
+                leftovers.append((key, MISSING))
+        self._write_in_steps(leftovers)
+        return state
+
+    def _migrate(self, old: StoredState) -> StoredState:
+        """Writes the migrated fields as a new generation, and switches to it by one commit."""
+        assert self.settings.migrate is not None
+        try:
+            opened = {path: decode(value, self.settings.allow_pickle) for path, value in old.values.items()}
+            fields: Any = self.settings.migrate(old.manifest.assemble(opened), old.manifest.version)
+            if not isinstance(fields, Mapping) or not fields.keys() <= self.fields.keys():
+                raise TypeError(f"migrate must return a dict with no other keys than {', '.join(self.fields)}")
+            values = self._encode(fields)
+        except Exception as failure:  # the user's function may raise anything
+            raise MigrationFailed(
+                f"the state of {self.owner.key!r} stays at version {old.manifest.version}, because its migration "
+                f"raised {type(failure).__name__}: mend migrate=, and create the actor again"
+            ) from failure
+        kinds = {name: self.fields[name].kind for name in fields}
+        manifest = replace(
+            old.manifest, version=self.settings.version, fields=kinds, fields_generation=new_generation()
+        )
+        prefix, old_prefix = map(self.owner.keys.prefix, (manifest.fields_generation, old.manifest.fields_generation))
+        self._write_in_steps([(prefix + path, value) for path, value in values.items()])
+        self.owner.write({self.owner.keys.manifest: manifest.encode()})
+        self._write_in_steps([(old_prefix + path, MISSING) for path in old.values])
+        return StoredState(manifest, values, old.records)
+
+    def _complete(self, state: StoredState) -> StoredState:
+        """Stores the first value of each new field, so that it is computed once. Undeclared fields stay."""
+        new = {name: field for name, field in self.fields.items() if name not in state.manifest.fields}
+        kinds = state.manifest.fields | {name: field.kind for name, field in new.items()}
+        manifest = replace(state.manifest, class_name=self.class_name, version=self.settings.version, fields=kinds)
+        if manifest == state.manifest:
+            return state
+        values = self._encode({name: field.first_value() for name, field in new.items()})
+        prefix = self.owner.keys.prefix(manifest.fields_generation)
+        changes = {prefix + path: value for path, value in values.items()}
+        self.owner.write({self.owner.keys.manifest: manifest.encode(), **changes})
+        return StoredState(manifest, state.values | values, state.records)
+
+    def _encode(self, fields: Mapping[str, Any]) -> dict[str, Encoded]:
+        """Turns values by field into encoded values by path."""
+        values: dict[str, Any] = {}
+        for name, value in fields.items():
+            if self.fields[name].kind == "dict":
+                values |= {entry_path(name, key): entry for key, entry in checked_entries(name, value).items()}
+            else:
+                values[name] = value
+        return {path: self.owner.encode(value) for path, value in values.items()}
+
+    def _write_in_steps(self, changes: list[tuple[str, Any]]) -> None:
+        done_count, step = 0, KEYS_AT_ONCE
+        while done_count < len(changes):
+            try:
+                self.owner.write(dict(changes[done_count : done_count + step]))
+                done_count += step
+            except BatchTooLarge:
+                if step == 1:
+                    raise
+                step //= 2

@@ -1,0 +1,216 @@
+"""An instance's hold on the head key: every write of the instance goes through here, and compares that key.
+
+See also: the argument (docs/internals/adr/0041, rules 1, 2, 5 and 6).
+
+The calls block, and one thread at a time makes them: the one that loads, and afterwards the one that commits.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raft_actors.errors import (
+    ClientClosed,
+    HeadUnreachable,
+    LogFull,
+    NoQuorum,
+    Overloaded,
+    SessionLost,
+    Timeout,
+    UnknownGroup,
+)
+from raft_actors.kv import discovery
+from raft_actors.kv.durable_actors.errors import ActorReplaced
+from raft_actors.kv.durable_actors.host import Host
+from raft_actors.kv.durable_actors.layout import ActorKeys, Head
+from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.errors import AnswerMalformed, Conflict, KVError
+from raft_actors.kv.protocol.conditions import MISSING, Condition, version_of
+from raft_actors.kv.protocol.encoded import Encoded, Versioned
+from raft_actors.retry import Backoff
+
+if TYPE_CHECKING:
+    from raft_actors.kv.recipes.queue import AsyncQueue, Queue
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+OUTAGES: Final = (Timeout, NoQuorum, HeadUnreachable, Overloaded, LogFull, SessionLost, ClientClosed, AnswerMalformed)
+"""Failures that have nothing to do with what was asked, and may pass."""
+WARN_EVERY_S: Final = 60.0
+
+
+class HeadChanged(Exception):
+    """The head is not what this instance wrote last: it has a successor, or its state was restored or deleted."""
+
+    def __init__(self, *, is_in_doubt: bool = False) -> None:
+        self.is_in_doubt = is_in_doubt
+        """Whether the write that found this out may have been applied before."""
+
+
+class OutgoingItem(NamedTuple):
+    """An item that is enqueued with a commit."""
+
+    queue: str | Queue | AsyncQueue
+    value: Encoded
+    key: str | None
+    delay_s: float
+
+
+class OutageWait:
+    """Pauses between attempts that go on as long as it takes, with a warning in the log once a minute."""
+
+    def __init__(self, store: str) -> None:
+        self._store = store
+        self._backoff = Backoff(0.01, 1.0)
+        self._warn_at_s = time.monotonic() + WARN_EVERY_S
+
+    def pause(self, failure: Exception) -> None:
+        if time.monotonic() >= self._warn_at_s:
+            self._warn_at_s = time.monotonic() + WARN_EVERY_S
+            LOG.warning("a durable actor is waiting for the store %r: %s", self._store, failure)
+        time.sleep(self._backoff.next_pause())
+
+
+class Owner:
+    """One instance, as the store knows it."""
+
+    def __init__(self, settings: DurableSettings, host: Host, key: str) -> None:
+        """Raises what `kv.connect` does."""
+        self.key: Final = key
+        self.keys: Final = ActorKeys(key)
+        self._settings = settings
+        self._host = host
+        self.store: Final = discovery.connect(settings.store, timeout_s=settings.timeout_s, allow_pickle=False)
+        """Leaves pickles unopened: only the call that takes a value opens it."""
+        self._encoder = discovery.connect(settings.store, allow_pickle=settings.allow_pickle)
+        self._head = Head(os.urandom(8).hex(), host.actor_id, began=0, serial=0)
+        """What this instance has sent last."""
+        self._written = Versioned("", 0)
+        """The head after this instance's last write that was applied."""
+        self._replaced: str | None = None
+        """Why this instance has lost; None: it has not, as far as it knows."""
+
+    def encode(self, value: Any, *, allow_handles: bool = False) -> Encoded:
+        """Encodes a value within the store's limits. Any thread may call this."""
+        return self._encoder.encode(value, allow_handles=allow_handles)
+
+    def require_store(self) -> None:
+        """Raises `UnknownGroup` if the store is not merely down, but gone."""
+        try:
+            discovery.connect(self._settings.store).close()
+        except OUTAGES:
+            return
+
+    # -- taking the head ----------------------------------------------------------------------------------------------
+
+    def require_latest(self) -> int | None:
+        """Ends this instance if the head names a later one. Otherwise returns the head's version, for `take`; None at a
+        start. Raises `ActorReplaced`."""
+        if not self._head.began:
+            return None
+        if self._replaced is None:
+            if (found := self.store.get_versioned(self.keys.head)) is None:
+                return 0
+            head = Head.decode(found)
+            if head.instance == self._head.instance or head.began < self._head.began:
+                return found.version
+            self._yield_to(head)
+        raise ActorReplaced(str(self._replaced))
+
+    def _yield_to(self, successor: Head) -> None:
+        if successor.actor == self._head.actor:
+            LOG.warning("another process of the durable actor %r has taken its state: this one exits", self.key)
+            self._host.restart()
+        self._replaced = (
+            f"a later actor has taken over the durable state {self.key!r}, so this one has ended: call the later one, "
+            "or give each actor a name or key of its own"
+        )
+        LOG.error("%s", self._replaced)
+        self._host.end()
+
+    def take(self, head_version: int | None, manifest_version: int) -> None:
+        """Names this instance in the head, provided that both keys have these versions. Raises `HeadChanged`."""
+        conditions = [version_of(self.keys.manifest) == manifest_version]
+        if head_version is not None:
+            conditions.append(version_of(self.keys.head) == head_version)
+        self._commit_if(conditions, self._next_head(), {})
+        self._head = self._head._replace(began=self._head.began or self._written.version)
+
+    def _next_head(self) -> str:
+        instance, actor, began, serial = self._head
+        self._head = Head(instance, actor, began, serial + 1)
+        return self._head.encode()
+
+    def _commit_if(self, conditions: list[Condition], head: str, changes: Mapping[str, Any]) -> None:
+        committed = self.store.commit(compare=conditions, then={self.keys.head: head, **changes})
+        if not committed.held:
+            raise HeadChanged
+        self._written = Versioned(head, committed.versions[self.keys.head])
+
+    # -- holding it ---------------------------------------------------------------------------------------------------
+
+    def compare(self) -> None:
+        """Raises `HeadChanged` unless the state is still this instance's, and the errors of a read."""
+        if not self.store.commit(compare=self._is_unchanged()).held:
+            raise HeadChanged
+
+    def write(self, changes: Mapping[str, Any], items: Sequence[OutgoingItem] = ()) -> None:
+        """Commits the changes and the items, provided that the state is still this instance's. Once they may have been
+        sent, it waits through any outage. Raises `HeadChanged`, or a `KVError` that is definite."""
+        while True:
+            head = self._next_head()
+            try:
+                if items:
+                    self._transact(head, changes, items)
+                else:
+                    self._commit_if(self._is_unchanged(), head, changes)
+            except KVError as failure:
+                if failure.outcome == "not_done":
+                    raise
+                if not self._settle(head):
+                    continue
+            return
+
+    def _is_unchanged(self) -> list[Condition]:
+        return [version_of(self.keys.head) == self._written.version]
+
+    def _transact(self, head: str, changes: Mapping[str, Any], items: Sequence[OutgoingItem]) -> None:
+        """A transaction compares the version of the head that it has read, and no two writes have the same head."""
+        try:
+            with self.store.transaction() as transaction:
+                if transaction.get(self.keys.head) != self._written.value:
+                    raise HeadChanged
+                transaction.put(self.keys.head, head)
+                for key, value in changes.items():
+                    if value is MISSING:
+                        transaction.delete(key)
+                    else:
+                        transaction.put(key, value)
+                for queue, value, item_key, delay_s in items:
+                    handle = self.store.queue(queue) if isinstance(queue, str) else queue
+                    transaction.enqueue(handle, value, key=item_key, delay_s=delay_s)
+        except Conflict:
+            raise HeadChanged from None
+        self._written = Versioned(head, transaction.versions[self.keys.head])
+
+    def _settle(self, sent: str) -> bool:
+        """Returns whether the commit that carried this head was applied. If not, it never will be."""
+        fence, outage = self._next_head(), OutageWait(self._settings.store)
+        while True:
+            try:
+                try:
+                    self._commit_if(self._is_unchanged(), fence, {})
+                    return False
+                except HeadChanged:
+                    found = self.store.get_versioned(self.keys.head)
+                    break
+            except (KVError, UnknownGroup) as failure:
+                outage.pause(failure)
+        if found is None or found.value not in (sent, fence):
+            raise HeadChanged(is_in_doubt=True)
+        self._written = found
+        return bool(found.value == sent)

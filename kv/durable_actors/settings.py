@@ -1,0 +1,58 @@
+"""The arguments of `kv.durable`, and the marks of a method."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+from raft_actors.client.sender import check_timeout
+from raft_actors.errors import ConfigError
+from raft_actors.network.names import check_group
+
+Migration: TypeAlias = Callable[[dict[str, Any], int], dict[str, Any]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DurableSettings:
+    """The settings of a durable class. `kv.durable` describes them. Raises `ConfigError` and `InvalidName`."""
+
+    store: str
+    key: str | Callable[..., str] | None
+    version: int
+    migrate: Migration | None
+    timeout_s: float
+    allow_pickle: bool
+    keep_calls: int
+    keep_s: float
+    keep_after_start_s: float
+
+    def __post_init__(self) -> None:
+        if isinstance(self.store, type):
+            raise ConfigError('kv.durable takes arguments: write @kv.durable(store="name")')
+        check_group(self.store)
+        check_timeout(self.timeout_s)
+        if self.key == "" or not (isinstance(self.key, str | None) or callable(self.key)):
+            raise ConfigError(f"key={self.key!r:.80} must be a str that is not empty, or a function that returns one")
+        if not (self.migrate is None or callable(self.migrate)):
+            raise ConfigError(f"migrate={self.migrate!r:.80} must be a function of the fields and their version")
+        for name in ("version", "keep_calls"):
+            if type(value := getattr(self, name)) is not int or not 1 <= value < 2**63:
+                raise ConfigError(f"{name}={value!r:.80} must be a whole number above 0")
+        for name in ("keep_s", "keep_after_start_s"):
+            if type(value := getattr(self, name)) not in (int, float) or not 0 <= value < math.inf:
+                raise ConfigError(f"{name}={value!r:.80} must be seconds, from 0")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Method:
+    """A method of a durable class, with its marks."""
+
+    name: str
+    function: Callable[..., Any]
+    is_async: bool
+    is_stale: bool = False
+    is_interleaved: bool = False
+    once_by: str | None = None
+    """The argument that is the call's id; None: Ray's task id is."""

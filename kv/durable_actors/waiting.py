@@ -1,0 +1,118 @@
+"""Waiting in a thread or on an event loop, so that the path of a call is written once for both.
+
+The store is called only by blocking calls. A coroutine has a background thread make them, so a cancellation never
+interrupts a commit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from concurrent.futures import wait as wait_for_futures
+from typing import Any, Final, Protocol
+
+IDLE_S: Final = 2.0
+"""Seconds without a job after which the background thread ends."""
+
+
+def new_future() -> Future[Any]:
+    """Returns a future that the cancellation of one of its waiters does not cancel."""
+    future: Future[Any] = Future()
+    future.set_running_or_notify_cancel()
+    return future
+
+
+def is_on_event_loop() -> bool:
+    return asyncio._get_running_loop() is not None  # exported by asyncio; its twin raises
+
+
+def current_flow() -> object:
+    """Returns the running task, or else the thread."""
+    return (asyncio.current_task() if is_on_event_loop() else None) or threading.current_thread()
+
+
+class BackgroundThread:
+    """Runs jobs in order, in a thread that is started on demand. An executor's thread would keep the process from
+    exiting while a job waits through an outage."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._jobs: deque[tuple[Callable[[], None], Future[None]]] = deque()
+        self._is_running = False
+
+    def submit(self, job: Callable[[], None]) -> Future[None]:
+        future = new_future()
+        with self._changed:
+            if not self._is_running:
+                threading.Thread(target=self._run, name="kv-durable", daemon=True).start()
+                self._is_running = True
+            self._jobs.append((job, future))
+            self._changed.notify()
+        return future
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                if not self._changed.wait_for(lambda: self._jobs, IDLE_S):
+                    self._is_running = False
+                    return
+                job, future = self._jobs.popleft()
+            try:
+                job()
+            except BaseException as failure:  # whoever waits for the job raises it
+                future.set_exception(failure)
+            else:
+                future.set_result(None)
+
+
+class CallWaiter(Protocol):
+    """The way in which one call waits."""
+
+    may_call_store: bool
+    """Whether the call's own thread may make the store's blocking calls."""
+
+    async def wait(self, future: Future[Any], timeout_s: float | None = None) -> None:
+        """Returns when the future is done, or the time is up."""
+
+
+class Blocking:
+    """Blocks the thread. Its coroutine never suspends."""
+
+    def __init__(self) -> None:
+        self.may_call_store = not is_on_event_loop()
+
+    async def wait(self, future: Future[Any], timeout_s: float | None = None) -> None:
+        if not future.done():
+            wait_for_futures((future,), timeout_s)
+
+
+class Suspending:
+    """Suspends the task."""
+
+    may_call_store = False
+
+    async def wait(self, future: Future[Any], timeout_s: float | None = None) -> None:
+        if future.done():
+            return
+        loop = asyncio.get_running_loop()
+        woken = loop.create_future()
+
+        def wake() -> None:
+            if not woken.done():
+                woken.set_result(None)
+
+        def wake_from_any_thread(_: object) -> None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed, and the waiter is gone with it
+                loop.call_soon_threadsafe(wake)
+
+        future.add_done_callback(wake_from_any_thread)
+        timer = None if timeout_s is None else loop.call_later(timeout_s, wake)
+        try:
+            await woken
+        finally:
+            if timer is not None:
+                timer.cancel()
