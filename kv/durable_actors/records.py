@@ -35,9 +35,8 @@ class RememberedCalls:
         """The calls in `_own`."""
         kept_ms = 1000 * max(settings.keep_after_start_s, settings.keep_s)
         start_ms = next_start_ms = self._start_ms
-        for record in reversed(
-            found
-        ):  # from the first start that found it, or frequent restarts would keep it for ever
+        # The time runs from the first start that found a record, or frequent restarts would keep it for ever.
+        for record in reversed(found):
             if record.start_ms != start_ms:
                 start_ms, next_start_ms = record.start_ms, start_ms
             self._found.appendleft((record, next_start_ms + kept_ms))

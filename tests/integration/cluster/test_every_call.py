@@ -22,6 +22,8 @@ from tests.support.cluster.world import FAST, PATIENCE_S, nothing_left_of
 pytestmark = pytest.mark.cluster
 
 CONFIG = kv.Config(raft=FAST)
+DURABLE_ACTORS = [name for name in kv.__all__ if ".durable_actors." in getattr(getattr(kv, name), "__module__", "")]
+"""test_durable_actors.py uses these."""
 CLASSES = [
     "Client",
     "Transaction",
@@ -226,6 +228,7 @@ def test_each_call_of_a_client(running: str, prefix: str) -> None:
 
 def test_each_call_of_an_operator(group_name: str, data_dir: str, tmp_path: Path) -> None:
     called = {f"{kv.__name__}.{name}" for name in ("value_of", "version_of")}  # no Ray has a part in these
+    called |= {f"{kv.__name__}.{name}" for name in DURABLE_ACTORS}
     admin, backup = Noted(kv, called), str(tmp_path / "backup")
 
     async def tour() -> None:

@@ -1,0 +1,177 @@
+"""Durable objects without Ray: a host that the test plays, and faults between an instance and a store in memory.
+
+Never:  assertions about the product.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any, TypeAlias
+
+from raft_actors import kv
+from raft_actors.client.sender import GroupClient
+from raft_actors.kv.calls import Calls
+from raft_actors.kv.config import Limits
+from raft_actors.kv.durable_actors.fields import INSTANCE
+from raft_actors.kv.recipes.renewal import process_renewer
+from tests.support.kv.waiters import LONG_S, until
+from tests.support.kv.watched import WatchedServers
+
+Fault: TypeAlias = Callable[[Callable[[], Any]], Any]
+"""Is given the function that sends a request, and stands in for it."""
+
+_call_id: ContextVar[str | None] = ContextVar("call id", default=None)
+
+
+class Exited(BaseException):
+    """The process of the instance has ended without an answer."""
+
+
+class PlayedHost:
+    """What Ray would say."""
+
+    def __init__(self, actor: int, *, is_restarted: bool) -> None:
+        self.actor_id = f"{actor:032x}"
+        self._is_restarted = is_restarted
+        self.has_ended = False
+
+    def default_key(self) -> str:
+        return "it"
+
+    def is_restarted(self) -> bool:
+        return self._is_restarted
+
+    def is_call(self) -> bool:
+        return True
+
+    def call_id(self, method: str) -> str | None:
+        return _call_id.get()
+
+    def restart(self) -> None:
+        raise Exited
+
+    def end(self) -> None:
+        self.has_ended = True
+
+
+def call(call_id: str, method: Callable[..., Any], *args: Any) -> Any:
+    """Calls a plain method under this task id."""
+    token = _call_id.set(call_id)
+    try:
+        return method(*args)
+    finally:
+        _call_id.reset(token)
+
+
+def begin(call_id: str, method: Callable[..., Any], *args: Any) -> asyncio.Task[Any]:
+    """Begins a call of a coroutine method under this task id."""
+    task: asyncio.Task[Any] = call(call_id, lambda: asyncio.create_task(method(*args)))
+    return task
+
+
+def queued(actor: object) -> int:
+    """How many calls wait for a commit."""
+    return len(vars(actor)[INSTANCE]._committer._queue)
+
+
+class DurableRig:
+    """The store "default", as a `StandIn`. Faults apply to the requests of instances, and not to those of the test."""
+
+    name = "default"
+
+    def __init__(self, servers: WatchedServers) -> None:
+        self.servers = servers
+        self.limits = Limits()
+        self.renewer = process_renewer()
+        self.writes: deque[Fault] = deque()
+        """The faults of the next writes."""
+        self.reads: deque[Fault] = deque()
+        self.sent: list[Any] = []
+        """The requests of all instances."""
+        self.hosts: list[PlayedHost] = []
+        self.actor = 1
+        """The Ray actor whose process the next object is."""
+        self.senders: list[GroupClient] = []
+
+    def make_client(self) -> GroupClient:
+        self.senders.append(GroupClient(self.name, self.servers))
+        return self.senders[-1]
+
+    def choose_host(self, _: type) -> PlayedHost:
+        is_restarted = any(int(host.actor_id, 16) == self.actor for host in self.hosts)
+        self.hosts.append(PlayedHost(self.actor, is_restarted=is_restarted))
+        return self.hosts[-1]
+
+    def intercept(self, wait: Callable[..., Any]) -> Callable[..., Any]:
+        """Wraps `Calls.wait`. Only instances have a client that opens no pickles."""
+
+        def intercepted(calls: Calls, request: Any, timeout_s: float | None) -> Any:
+            if calls.requests.allow_pickle:
+                return wait(calls, request, timeout_s)
+            self.sent.append(request)
+            faults = self.writes if request.read is None else self.reads
+            return (faults.popleft() if faults else passes)(lambda: wait(calls, request, timeout_s))
+
+        return intercepted
+
+    @property
+    def write_count(self) -> int:
+        return sum(request.read is None for request in self.sent)
+
+
+def passes(send: Callable[[], Any]) -> Any:
+    return send()
+
+
+def answer_lost(send: Callable[[], Any]) -> None:
+    send()
+    raise kv.Timeout("the answer is lost")
+
+
+def request_lost(_: Callable[[], Any]) -> None:
+    raise kv.Timeout("the request is lost")
+
+
+def down(_: Callable[[], Any]) -> None:
+    raise kv.NoQuorum("the store is down")
+
+
+def after(action: Callable[[], object], fault: Fault = passes) -> Fault:
+    """Something else happens before the request goes on."""
+
+    def acted(send: Callable[[], Any]) -> Any:
+        action()
+        return fault(send)
+
+    return acted
+
+
+class Delayed:
+    """The caller gives up on the request, which arrives when the test says so."""
+
+    def __call__(self, send: Callable[[], Any]) -> None:
+        self.arrive = send
+        raise kv.Timeout("the request is late")
+
+
+class Gate:
+    """Holds a request until the test opens it."""
+
+    def __init__(self, fault: Fault = passes) -> None:
+        self._fault = fault
+        self._reached, self._opened = threading.Event(), threading.Event()
+
+    def __call__(self, send: Callable[[], Any]) -> Any:
+        self._reached.set()
+        self._opened.wait(LONG_S)
+        return self._fault(send)
+
+    async def reached(self) -> None:
+        await asyncio.to_thread(until, self._reached.is_set)
+
+    def open(self) -> None:
+        self._opened.set()

@@ -1,0 +1,1 @@
+"""Durable actors without Ray, on a store in memory."""

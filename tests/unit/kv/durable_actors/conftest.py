@@ -1,0 +1,31 @@
+"""A store in memory that durable objects find, with faults that the test orders."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv import stand_ins
+from raft_actors.kv.calls import Calls
+from raft_actors.kv.durable_actors import decorator
+from tests.support.kv.durable import DurableRig
+from tests.support.kv.watched import WatchedServers
+
+
+@pytest.fixture
+def rig(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Iterator[DurableRig]:
+    rig = DurableRig(servers)
+    monkeypatch.setattr(decorator, "choose_host", rig.choose_host)
+    monkeypatch.setattr(Calls, "wait", rig.intercept(Calls.wait))
+    with stand_ins.installed(rig, any_name=False):
+        yield rig
+    for sender in rig.senders:
+        sender.close()
+    servers.pass_time()
+
+
+@pytest.fixture
+def store(rig: DurableRig) -> kv.Client:
+    return kv.connect()

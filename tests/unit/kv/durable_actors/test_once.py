@@ -1,0 +1,337 @@
+"""A call changes the fields once: repeats, unknown outcomes, outages, two instances, and a restored store."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raft_actors import RayNotInitialised, UnknownGroup, kv
+from raft_actors.kv import discovery
+from raft_actors.kv.durable_actors import committer
+from tests.support.kv.durable import (
+    Delayed,
+    DurableRig,
+    Exited,
+    Fault,
+    after,
+    answer_lost,
+    call,
+    down,
+    passes,
+    request_lost,
+)
+from tests.support.kv.waiters import restore
+
+pytestmark = pytest.mark.usefixtures("rig")
+
+
+@kv.durable(keep_calls=3, keep_s=10, keep_after_start_s=100)
+class Counter:
+    count: int = kv.persisted(0)
+    entries: dict[str, int] = kv.persisted(dict)
+
+    def __init__(self) -> None:
+        self.runs = 0
+
+    def add(self, queue: str = "") -> int:
+        self.runs += 1
+        self.count += 1
+        if queue:
+            kv.enqueue(self, queue, self.count)
+        return self.count
+
+    def add_all(self, amounts: Any) -> int:
+        while amounts:
+            self.count += amounts.pop()
+        return self.count
+
+    @kv.once(by="task")
+    def finish(self, amount: int, task: Any = "only") -> int:
+        self.count += amount
+        return self.count
+
+    def get(self) -> int:
+        return self.count
+
+    def fail(self) -> None:
+        raise ValueError(self.count)
+
+    @kv.stale
+    def peek(self) -> int:
+        return self.count
+
+    def fill(self, count: int) -> None:
+        self.entries.update(dict.fromkeys(map(str, range(count)), 0))
+
+    def touch(self) -> None:
+        self.entries["1"] += len(self.entries) + ("2" in self.entries) + len(next(iter(self.entries)))
+
+
+def count_in(store: kv.Client) -> Any:
+    return kv.read_durable(store, "it")["count"]
+
+
+def test_repeats_in_any_order_get_their_results_also_from_the_next_process() -> None:
+    first = Counter()
+    assert [call(name, first.add) for name in "baba"] == [1, 2, 1, 2]
+    second = Counter()
+    assert ([call(name, second.add) for name in "cab"], second.runs) == ([3, 2, 1], 1)
+
+
+def test_an_own_id_holds_across_task_ids_even_if_the_call_changed_nothing() -> None:
+    counter = Counter()
+    assert [call("a", counter.finish, 0, 7), call("b", counter.finish, 5), call("c", counter.finish, 5)] == [0, 5, 5]
+    assert Counter().finish(task=7, amount=1) == 0
+    with pytest.raises(kv.ArgumentInvalid, match="task is the id"):
+        counter.finish(1, None)
+
+
+def test_a_call_sends_one_request_whatever_the_size_of_the_state(rig: DurableRig, monkeypatch: Any) -> None:
+    counter = Counter()
+    counter.fill(2000)
+    rig.sent.clear()
+    encoded, encode = list[Any](), kv.Client.encode
+    monkeypatch.setattr(kv.Client, "encode", lambda *args, **options: encoded.append(0) or encode(*args, **options))
+    assert (call("a", counter.touch), call("b", counter.get), call("c", counter.peek)) == (None, 0, 0)
+    assert [(request.op, len(request.keys)) for request in rig.sent] == [("commit", 3), ("compare", 0)]
+    assert len(encoded) == 2  # the entry and the result
+
+
+# -- unknown outcomes and outages -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("queue", ["", "q"])
+@pytest.mark.parametrize("fence", [(), (answer_lost,), (down, request_lost), (answer_lost, down, answer_lost)])
+@pytest.mark.parametrize("commit", [answer_lost, request_lost])
+def test_an_unknown_commit_is_settled_and_counts_once(
+    commit: Fault, fence: tuple[Fault, ...], queue: str, rig: DurableRig, store: kv.Client
+) -> None:
+    counter = Counter()
+    rig.writes.extend([commit, *fence])
+    assert (counter.add(queue), counter.add(queue), counter.runs) == (1, 2, 2)  # these calls have no id to fall back on
+    assert (count_in(store), store.queue("q").qsize()) == (2, 2 if queue else 0)
+
+
+@pytest.mark.parametrize("moment", range(3))
+def test_a_late_commit_counts_once_whenever_it_arrives(moment: int, rig: DurableRig, store: kv.Client) -> None:
+    counter, late = Counter(), Delayed()
+    rig.writes.extend([late, *[passes] * moment, after(lambda: late.arrive())])  # noqa: PLW0108 - it is set later
+    assert [counter.add("q"), counter.add("q"), counter.add("q")] == [1, 2, 3]
+    assert (count_in(store), store.queue("q").get_nowait_batch(3), store.queue("q").qsize()) == (3, [1, 2, 3], 0)
+
+
+def test_a_commit_that_was_given_up_cannot_apply_after_its_call_has_failed(rig: DurableRig, store: kv.Client) -> None:
+    counter, late = Counter(), Delayed()
+    rig.writes.extend([late, passes, down])
+    with pytest.raises(kv.NoQuorum):
+        counter.add()
+    assert (late.arrive().held, count_in(store), counter.get()) == (False, 0, 0)
+
+
+def test_a_call_that_has_sent_nothing_fails_in_an_outage_and_is_undone(rig: DurableRig) -> None:
+    counter = Counter()
+    rig.writes.append(down)
+    rig.reads.append(request_lost)
+    for method, error in ((counter.add, kv.NoQuorum), (counter.get, kv.Timeout)):
+        with pytest.raises(error) as raised:
+            call("a", method)
+        assert raised.value.outcome == "not_done"
+    assert (counter.peek(), call("a", counter.add)) == (0, 1)
+
+
+def test_ctrl_c_in_a_commit_leaves_memory_and_store_alike(rig: DurableRig) -> None:
+    def interrupted(send: Callable[[], Any]) -> None:
+        send()
+        raise KeyboardInterrupt
+
+    counter = Counter()
+    rig.writes.append(interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        counter.add()
+    assert (counter.peek(), counter.add()) == (1, 2)
+
+
+def test_a_restart_waits_through_an_outage(rig: DurableRig) -> None:
+    call("a", Counter().add)
+    rig.reads.extend([down, passes, passes, request_lost])
+    rig.writes.append(answer_lost)
+    counter = Counter()
+    assert (counter.runs, call("a", counter.add), rig.reads, rig.writes) == (0, 1, type(rig.reads)(), type(rig.reads)())
+
+
+def test_without_a_store_each_call_says_so_and_the_constructor_is_put_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    def connect(name: str, **_: Any) -> None:
+        raise UnknownGroup.of(name)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(discovery, "connect", connect)
+        first, restarted = Counter(), Counter()
+        for counter, details in ((first, None), (restarted, "unknown")):
+            with pytest.raises(UnknownGroup) as raised:
+                call("a", counter.add)
+            assert getattr(raised.value, "outcome", None) == details  # a repeat may have been committed before
+            assert not hasattr(counter, "runs")
+    assert (call("a", restarted.add), restarted.runs) == (1, 1)
+
+
+def test_without_ray_and_without_a_fixture_a_call_says_so() -> None:
+    elsewhere = kv.durable("elsewhere")(type("Elsewhere", (Counter,), {}))()
+    with pytest.raises(RayNotInitialised):
+        elsewhere.add()
+
+
+def test_an_outage_in_the_constructors_own_code_puts_it_off() -> None:
+    failures = [kv.NoQuorum("down")]
+
+    class Connecting(Counter):
+        def __init__(self) -> None:
+            if failures:
+                raise failures.pop()
+            super().__init__()
+
+    assert Connecting().add() == 1
+
+
+# -- two instances ----------------------------------------------------------------------------------------------------
+
+
+def use_block(counter: Counter) -> None:
+    with kv.atomic(counter):
+        counter.count += 1
+
+
+USES = [Counter.add, Counter.get, Counter.fail, use_block, lambda counter: counter.add("q")]
+
+
+@pytest.mark.parametrize("use", USES)
+def test_a_loser_to_another_actor_neither_writes_nor_answers_and_ends(
+    use: Callable[[Counter], Any], rig: DurableRig, store: kv.Client
+) -> None:
+    old = Counter()
+    old.add()
+    rig.actor = 2
+    new = Counter()
+    assert old.peek() == 1
+    for each in (use, Counter.peek):
+        with pytest.raises(kv.ActorReplaced) as raised:
+            each(old)
+        assert raised.value.outcome == "not_done"
+    assert ([host.has_ended for host in rig.hosts], new.add(), count_in(store)) == ([True, False], 2, 2)
+
+
+@pytest.mark.parametrize("use", USES)
+def test_a_loser_to_its_own_actor_exits_without_an_answer(use: Callable[[Counter], Any], rig: DurableRig) -> None:
+    old, new = Counter(), Counter()
+    with pytest.raises(Exited):
+        use(old)
+    assert (rig.hosts[0].has_ended, new.add()) == (False, 1)
+
+
+def test_settling_does_not_depose_a_successor(rig: DurableRig) -> None:
+    old, started = Counter(), list[Counter]()
+    rig.actor = 2
+    rig.writes.extend([answer_lost, after(lambda: started.append(Counter()))])
+    with pytest.raises(kv.ActorReplaced) as raised:
+        call("a", old.add)
+    assert (raised.value.outcome, call("a", started[0].add), call("b", started[0].add)) == ("unknown", 1, 2)
+
+
+def test_a_busy_predecessor_cannot_keep_a_start_from_taking_over(rig: DurableRig) -> None:
+    old = Counter()
+    rig.writes.append(after(old.add))
+    rig.sent.clear()
+    assert (Counter().peek(), rig.write_count) == (1, 2)
+
+
+def test_a_load_that_a_successor_has_overtaken_is_not_used(rig: DurableRig) -> None:
+    Counter().add()
+    rig.reads.extend([passes, after(lambda: Counter().add())])  # before the scan
+    with pytest.raises(Exited):
+        Counter()
+
+
+# -- a store that goes back -------------------------------------------------------------------------------------------
+
+
+def test_a_living_actor_goes_on_from_a_restored_state(rig: DurableRig, store: kv.Client) -> None:
+    Counter().add()
+    before_its_start = rig.servers.group.save()
+    counter = Counter()
+    call("a", counter.add)
+    during_its_life = rig.servers.group.save()
+    call("b", counter.add)
+    restore(rig.servers, during_its_life, pause_ms=0)
+    assert [call(name, counter.add) for name in "cab"] == [3, 2, 4]
+    restore(rig.servers, before_its_start, pause_ms=0)
+    assert (counter.get(), counter.add(), count_in(store)) == (1, 2, 2)
+
+
+def test_a_second_run_gets_the_arguments_as_they_were_or_does_not_happen(store: kv.Client) -> None:
+    class Amounts(list[int]):
+        pass
+
+    counter = Counter()
+    kv.delete_durable(store, "it")
+    assert counter.add_all([1, 2]) == 3
+    for use in (lambda: counter.add_all(Amounts([1, 2])), lambda: use_block(counter)):
+        kv.delete_durable(store, "it")
+        with pytest.raises(kv.Conflict) as raised:
+            use()
+        assert (raised.value.outcome, counter.peek()) == ("not_done", 0)
+
+
+def test_a_call_without_an_id_whose_commit_is_in_doubt_does_not_run_again(rig: DurableRig, store: kv.Client) -> None:
+    counter = Counter()
+    rig.writes.extend([answer_lost, after(lambda: store.delete(".durable/heads/it"))])
+    with pytest.raises(kv.Conflict) as raised:
+        counter.add()
+    assert (raised.value.outcome, counter.get()) == ("unknown", 1)
+    rig.writes.extend([answer_lost, after(lambda: store.delete(".durable/heads/it"))])
+    assert (call("a", counter.add), counter.get()) == (2, 2)
+
+
+# -- how long a call is remembered ------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    clock = SimpleNamespace(now_s=time.monotonic() // 1)
+    monkeypatch.setattr(committer, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    return clock
+
+
+def remembered(store: kv.Client) -> str:
+    records = [value for value in store.scan(".durable/data/").values() if isinstance(value, list)]
+    return "".join(call_id for record in records for call_id in record[2])
+
+
+def test_the_last_calls_and_all_recent_ones_are_remembered(clock: SimpleNamespace, store: kv.Client) -> None:
+    counter = Counter()
+    for name in "abcde":
+        call(name, counter.add)
+    clock.now_s += 9
+    call("f", counter.add)
+    assert remembered(store) == "abcdef"
+    clock.now_s += 1000
+    call("g", counter.add)
+    assert (remembered(store), call("d", counter.add), call("c", counter.add)) == ("defg", 4, 8)
+
+
+def test_records_outlast_a_start_but_not_all_later_ones(clock: SimpleNamespace, store: kv.Client) -> None:
+    call("a", Counter().add)
+    clock.now_s += 10_000  # the actor is down
+    counter = Counter()
+    clock.now_s += 60
+    for name in "bcde":
+        call(name, counter.add)
+    counter = Counter()
+    clock.now_s += 39
+    call("f", counter.add)
+    assert remembered(store) == "abcdef"
+    clock.now_s += 2
+    call("g", counter.add)
+    assert remembered(store) == "bcdefg"
