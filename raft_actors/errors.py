@@ -282,6 +282,33 @@ class BackupOlder(BackupRefused):
     """An older version of raft-actors wrote the file; the message says how to migrate its data."""
 
 
+# -- the copy at `storage_path` ---------------------------------------------------------------------------------------
+
+
+class CopyRefused(RefusedError):
+    """The copy at `storage_path` cannot be used as asked; it is unchanged."""
+
+
+class PathOwned(CopyRefused):
+    """A running cluster owns the path; `owner` is its number, and `about` says which cluster it is."""
+
+
+class CopyForeign(CopyRefused):
+    """The path holds files that are no part of a copy, or the copy of another store than the local data."""
+
+
+class CopyNewer(CopyRefused):
+    """A later release wrote the copy, in a format that this one cannot read."""
+
+
+class CopyDamaged(CopyRefused):
+    """The object `name` is missing or damaged; `point` is the latest point of return without it, or None."""
+
+
+class NoSuchPoint(CopyRefused):
+    """The copy has no such point of return; `points` names those that it has."""
+
+
 # -- peers ----------------------------------------------------------------------------------------------------------
 
 

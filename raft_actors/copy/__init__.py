@@ -1,1 +1,10 @@
-"""A group's copy in a bucket or a shared folder, which outlives the cluster (ADR 37). Nothing here imports Ray."""
+"""A group's copy in a bucket or a shared folder, which outlives the cluster (ADR 37). Nothing here imports Ray.
+
+The protocol is coroutines on a `Bucket`. Time and randomness are passed in, so simulated worlds run this very code.
+
+What lies there:  bucket.py, layout.py (names), formats.py (contents), limits.py, survey.py (the points of return)
+Who may write:    owners.py, beginning.py (what a start does)
+The way up:       source.py, uploader.py, retention.py
+The way back:     reading.py
+The end:          deleting.py
+"""

@@ -41,9 +41,14 @@ class Bucket(Protocol):
     async def get(self, name: str) -> bytes | None:
         """Returns the object, or None if the bucket says that there is none."""
 
-    async def list(self, folder: str = "") -> Sequence[Listed]:
-        """Returns the objects below `folder`, at any depth, by name. It has each one that existed throughout the call,
-        but is no picture of one moment."""
+    async def get_many(self, names: Sequence[str]) -> Sequence[bytes | None]:
+        """Returns what `get` returns for each name. It reads them at the same time."""
+
+    async def list(self, folder: str = "", start_after: str = "") -> Sequence[Listed]:
+        """Returns the objects below `folder`, at any depth, whose names sort behind `start_after`, by name.
+
+        It has each one that existed throughout the call, but is no picture of one moment.
+        """
 
     async def delete(self, names: Sequence[str]) -> None:
         """Removes these objects, in any order. An absent one is no error."""

@@ -32,7 +32,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ),
     ("raft_actors.protocol.*",),
     ("raft_actors.config", "raft_actors.network.*"),
-    ("raft_actors.storage.*", "raft_actors.recording.*"),
+    ("raft_actors.storage.*", "raft_actors.recording.*", "raft_actors.copy.*"),
     ("raft_actors.peer.*", "raft_actors.application.*", "raft_actors.client.*"),
     ("raft_actors.relay.*",),
     ("raft_actors.cluster.*",),

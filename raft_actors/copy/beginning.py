@@ -1,0 +1,219 @@
+"""What a start does with local data and a copy: it decides, waits for the owner, claims, and decides again.
+
+See also: the table of decisions (ADR 37), who carries them out (raft_actors/cluster).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum
+from random import Random
+
+from raft_actors.copy.bucket import Bucket
+from raft_actors.copy.formats import Owner, Record
+from raft_actors.copy.layout import OWNERS, Life, Listing, random_id
+from raft_actors.copy.limits import LIMITS, Limits
+from raft_actors.copy.owners import Claim, OwnerWatch, Waiting, create_claim, next_floor_us, path_owned, read_owner
+from raft_actors.copy.survey import Point, Survey, survey
+from raft_actors.errors import BucketError, CopyDamaged, CopyForeign, CopyRefused
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LocalData:
+    """The directories of one cluster that a start has found."""
+
+    cluster_id: bytes
+    has_majority: bool
+    last_index: int | None = None
+    """The highest index in any of them, if it is known."""
+
+
+class Action(Enum):
+    """Every action but RESUME claims the next number."""
+
+    CREATE = "create"
+    RESUME = "resume"
+    ADOPT = "adopt"
+    """A state that does not come from the copy becomes its next life."""
+    RESTORE = "restore"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """What a start has to do."""
+
+    action: Action
+    survey: Survey | None
+    """None: the path cannot be read, and local data resumes."""
+    cluster_id: bytes | None = None
+    """The local data that goes on. All other local data is set aside."""
+    point: Point | None = None
+    """What is restored."""
+    warnings: tuple[str, ...] = ()
+    claim: Claim | None = None
+    """None in a preview, and for RESUME."""
+
+    @property
+    def needs_flush(self) -> bool:
+        """Whether a flush must return before any caller is served: until then a restore would take an earlier life."""
+        found = self.survey
+        if found is None or found.life is None or self._continues:
+            return False
+        return self.action is not Action.RESUME or found.life.number < found.listing.highest_owner
+
+    async def begin_life(self, cluster_id: bytes) -> None:
+        """Ties the claim to a cluster. Call it before that cluster's first directory gets its name, or its members run.
+
+        Raises `PathOwned`, `CopyDamaged`, or `BucketError`, after which it may be called again.
+        """
+        assert self.claim is not None, "a life without a claim"
+        assert self.survey is not None, "a claim without a survey"
+        await self.claim.write_record(cluster_id, self.survey.as_record(continues=self._continues))
+
+    @property
+    def _continues(self) -> bool:
+        """Only the newest point is safe from an earlier owner's late deletes (hazards.md#late-delete)."""
+        return self.survey is not None and self.point is not None and self.point == self.survey.newest
+
+
+def decide(
+    found: Survey,
+    local: Sequence[LocalData] = (),
+    *,
+    take_over: bool = False,
+    point: str | None = None,
+    replaces: bool = False,
+) -> Plan:
+    """Decides between local data and the copy. The arguments are those of `Starter`. Raises `CopyRefused`."""
+    found.refuse_foreign()
+    if found.owner is not None and found.owner.deleting:
+        raise CopyDamaged(
+            f"the deletion of the copy at {found.uri} has begun and not ended: delete it again", name=None, point=None
+        )
+    if replaces:
+        return Plan(action=Action.ADOPT, survey=found)
+    if point is not None:
+        return _restore(found, point, "the point was chosen" if local else None)
+    if not local:
+        return Plan(action=Action.CREATE, survey=found) if found.life is None else _restore(found, None, None)
+
+    def number_of(data: LocalData) -> int:
+        record = found.listing.life_of(data.cluster_id)
+        return 0 if record is None else record.life.number
+
+    data = max(local, key=lambda data: (data.has_majority, number_of(data)))
+    number = number_of(data)
+    if found.life is not None and number == 0 and not take_over:
+        raise CopyForeign(
+            f"{found.uri} holds the copy of another store than the local data: choose another storage_path, remove the "
+            "local data to restore that copy, or replace it with take_over=True",
+            name=None,
+        )
+    if found.life is not None and number > 0 and (why := _outdated(found, found.life, data, number)):
+        return _restore(found, None, why)
+    resumes = not data.has_majority or 0 < number == found.listing.highest_owner
+    return Plan(action=Action.RESUME if resumes else Action.ADOPT, survey=found, cluster_id=data.cluster_id)
+
+
+def _outdated(found: Survey, life: Life, data: LocalData, number: int) -> str | None:
+    """Says why the copy comes before local data of the owner `number`, if it does."""
+    if number < life.number:
+        return f"it is of owner {number}, and owner {life.number} has gone on since"
+    if not data.has_majority:
+        return "only a minority of the members has it"
+    if number == life.number and data.last_index is not None and data.last_index < found.required_index:
+        return f"it ends at index {data.last_index}, and the copy at {found.required_index}"
+    return None
+
+
+def _restore(found: Survey, name: str | None, why_not_local: str | None) -> Plan:
+    point = found.choose(name)
+    warnings = [f"in the copy at {found.uri}, {flaw}; the point {point.name} does not need it" for flaw in found.flaws]
+    if why_not_local is not None:
+        warnings.append(f"the local data is set aside and {found.uri} is restored, because {why_not_local}")
+    return Plan(action=Action.RESTORE, survey=found, point=point, warnings=tuple(warnings))
+
+
+class Starter:
+    """One start's way to a plan. It never sleeps. After `BucketError` each call may be repeated."""
+
+    def __init__(
+        self,
+        bucket: Bucket,
+        *,
+        clock: Callable[[], float],
+        rng: Random,
+        local: Sequence[LocalData] = (),
+        take_over: bool = False,
+        point: str | None = None,
+        replaces: bool = False,
+        maker: str = "",
+        about: Mapping[str, str] | None = None,
+        limits: Limits = LIMITS,
+    ) -> None:
+        """`clock` is monotonic, in seconds. `maker` and `about` go into the claim (`Owner`).
+
+        `take_over`: do not wait for a living owner, and let local data replace another store's copy.
+        `point`: restore this point, whatever the local data. `replaces`: the state comes from a recovery or a backup.
+        """
+        self._bucket, self._clock, self._rng, self._limits = bucket, clock, rng, limits
+        self._local, self._take_over, self._point, self._replaces = local, take_over, point, replaces
+        self._owner = Owner(life=Life(0, random_id(rng)), maker=maker, about=about or {})
+        self._watch = OwnerWatch(bucket, clock, rng, limits)
+        self._preview: Plan | None = None
+
+    async def preview(self) -> Plan:
+        """Decides without changing anything. Raises `CopyRefused`, `BucketError`."""
+        try:
+            found = await survey(self._bucket)
+        except BucketError as trouble:
+            majorities = [data for data in self._local if data.has_majority]
+            if len(majorities) != 1 or self._replaces or self._point is not None:
+                raise
+            warning = f"the local data resumes, and its owner is checked once the path can be read: {trouble}"
+            return Plan(action=Action.RESUME, survey=None, cluster_id=majorities[0].cluster_id, warnings=(warning,))
+        self._preview = self._decide(found)
+        return self._preview
+
+    async def poll(self, now_us: int) -> Plan | Waiting:
+        """Returns the final plan, with its claim; or says whom it waits for, and wants to be called again in a second.
+
+        `now_us` is the wall clock, for the life's floor. Raises `CopyRefused`, `BucketError`.
+        """
+        preview = self._preview or await self.preview()
+        if preview.action is Action.RESUME:
+            return preview
+        assert preview.survey is not None, "only local data goes on without a survey"
+        owners = Listing(await self._bucket.list(OWNERS))
+        present = await read_owner(self._bucket, owners.highest_owner) if owners.highest_owner else None
+        if present is not None and present.life.id == self._owner.life.id:
+            return await self._decide_as(present)  # an earlier call has claimed, and lost its answer
+        if present is not None and present != preview.survey.owner:
+            await self.preview()  # the path has changed hands, and a refusal must still change nothing
+        if present is not None and self._waits_for(present) and (waiting := await self._watch.poll(present)):
+            return waiting
+        number = max(owners.highest_owner + 1, preview.survey.listing.next_number)
+        floor_us = await next_floor_us(self._bucket, owners, number, now_us)
+        owner = replace(self._owner, life=Life(number, self._owner.life.id), floor_us=floor_us)
+        if not await create_claim(self._bucket, owner):
+            return Waiting(await read_owner(self._bucket, number), self._limits.dead_after_s)
+        return await self._decide_as(owner)
+
+    def _waits_for(self, present: Owner) -> bool:
+        return not self._take_over and not (present.maker and present.maker == self._owner.maker)
+
+    async def _decide_as(self, owner: Owner) -> Plan:
+        """Decides by a listing that began after the claim: only that one has all that was flushed."""
+        claim = Claim(self._bucket, owner, self._clock, self._rng, self._limits)
+        try:
+            found = await survey(self._bucket)
+            if found.listing.highest_owner > owner.life.number:
+                raise path_owned(found.uri, await read_owner(self._bucket, found.listing.highest_owner))
+            return replace(self._decide(found), claim=claim)
+        except CopyRefused:
+            await claim.release()
+            raise
+
+    def _decide(self, found: Survey) -> Plan:
+        return decide(found, self._local, take_over=self._take_over, point=self._point, replaces=self._replaces)

@@ -1,0 +1,50 @@
+"""Deletes a copy. A claim comes first and goes last, so that a start refuses what an interrupted deletion leaves."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from random import Random
+
+from raft_actors.copy.bucket import Bucket
+from raft_actors.copy.formats import Owner
+from raft_actors.copy.layout import LIVES, OWNERS, ClaimName, Life, Listing, random_id
+from raft_actors.copy.limits import LIMITS, Limits
+from raft_actors.copy.owners import OwnerWatch, Waiting, create_claim, path_owned, read_owner
+from raft_actors.copy.survey import survey
+
+
+async def delete_copy(
+    bucket: Bucket,
+    *,
+    wait: Callable[[Waiting], Awaitable[None]],
+    clock: Callable[[], float],
+    rng: Random,
+    limits: Limits = LIMITS,
+) -> int:
+    """Deletes the copy once its owner has ended or is dead, and returns the number of objects. Other files stay.
+
+    `wait` pauses for about a second, while the owner may be alive. Raises `PathOwned` and `CopyNewer` before anything
+    changes, or `BucketError`, after which another call completes the deletion.
+    """
+    if not (await survey(bucket)).listing.objects:
+        return 0
+    watch = OwnerWatch(bucket, clock, rng, limits)
+    while number := Listing(await bucket.list(OWNERS)).highest_owner:
+        present = await read_owner(bucket, number)
+        if present.deleting or (waiting := await watch.poll(present)) is None:
+            break
+        await wait(waiting)
+    claim = ClaimName(number + 1)
+    if not await create_claim(bucket, Owner(life=Life(claim.number, random_id(rng)), deleting=True)):
+        raise path_owned(bucket.uri, await read_owner(bucket, claim.number))
+
+    names = [str(name) for name in Listing(await bucket.list()).objects if name != claim]
+    for folder in (LIVES, OWNERS):
+        await _delete_all(bucket, [name for name in names if name.startswith(folder)], limits)
+    await bucket.delete([str(claim)])
+    return len(names)
+
+
+async def _delete_all(bucket: Bucket, names: Sequence[str], limits: Limits) -> None:
+    for at in range(0, len(names), limits.deletes_max):
+        await bucket.delete(names[at : at + limits.deletes_max])

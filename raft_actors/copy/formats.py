@@ -1,0 +1,285 @@
+"""The contents of a copy's objects. Every later release reads them (docs/internals/formats.md).
+
+    object = magic 8, format 4, length of the fields 4, fields (a JSON object), body, checksum 8
+
+The checksum covers all before it. The fields hold the object's own name, so one that was moved is damaged. A reader
+skips fields that it does not know, and refuses a higher format. Decoders raise only `Unreadable` and `CopyNewer`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from struct import Struct
+from typing import Any, Final, TypeVar
+
+from xxhash import xxh3_64, xxh3_64_digest
+
+from raft_actors._version import __version__
+from raft_actors.copy.layout import (
+    ClaimName,
+    Life,
+    ManifestName,
+    Name,
+    PartName,
+    PieceName,
+    RecordName,
+    SignName,
+    end_of,
+    parse,
+)
+from raft_actors.core.entries import Entry, Genesis, SnapshotMeta
+from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.errors import CopyNewer
+from raft_actors.protocol.entries import (
+    CHUNK_BYTES_MAX,
+    decode_configuration,
+    decode_genesis,
+    encode_configuration,
+    encode_genesis,
+    entry_parts,
+    read_entries,
+)
+
+T = TypeVar("T")
+
+COPY_FORMAT: Final = 1
+"""The format that this release writes, and the highest that it reads."""
+
+MAGIC: Final = b"RAFTCOPY"
+_HEAD: Final = Struct("<8sII")  # magic, format, length of the fields
+_CHECKSUM_BYTES: Final = 8
+
+
+class Unreadable(ValueError):
+    """An object is missing or damaged. The message says how, and completes a sentence that begins with its name."""
+
+
+# -- owners ---------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Owner:
+    """The content of a claim."""
+
+    life: Life
+    maker: str = ""
+    """The process that claimed, by a name that survives its restarts. A start does not wait for its own maker."""
+    about: Mapping[str, str] = field(default_factory=dict)
+    """What tells a person which cluster this is."""
+    floor_us: int = 0
+    """The life's versions and fences begin above this. It rises with each claim, whatever the clocks say."""
+    deleting: bool = False
+    """The claim was made to delete the copy."""
+
+    def __str__(self) -> str:
+        about = ", ".join(f"{key} {value}" for key, value in self.about.items())
+        return f"owner {self.life.number}" + (f" ({about})" if about else "")
+
+
+def encode_owner(owner: Owner) -> bytes:
+    fields = {"maker": owner.maker, "about": dict(owner.about), "floor_us": owner.floor_us, "deleting": owner.deleting}
+    return _seal(ClaimName(owner.life.number), {"id": owner.life.id, **fields})
+
+
+def decode_owner(name: ClaimName, data: bytes | None) -> Owner:
+    with _opened(name, data) as (fields, _):
+        life = Life(name.number, _typed(fields["id"], str))
+        _name(str(SignName(life)), SignName)
+        return Owner(
+            life=life,
+            maker=_typed(fields["maker"], str),
+            about={key: _typed(value, str) for key, value in _typed(fields["about"], dict).items()},
+            floor_us=_typed(fields["floor_us"], int),
+            deleting=_typed(fields["deleting"], bool),
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Record:
+    """All that a life knows of the lives before it. Their other objects are garbage."""
+
+    snapshots: tuple[ManifestName, ...] = ()
+    """Their snapshots that were points of return when this life began."""
+    base: ManifestName | None = None
+    """The snapshot of their newest point."""
+    pieces: tuple[PieceName, ...] = ()
+    """The log of their newest point."""
+    continues: bool = False
+    """This life began from that point, and its log goes on behind it. Otherwise it needs a snapshot of its own."""
+
+
+def encode_record(name: RecordName, record: Record) -> bytes:
+    fields = {
+        "snapshots": list(map(str, record.snapshots)),
+        "base": None if record.base is None else str(record.base),
+        "pieces": list(map(str, record.pieces)),
+        "continues": record.continues,
+    }
+    return _seal(name, fields)
+
+
+def decode_record(name: RecordName, data: bytes | None) -> Record:
+    with _opened(name, data) as (fields, _):
+        record = Record(
+            snapshots=tuple(_name(text, ManifestName) for text in _typed(fields["snapshots"], list)),
+            base=None if fields["base"] is None else _name(fields["base"], ManifestName),
+            pieces=tuple(_name(text, PieceName) for text in _typed(fields["pieces"], list)),
+            continues=_typed(fields["continues"], bool),
+        )
+        if record.base is None and (record.continues or record.pieces):
+            raise ValueError("a point without a snapshot")
+        return record
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sign:
+    """A sign of life. A late write may replace a newer one, so its indexes are lower bounds."""
+
+    nonce: str
+    """Random, so that each sign differs from the one before."""
+    index: int = 0
+    """The copy held this life's log up to here before the sign was written."""
+    snapshot_index: int = 0
+    """Likewise for its newest snapshot."""
+    ended: bool = False
+    """The owner has stopped in order, so the next start need not wait."""
+
+
+def encode_sign(name: SignName, sign: Sign) -> bytes:
+    fields = {"nonce": sign.nonce, "index": sign.index, "snapshot_index": sign.snapshot_index, "ended": sign.ended}
+    return _seal(name, fields)
+
+
+def decode_sign(name: SignName, data: bytes | None) -> Sign:
+    with _opened(name, data) as (fields, _):
+        return Sign(
+            nonce=_typed(fields["nonce"], str),
+            index=_typed(fields["index"], int),
+            snapshot_index=_typed(fields["snapshot_index"], int),
+            ended=_typed(fields["ended"], bool),
+        )
+
+
+# -- the log --------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """Committed entries in a row."""
+
+    previous_term: Term
+    """The term of the entry before the first, which ties the piece to one history (Raft §5.3)."""
+    entries: Sequence[Entry]
+
+
+def encode_piece(name: PieceName, piece: Piece) -> bytes:
+    body = (part for entry in piece.entries for part in entry_parts(entry))
+    return _seal(name, {"previous_term": piece.previous_term}, body)
+
+
+def decode_piece(name: PieceName, data: bytes | None) -> Piece:
+    with _opened(name, data) as (fields, body):
+        entries = read_entries(body, 0, name.index - name.first + 1)
+        if entries[-1].id != end_of(name) or any(entry.index != at for at, entry in enumerate(entries, name.first)):
+            raise ValueError("other entries than its name says")
+        return Piece(Term(_typed(fields["previous_term"], int)), entries)
+
+
+# -- snapshots ------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Manifest:
+    """What a snapshot's state stands for."""
+
+    genesis: Genesis
+    meta: SnapshotMeta
+
+
+def encode_manifest(name: ManifestName, manifest: Manifest) -> bytes:
+    meta = manifest.meta
+    fields = {
+        "genesis": encode_genesis(manifest.genesis).hex(),
+        "stamp_ms": meta.stamp_ms,
+        "read_lease_ms": meta.read_lease_ms,
+        "configuration": encode_configuration(meta.configuration).hex(),
+        "configuration_term": meta.configuration_id.term,
+        "configuration_index": meta.configuration_id.index,
+    }
+    return _seal(name, fields)
+
+
+def decode_manifest(name: ManifestName, data: bytes | None) -> Manifest:
+    with _opened(name, data) as (fields, _):
+        term, index = _typed(fields["configuration_term"], int), _typed(fields["configuration_index"], int)
+        meta = SnapshotMeta(
+            last=end_of(name.upload),
+            stamp_ms=_typed(fields["stamp_ms"], int),
+            read_lease_ms=_typed(fields["read_lease_ms"], int),
+            configuration_id=EntryId(Term(term), LogIndex(index)),
+            configuration=decode_configuration(bytes.fromhex(fields["configuration"])),
+        )
+        return Manifest(genesis=decode_genesis(bytes.fromhex(fields["genesis"])), meta=meta)
+
+
+def encode_part(name: PartName, chunk: bytes) -> bytes:
+    return _seal(name, {}, [chunk])
+
+
+def decode_part(name: PartName, data: bytes | None) -> bytes:
+    with _opened(name, data) as (_, chunk):
+        if not 0 < len(chunk) <= CHUNK_BYTES_MAX:
+            raise ValueError(f"a chunk of {len(chunk)} bytes")
+        return chunk
+
+
+# -- what all objects share -----------------------------------------------------------------------------------------
+
+
+def _seal(name: Name, fields: Mapping[str, object], body: Iterable[bytes] = ()) -> bytes:
+    text = json.dumps({"name": str(name), "written_by": __version__, **fields}, separators=(",", ":")).encode()
+    parts = [_HEAD.pack(MAGIC, COPY_FORMAT, len(text)), text, *body]
+    checksum = xxh3_64()
+    for part in parts:
+        checksum.update(part)
+    return b"".join([*parts, checksum.digest()])
+
+
+@contextmanager
+def _opened(name: Name, data: bytes | None) -> Iterator[tuple[dict[str, Any], bytes]]:
+    """Yields the fields and the body. Whatever the block cannot decode becomes `Unreadable`."""
+    if data is None:
+        raise Unreadable("is missing")
+    if len(data) < _HEAD.size + _CHECKSUM_BYTES or not data.startswith(MAGIC):
+        raise Unreadable("is damaged: it is cut off, or no object of a copy")
+    if xxh3_64_digest(memoryview(data)[:-_CHECKSUM_BYTES]) != data[-_CHECKSUM_BYTES:]:
+        raise Unreadable("is damaged: its checksum does not fit")
+    _, version, length = _HEAD.unpack_from(data)
+    try:
+        fields = _typed(json.loads(data[_HEAD.size : _HEAD.size + length]), dict)
+        if version > COPY_FORMAT:
+            raise CopyNewer(
+                f"{name} of the copy was written by raft-actors {fields.get('written_by')} in format {version}, and "
+                f"{__version__} reads up to format {COPY_FORMAT}: use that release or a later one",
+                name=str(name),
+            )
+        if fields["name"] != str(name):
+            raise ValueError(f"the content of {fields['name']}")
+        yield fields, data[_HEAD.size + length : -_CHECKSUM_BYTES]
+    except KeyError as missing:
+        raise Unreadable(f"is damaged: it lacks the field {missing}") from missing
+    except (ValueError, TypeError, RecursionError) as refusal:
+        raise Unreadable(f"is damaged: it holds {refusal}") from refusal
+
+
+def _typed(value: object, kind: type[T]) -> T:
+    if type(value) is not kind:
+        raise TypeError(f"a {type(value).__name__} where a {kind.__name__} belongs")
+    return value
+
+
+def _name(text: object, kind: type[T]) -> T:
+    return _typed(parse(_typed(text, str)), kind)

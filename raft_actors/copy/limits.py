@@ -1,0 +1,51 @@
+"""The sizes and periods of a copy. Tests and simulated worlds shrink them; safety depends on none."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+_MIB: Final = 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limits:
+    """The defaults are the product's."""
+
+    piece_bytes_max: int = 4 * _MIB
+    """Entries in one piece of the log. A single larger entry is a piece of its own."""
+    snapshot_log_bytes: int = 1 * _MIB
+    """A snapshot is due when the log behind the newest one is larger than both that snapshot and this."""
+    snapshot_pieces: int = 1000
+    """A snapshot is also due when the log behind the newest one has this many pieces."""
+    snapshot_poll_s: float = 0.05
+    """How often the uploader asks whether the snapshot that it needs has been taken."""
+    snapshot_stall_s: float = 300.0
+    """An upload that makes no progress for so long is abandoned: its open file takes room on the member's disk."""
+
+    snapshots_kept: int = 3
+    hours_kept: int = 24
+    hour_s: float = 3600.0
+    survey_every_s: float = 300.0
+    """How often the uploader lists the whole copy, to clean up and to notice missing objects."""
+    deletes_max: int = 200
+    """Objects in one delete, so that a flush never waits long behind a clean-up."""
+
+    sign_every_s: float = 8.0
+    """The owner's sign of life and its check for a successor; with the calls' own time, at least every 10 s."""
+    sign_pause_s: float = 1.0
+    """The shortest time between two signs. One follows each upload, to guard the last piece."""
+    dead_after_s: float = 30.0
+    """An owner without a sign for so long is dead. A start waits at least as long before it refuses."""
+
+    retry_s_min: float = 0.25
+    retry_s_max: float = 8.0
+    flush_retry_s_max: float = 1.0
+    """The longest pause after a failure while a flush waits."""
+
+    reads_max: int = 32
+    """Objects that a restore reads at once."""
+    read_bytes_max: int = 32 * _MIB
+
+
+LIMITS: Final = Limits()

@@ -1,0 +1,175 @@
+"""Reads a point of return for the seeder, and verifies a whole copy. Both read many objects at once."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from typing import Final, TypeAlias, TypeVar
+
+from raft_actors.copy.bucket import Bucket
+from raft_actors.copy.formats import (
+    Manifest,
+    Piece,
+    Unreadable,
+    decode_manifest,
+    decode_owner,
+    decode_part,
+    decode_piece,
+    decode_record,
+    decode_sign,
+)
+from raft_actors.copy.layout import (
+    ClaimName,
+    Listing,
+    ManifestName,
+    Name,
+    PartName,
+    PieceName,
+    RecordName,
+    SignName,
+    end_of,
+)
+from raft_actors.copy.limits import LIMITS, Limits
+from raft_actors.copy.survey import Flaw, Point, Survey
+from raft_actors.core.entries import Entry
+from raft_actors.core.types import EntryId
+
+N = TypeVar("N", bound=Name)
+T = TypeVar("T")
+
+OnProgress: TypeAlias = Callable[[int, int], None]
+"""Gets the bytes that have been read, and the bytes in all."""
+
+
+class _Fetcher:
+    """Reads objects in batches of bounded count and size, and reports the progress."""
+
+    def __init__(
+        self, bucket: Bucket, listing: Listing, names: Sequence[Name], on_progress: OnProgress | None, limits: Limits
+    ) -> None:
+        self._bucket, self._listing, self._on_progress, self._limits = bucket, listing, on_progress, limits
+        self._read_bytes, self._total_bytes = 0, listing.size_bytes(names)
+
+    async def fetch(self, names: Sequence[N]) -> AsyncIterator[tuple[N, bytes | None]]:
+        for batch in self._batches(names):
+            contents = await self._bucket.get_many([str(name) for name in batch])
+            self._read_bytes += self._listing.size_bytes(batch)
+            if self._on_progress is not None:
+                self._on_progress(self._read_bytes, self._total_bytes)
+            for found in zip(batch, contents, strict=True):
+                yield found
+
+    def _batches(self, names: Sequence[N]) -> Iterator[list[N]]:
+        batch: list[N] = []
+        batch_bytes = 0
+        for name in names:
+            size_bytes = self._listing.objects[name].size_bytes
+            if batch and (
+                len(batch) == self._limits.reads_max or batch_bytes + size_bytes > self._limits.read_bytes_max
+            ):
+                yield batch
+                batch, batch_bytes = [], 0
+            batch.append(name)
+            batch_bytes += size_bytes
+        if batch:
+            yield batch
+
+
+class _Log:
+    """Joins pieces behind a snapshot, and proves that they are of one history."""
+
+    def __init__(self, last: EntryId) -> None:
+        self._last = last
+        self._recent: Sequence[Entry] = ()
+
+    def extend(self, name: PieceName, piece: Piece) -> Sequence[Entry]:
+        """Returns the entries that are new. Raises `Unreadable`."""
+        known = self._last.index + 1 - name.first
+        assert 0 <= known < len(piece.entries), f"{name} does not lead on from {self._last}"
+        term = piece.entries[known - 1].term if known else piece.previous_term
+        shared = zip(reversed(self._recent), reversed(piece.entries[:known]), strict=False)
+        if term != self._last.term or any(ours != theirs for ours, theirs in shared):
+            raise Unreadable(f"is of another history than the log up to index {self._last.index}")
+        self._last, self._recent = end_of(name), piece.entries
+        return piece.entries[known:]
+
+
+class PointReader:
+    """Reads one point of a survey. Each call raises `CopyDamaged`, `CopyNewer`, `BucketError`."""
+
+    def __init__(
+        self,
+        bucket: Bucket,
+        found: Survey,
+        point: Point,
+        on_progress: OnProgress | None = None,
+        limits: Limits = LIMITS,
+    ) -> None:
+        self._bucket, self._survey, self._point = bucket, found, point
+        self._fetcher: Final = _Fetcher(bucket, found.listing, point.objects()[1:], on_progress, limits)
+
+    async def header(self) -> Manifest:
+        """Returns the genesis of the cluster that took the snapshot, and what the snapshot stands for."""
+        name = self._point.snapshot
+        return self._decoded(decode_manifest, name, await self._bucket.get(str(name)))
+
+    async def chunks(self) -> AsyncIterator[bytes]:
+        """Yields the snapshot's state, in chunks of at most 4 MiB."""
+        async for name, data in self._fetcher.fetch(self._point.snapshot.parts()):
+            yield self._decoded(decode_part, name, data)
+
+    async def entries(self) -> AsyncIterator[Sequence[Entry]]:
+        """Yields the entries behind the snapshot, each once, piece by piece."""
+        log = _Log(end_of(self._point.snapshot.upload))
+        async for name, data in self._fetcher.fetch(self._point.pieces):
+            yield self._decoded(lambda name, data: log.extend(name, decode_piece(name, data)), name, data)
+
+    def _decoded(self, decode: Callable[[N, bytes | None], T], name: N, data: bytes | None) -> T:
+        try:
+            return decode(name, data)
+        except Unreadable as why:
+            raise self._survey.damaged(Flaw(str(name), str(why))) from why
+
+
+async def verify(
+    bucket: Bucket, found: Survey, on_progress: OnProgress | None = None, limits: Limits = LIMITS
+) -> list[Flaw]:
+    """Reads every object that a point of return can need, and returns all flaws. Raises `CopyNewer`, `BucketError`.
+
+    `found.best(without=their names)` is then the latest point that can be restored. The owner may be running.
+    """
+    listing, best = found.listing, found.best()
+    needed = {name for point in found.points for name in point.objects()}.union(found.own_pieces())
+    names: list[Name] = [*listing.claims, *listing.records, *listing.signs, *sorted(needed, key=str)]
+    chain = set(() if best is None else best.pieces)
+    log = None if best is None else _Log(end_of(best.snapshot.upload))
+    flaws: list[Flaw] = []
+    vanished: list[Flaw] = []
+    async for name, data in _Fetcher(bucket, listing, names, on_progress, limits).fetch(names):
+        try:
+            if isinstance(name, PieceName) and name in chain and log is not None:
+                log.extend(name, decode_piece(name, data))
+            else:
+                _decode(name, data)
+        except Unreadable as why:
+            (vanished if data is None else flaws).append(Flaw(str(name), str(why)))
+            log = None if name in chain else log
+    if vanished:  # the owner's clean-up may have removed them since the survey
+        listed = {item.name for item in await bucket.list()}
+        flaws += [flaw for flaw in vanished if flaw.name in listed]
+    return list(dict.fromkeys([*flaws, *found.flaws]))
+
+
+def _decode(name: Name, data: bytes | None) -> object:
+    match name:
+        case ClaimName():
+            return decode_owner(name, data)
+        case RecordName():
+            return decode_record(name, data)
+        case SignName():
+            return decode_sign(name, data)
+        case PieceName():
+            return decode_piece(name, data)
+        case PartName():
+            return decode_part(name, data)
+        case ManifestName():
+            return decode_manifest(name, data)

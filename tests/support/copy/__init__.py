@@ -1,0 +1,1 @@
+"""A bucket in memory, and a member that feeds an uploader."""
