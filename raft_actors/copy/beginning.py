@@ -11,7 +11,7 @@ from enum import Enum
 from random import Random
 
 from raft_actors.copy.bucket import Bucket
-from raft_actors.copy.formats import Owner, Record
+from raft_actors.copy.formats import Owner
 from raft_actors.copy.layout import OWNERS, Life, Listing, random_id
 from raft_actors.copy.limits import LIMITS, Limits
 from raft_actors.copy.owners import Claim, OwnerWatch, Waiting, create_claim, next_floor_us, path_owned, read_owner
@@ -160,7 +160,7 @@ class Starter:
         self._bucket, self._clock, self._rng, self._limits = bucket, clock, rng, limits
         self._local, self._take_over, self._point, self._replaces = local, take_over, point, replaces
         self._owner = Owner(life=Life(0, random_id(rng)), maker=maker, about=about or {})
-        self._watch = OwnerWatch(bucket, clock, rng, limits)
+        self._watch = OwnerWatch(bucket, clock, limits)
         self._preview: Plan | None = None
 
     async def preview(self) -> Plan:

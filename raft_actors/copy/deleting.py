@@ -28,7 +28,7 @@ async def delete_copy(
     """
     if not (await survey(bucket)).listing.objects:
         return 0
-    watch = OwnerWatch(bucket, clock, rng, limits)
+    watch = OwnerWatch(bucket, clock, limits)
     while number := Listing(await bucket.list(OWNERS)).highest_owner:
         present = await read_owner(bucket, number)
         if present.deleting or (waiting := await watch.poll(present)) is None:

@@ -18,6 +18,8 @@ class Limits:
     """A snapshot is due when the log behind the newest one is larger than both that snapshot and this."""
     snapshot_pieces: int = 1000
     """A snapshot is also due when the log behind the newest one has this many pieces."""
+    ending_log_share: float = 1 / 16
+    """At an orderly end this share of the snapshot's size is enough: the next start replays a log far more slowly."""
     snapshot_poll_s: float = 0.05
     """How often the uploader asks whether the snapshot that it needs has been taken."""
     snapshot_stall_s: float = 300.0

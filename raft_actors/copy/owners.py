@@ -163,11 +163,10 @@ class Waiting:
 class OwnerWatch:
     """Finds out, poll by poll, whether a path's owner lives. It ends within twice `dead_after_s` and a poll."""
 
-    def __init__(self, bucket: Bucket, clock: Callable[[], float], rng: Random, limits: Limits) -> None:
-        self._bucket, self._clock, self._rng, self._limits = bucket, clock, rng, limits
-        self._began_s = inf
+    def __init__(self, bucket: Bucket, clock: Callable[[], float], limits: Limits) -> None:
+        self._bucket, self._clock, self._limits = bucket, clock, limits
+        self._began_s = self._seen_s = self._dead_at_s = inf
         self._seen: tuple[Life, Sign | None] | None = None
-        self._dead_at_s = inf
 
     async def poll(self, owner: Owner) -> Waiting | None:
         """Returns None if the highest owner has ended or is dead. Raises `PathOwned`, `BucketError`, `CopyNewer`."""
@@ -182,10 +181,10 @@ class OwnerWatch:
                 return None
             self._began_s, self._dead_at_s = asked_s, self._clock() + dead_after_s - age_s
         elif self._seen != (owner.life, sign):
-            if asked_s - self._began_s >= dead_after_s:
+            if self._seen_s - self._began_s >= dead_after_s:  # so the sign was written after the wait
                 raise path_owned(self._bucket.uri, owner)
             self._dead_at_s = self._clock() + dead_after_s
-        self._seen = owner.life, sign
+        self._seen, self._seen_s = (owner.life, sign), asked_s
         return None if asked_s >= self._dead_at_s else Waiting(owner, max(0.0, self._dead_at_s - self._clock()))
 
     async def _read_sign(self, life: Life) -> Sign | None:
@@ -199,7 +198,7 @@ class OwnerWatch:
 
     async def _age_s(self, life: Life) -> float:
         """Returns the time since the owner's last write to its claim, record or sign, by the bucket's clock."""
-        probe = f"{PROBES}/clock-{random_id(self._rng)}"
+        probe = f"{PROBES}/clock"  # one name, so that failed attempts leave one object at most
         await self._bucket.put(probe, b"")
         now_s = [item.modified_s for item in await self._bucket.list(PROBES) if item.name == probe]
         with suppress(BucketError):

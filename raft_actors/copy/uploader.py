@@ -359,10 +359,11 @@ class Uploader:
             return inf
         if self._snapshot is not None:
             return -inf
+        share = limits.ending_log_share if self._ending else 1
         is_due = (
             tail is None
             or tail.piece_count >= limits.snapshot_pieces
-            or tail.log_bytes > max(tail.snapshot_bytes, limits.snapshot_log_bytes)
+            or tail.log_bytes > max(tail.snapshot_bytes * share, limits.snapshot_log_bytes)
         )
         return self._polled_s + limits.snapshot_poll_s if is_due else inf
 
