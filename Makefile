@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
+.PHONY: help bench-coordination demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
 
 help: ## say what there is
 	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
@@ -41,7 +41,7 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 		echo "'$(PYTHON)' cannot make virtual environments: install the package python3-venv of your system." >&2; exit 1; }
 	@echo "installing into $(VENV), once ..." >&2
 	@$(PYTHON) -m venv $(VENV)
-	@$(PIP) install --constraint $(CONSTRAINTS) --editable '.[analysis,cli,dev]'
+	@$(PIP) install --constraint $(CONSTRAINTS) --editable '.[analysis,cli,s3,dev]'
 	@# An editable install is an import hook, which type checkers do not run. They get a folder with the package alone.
 	@mkdir -p $(VENV)/checkout && ln -sfn "$$(pwd)/raft_actors" $(VENV)/checkout/raft_actors
 	@echo "$$(cd $(VENV)/checkout && pwd)" > "$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')/raft_actors.pth"
@@ -100,6 +100,12 @@ build/libraries/.extras: pyproject.toml constraints.txt tests/integration/librar
 	build/libraries/bin/python -m pip --disable-pip-version-check --quiet install --constraint constraints.txt \
 		--constraint tests/integration/libraries/constraints.txt 'ray[data,default,serve,train,tune]' ipykernel nbclient
 	touch $@
+
+test-s3: $(STAMP) build/seaweedfs/bin/weed ## the tests that use S3, against SeaweedFS in place of moto; needs micromamba
+	TEST_SEAWEEDFS="$$PWD/build/seaweedfs/bin/weed" $(BIN)/python -m pytest -m s3
+
+build/seaweedfs/bin/weed:
+	micromamba create --yes --quiet --prefix "$$PWD/build/seaweedfs" --channel conda-forge seaweedfs=4.18
 
 lint: $(STAMP) ## lint, format and types; writes nothing
 	$(BIN)/ruff check

@@ -289,6 +289,30 @@ class BucketError(RaftActorsError):
     """A call to the bucket or the shared folder failed; the message has the path and the cause."""
 
 
+class BucketMissing(BucketError):
+    """There is no such bucket at this endpoint and in this region, or the folder is gone."""
+
+
+class BucketForbidden(BucketError):
+    """The node has no valid credentials, or they lack a right."""
+
+
+class BucketFull(BucketError):
+    """The bucket or the folder has no room, or its quota is used up."""
+
+
+class BucketUnreachable(BucketError):
+    """The server or the file system gave no answer in time, or failed. A write may still take effect."""
+
+
+class BucketUnfit(BucketError):
+    """The nodes do not share the path, or it does not honour create-if-absent."""
+
+
+class ObstoreMissing(BucketError):
+    """The node lacks the extra `raft-actors[s3]`, which s3://, gs:// and az:// need."""
+
+
 class PeerFailed(RaftActorsError):
     """A peer recorded failures before it ended; `failures` lists their messages, each with its daemon's name."""
 

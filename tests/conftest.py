@@ -11,6 +11,13 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from tests.support.s3 import CREDENTIALS, S3, s3_server
+
+# Before any Ray node starts, for its members use these. No test may reach a cloud with its developer's rights.
+for variable in [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]:
+    del os.environ[variable]
+os.environ.update(CREDENTIALS)
+
 pytest_plugins = ["raft_actors.kv.pytest_plugin"]  # also where the package is not installed
 
 settings.register_profile("repeatable", deadline=None, derandomize=True)  # a red run must be red again, on any machine
@@ -30,6 +37,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if str(item.path).startswith(folders) and not item.get_closest_marker("long"):
             item.add_marker("quick")
+        if "s3_endpoint" in getattr(item, "fixturenames", ()):
+            item.add_marker("s3")
         if item.get_closest_marker("cluster") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(CLUSTER_TIMEOUT_S))
 
@@ -59,3 +68,16 @@ def ray_stays_shut(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
         raise AssertionError("this test starts Ray: pass a fake instead, or mark it with pytest.mark.cluster")
 
     monkeypatch.setattr(ray, "init", refuse)
+
+
+@pytest.fixture(scope="session")
+def s3_endpoint() -> Iterator[str]:
+    with s3_server() as endpoint:
+        yield endpoint
+
+
+@pytest.fixture
+def s3(s3_endpoint: str) -> Iterator[S3]:
+    """An unused `s3.uri` with its `s3.options`. `with s3.fault("forbidden"):` makes trouble there."""
+    with S3(s3_endpoint) as proxy:
+        yield proxy

@@ -307,6 +307,7 @@ BANS = (
             "kv/testing/__init__.py",
             "kv/__init__.py",
             "analysis/__init__.py",
+            "raft_actors/copy/real_bucket.py",  # obstore is an extra
             "analysis/run.py",  # Run.plot: who reads runs without drawing them needs no matplotlib
         ),
     ),

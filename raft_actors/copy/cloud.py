@@ -1,0 +1,176 @@
+"""S3, Google Cloud Storage and Azure Blob Storage as a bucket, through obstore. Imported only for their URIs.
+
+Never:  an exception of obstore, or its text, outside this file. It holds the server's answer, which echoes key ids and
+        session tokens, and the request's URL, which may be signed. Only the status and the error's code are passed on.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+from obstore.exceptions import AlreadyExistsError
+from obstore.store import AzureStore, GCSStore, S3Store
+
+from raft_actors.copy.bucket import Listed
+from raft_actors.copy.location import Location
+from raft_actors.errors import (
+    BucketError,
+    BucketForbidden,
+    BucketFull,
+    BucketMissing,
+    BucketUnfit,
+    BucketUnreachable,
+    ForkedProcess,
+)
+
+T = TypeVar("T")
+
+RETRIES: Final = 3
+"""Of a request that met a broken connection or a busy server, within a second or so. Longer trouble is the caller's."""
+
+_STORES: Final[dict[str, Callable[..., S3Store | GCSStore | AzureStore]]] = {
+    "s3": S3Store,
+    "gs": GCSStore,
+    "az": AzureStore,
+}
+_ENDPOINT_KEYS: Final = {"s3": "aws_endpoint_url_s3", "gs": "base_url", "az": "endpoint"}
+"""S3's plain `endpoint` would lose against the variable AWS_ENDPOINT_URL_S3."""
+
+_NO_OBJECT: Final = ("NoSuchKey", "BlobNotFound")
+_NO_BUCKET: Final = ("NoSuchBucket", "ContainerNotFound")
+_BAD_CREDENTIALS: Final = ("ExpiredToken", "InvalidToken", "TokenRefreshRequired")
+_ASKS_FOR_CREDENTIALS: Final = re.compile(
+    r"token request|/latest/api/token|/latest/meta-data/|/v[12]/credentials|Action=AssumeRole", re.IGNORECASE
+)
+
+_first_process: Final = os.getpid()
+
+
+class _Failure(NamedTuple):
+    """All that is kept of an exception of obstore."""
+
+    kind: type[Exception]
+    status: int | None
+    code: str
+    """The server's name for the error, such as NoSuchKey; empty if it gave none."""
+    of_credentials: bool
+    """The request that failed was one for credentials."""
+    wrong_region: bool
+
+    @classmethod
+    def of(cls, failure: Exception) -> _Failure:
+        text = str(failure)
+        request = text.partition("status code: ")[0]
+        status = re.search(r"status code: (\d{3})", text)
+        code = re.search(r"<Code>([A-Z][A-Za-z]{1,38}[a-z])</Code>", text)
+        return cls(
+            kind=type(failure),
+            status=int(status[1]) if status else None,
+            code=code[1] if code else "",
+            of_credentials=bool(_ASKS_FOR_CREDENTIALS.search(request)),
+            wrong_region="configured region" in request or "<Code>AuthorizationHeaderMalformed<" in text,
+        )
+
+
+class Cloud:
+    """The blocking calls of a bucket. Each object goes up in one request, so none is left half uploaded."""
+
+    def __init__(self, location: Location, timeout_s: float) -> None:
+        self.uri = location.uri
+        self._scheme = location.scheme
+        self._endpoint = location.options.get("endpoint")
+        store = _attempt(partial(_store, location, timeout_s))
+        if isinstance(store, _Failure):
+            account = "AZURE_STORAGE_ACCOUNT_NAME and " if location.scheme == "az" else ""
+            raise BucketForbidden(f"obstore cannot set up {self.uri}: check {account}the credentials of this node")
+        self._store = store
+
+    def create(self, name: str, data: bytes) -> bool:
+        result = _attempt(partial(self._store.put, name, data, mode="create", use_multipart=False))
+        if not isinstance(result, _Failure):
+            return True
+        # obstore says "exists" also for S3's 409, which means that another request is under way, and may yet fail.
+        if result.kind is AlreadyExistsError and (result.status != 409 or result.code == "BlobAlreadyExists"):
+            return False
+        raise self._named(result, "write")
+
+    def put(self, name: str, data: bytes) -> None:
+        result = _attempt(partial(self._store.put, name, data, use_multipart=False))
+        if isinstance(result, _Failure):
+            raise self._named(result, "write")
+
+    def get(self, name: str) -> bytes | None:
+        result = _attempt(lambda: bytes(self._store.get(name).bytes()))
+        if not isinstance(result, _Failure):
+            return result
+        if result.code in _NO_OBJECT:  # FileNotFoundError alone may mean a missing bucket, or any web server's 404
+            return None
+        raise self._named(result, "read")
+
+    def list(self, folder: str, start_after: str) -> Sequence[Listed]:
+        result = _attempt(lambda: self._store.list(folder or None, offset=start_after or None).collect())
+        if isinstance(result, _Failure):
+            raise self._named(result, "list")
+        # A console marks a folder with an empty object, whose name obstore gives without its slash.
+        folders = {"", folder} | {each["path"].rpartition("/")[0] for each in result}
+        return [
+            Listed(each["path"], each["size"], each["last_modified"].timestamp())
+            for each in result
+            if each["size"] or each["path"] not in folders
+        ]
+
+    def delete(self, names: Sequence[str]) -> None:
+        # Outside S3 an absent object is an error, which would end the batch.
+        for batch in [[*names]] if self._scheme == "s3" else [[name] for name in names]:
+            result = _attempt(partial(self._store.delete, batch))
+            if isinstance(result, _Failure):
+                is_absent = self._scheme != "s3" and result.kind is FileNotFoundError and result.code not in _NO_BUCKET
+                if not is_absent:
+                    raise self._named(result, "delete")
+
+    def _named(self, failure: _Failure, action: str) -> BucketError:
+        where = f"{self.uri} at {self._endpoint}" if self._endpoint else self.uri
+        answer = f"{failure.status or ''} {failure.code}".strip() or "no usable answer"
+        failed = f"cannot {action} {where} ({answer})"
+        if failure.of_credentials:
+            return BucketForbidden(f"this node got no credentials for {where}: set them in its environment or its role")
+        if failure.wrong_region:
+            return BucketMissing(f"{where} is in another region: name it as 'region' in storage_options")
+        if failure.status == 507 or re.search("Quota|StorageFull", failure.code):
+            return BucketFull(f"{failed}: free some space, or raise the quota")
+        if failure.status in (401, 403) or failure.code in _BAD_CREDENTIALS:
+            return BucketForbidden(f"{failed}: give every node credentials that may read, write, list and delete there")
+        if failure.status == 404:
+            return BucketMissing(f"{failed}: create the bucket, or correct the URI or the endpoint")
+        if failure.status == 501:
+            return BucketUnfit(f"{failed}: use a server that has create-if-absent (If-None-Match)")
+        return BucketUnreachable(f"{failed}: check the endpoint, its server and the network")
+
+
+def _store(location: Location, timeout_s: float) -> S3Store | GCSStore | AzureStore:
+    config: dict[str, Any] = dict(location.options)
+    if "endpoint" in config:
+        config[_ENDPOINT_KEYS[location.scheme]] = config.pop("endpoint").rstrip("/")
+    timeout = timedelta(seconds=timeout_s)
+    return _STORES[location.scheme](
+        location.bucket,
+        prefix=location.path or None,
+        config=config,
+        client_options={"timeout": timeout, "allow_http": True},  # only an endpoint that says http:// goes without TLS
+        retry_config={"max_retries": RETRIES, "retry_timeout": timeout / 4},
+    )
+
+
+def _attempt(call: Callable[[], T]) -> T | _Failure:
+    """Returns a failure, so that the error which is raised for it has no `__context__`."""
+    if os.getpid() != _first_process:  # obstore would hang here, and may make the parent hang too
+        raise ForkedProcess("a bucket cannot be used in a fork of a process that has used one: use spawn instead")
+    try:
+        return call()
+    except Exception as failure:
+        return _Failure.of(failure)
