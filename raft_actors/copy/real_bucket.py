@@ -63,7 +63,9 @@ def open_bucket(
     except ModuleNotFoundError as absent:
         if (absent.name or "").partition(".")[0] != "obstore":
             raise
-        raise ObstoreMissing(f"{location.uri} needs obstore: run `pip install 'raft-actors[s3]'` on every node") from None
+        raise ObstoreMissing(
+            f"{location.uri} needs obstore: run `pip install 'raft-actors[s3]'` on every node"
+        ) from None
     return RealBucket(cloud.Cloud(location, timeout_s), timeout_s)
 
 
