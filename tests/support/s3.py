@@ -24,6 +24,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 
 BUCKET = "tests"
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "AKIAKEYIDOFTHETESTS", "AWS_SECRET_ACCESS_KEY": "SecretOfTheTests"}
@@ -144,9 +145,9 @@ class S3(ThreadingHTTPServer):
             self.active = before
             ended.set()
 
-    def handle_error(self, *_: object) -> None:
+    def handle_error(self, request: Any, client_address: Any) -> None:
         if not isinstance(sys.exception(), OSError):  # a client that gave up, or was killed
-            raise
+            super().handle_error(request, client_address)
 
 
 class _Proxy(BaseHTTPRequestHandler):
