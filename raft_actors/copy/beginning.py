@@ -190,7 +190,8 @@ class Starter:
         if present is not None and present.life.id == self._owner.life.id:
             return await self._decide_as(present)  # an earlier call has claimed, and lost its answer
         if present is not None and present != preview.survey.owner:
-            await self.preview()  # the path has changed hands, and a refusal must still change nothing
+            # The path has changed hands, and a refusal must still change nothing.
+            self._preview = self._decide(await survey(self._bucket))
         if present is not None and self._waits_for(present) and (waiting := await self._watch.poll(present)):
             return waiting
         number = max(owners.highest_owner + 1, preview.survey.listing.next_number)

@@ -35,10 +35,12 @@ async def delete_copy(
             break
         await wait(waiting)
     claim = ClaimName(number + 1)
-    if not await create_claim(bucket, Owner(life=Life(claim.number, random_id(rng)), deleting=True)):
-        raise path_owned(bucket.uri, await read_owner(bucket, claim.number))
-
+    owner = Owner(life=Life(claim.number, random_id(rng)), deleting=True)
+    await create_claim(bucket, owner)
     names = [str(name) for name in Listing(await bucket.list()).objects if name != claim]
+    # Checked after the listing: another deletion may have removed the claim, and a new store may have begun since.
+    if (holder := await read_owner(bucket, claim.number)) != owner:
+        raise path_owned(bucket.uri, holder)
     for folder in (LIVES, OWNERS):
         await _delete_all(bucket, [name for name in names if name.startswith(folder)], limits)
     await bucket.delete([str(claim)])

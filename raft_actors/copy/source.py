@@ -47,7 +47,7 @@ class Source(Protocol):
 
 
 async def joins(bucket: Bucket, found: Survey, source: Source, cluster_id: bytes, proven_index: int) -> bool:
-    """Whether the source's log goes on from the copy's newest point. False: there is none, or a gap lies between.
+    """Whether the source's log goes on from the copy's newest point. False: a gap or damage lies between.
 
     `proven_index`: up to here the two are known to agree. Raises `BucketError`, `CopyNewer`, or `CopyDamaged` if the
     copy has entries that the source lacks: it is a deposed leader, or old directories were put back
@@ -59,8 +59,12 @@ async def joins(bucket: Bucket, found: Survey, source: Source, cluster_id: bytes
     if reached <= source.committed().index:
         if point is None or (log := source.read_log(point.last.index, 0)) is None:
             return False
-        if log[0] == point.last.term and (point.last.index <= proven_index or await _ends_alike(bucket, point, source)):
-            return True
+        try:
+            is_proven = point.last.index <= proven_index
+            if log[0] == point.last.term and (is_proven or await _ends_alike(bucket, point, source)):
+                return True
+        except Unreadable:
+            return False
     raise CopyDamaged(
         f"the copy at {found.uri} has entries that this leader lacks: if that lasts, the members' directories are "
         "older than the copy, so restore it with `raft-kv recover --from-copy`",
@@ -70,15 +74,12 @@ async def joins(bucket: Bucket, found: Survey, source: Source, cluster_id: bytes
 
 
 async def _ends_alike(bucket: Bucket, point: Point, source: Source) -> bool:
-    """Compares the last entry itself, since two forks of one log may use the same terms."""
+    """Compares the last entry itself, since two forks of one log may use the same terms. Raises `Unreadable`."""
     log = source.read_log(LogIndex(point.last.index - 1), 0)
     if log is None:
         return True
     own = log[1][0]
-    try:
-        if not point.pieces:
-            return decode_manifest(point.snapshot, await bucket.get(str(point.snapshot))).meta.stamp_ms == own.stamp_ms
-        copied = decode_piece(point.pieces[-1], await bucket.get(str(point.pieces[-1]))).entries[-1]
-    except Unreadable:
-        return True  # a restore names the damage, until the next snapshot has replaced it
+    if not point.pieces:
+        return decode_manifest(point.snapshot, await bucket.get(str(point.snapshot))).meta.stamp_ms == own.stamp_ms
+    copied = decode_piece(point.pieces[-1], await bucket.get(str(point.pieces[-1]))).entries[-1]
     return copied == own or isinstance(copied.payload, Configuration)  # seeding makes a no-op of that

@@ -87,7 +87,7 @@ class Survey:
     owner: Owner | None = None
     """The highest claim, if it can be read. Its life may not count yet."""
     life: Life | None = None
-    """The highest life that counts. None: the path holds no data."""
+    """The highest life that counts, or the one that was asked for. None: the path holds no data."""
     record: Record = field(default_factory=Record)
     """That life's record."""
     sign: Sign | None = None
@@ -119,7 +119,7 @@ class Survey:
         signed = 0 if self.sign is None else self.sign.snapshot_index
         if signed > max((snapshot.upload.index for snapshot in own), default=0):
             flaws.append(Flaw(f"{LIVES}/{self.life}/snapshot-{signed:016d}-*.manifest-*", "is missing"))
-        if self.life is not None and self.newest is None:
+        if self.required_index and self.newest is None:
             flaws += self._holes()
         return flaws
 
@@ -253,15 +253,15 @@ async def survey(bucket: Bucket, of: Life | None = None) -> Survey:
     """Surveys the highest life that counts, or the life `of`. Raises `BucketError`, `CopyNewer`.
 
     A listing beside a running upload may show an object and miss an earlier one. That one was there before the listing
-    ended, so the next listing must reach as far as the first one showed, and no further (hazards.md#torn-listing).
+    ended, so the next listing must reach as far as the first one showed, and no further.
     """
     found = await _survey_once(bucket, of)
     for _ in range(_LISTINGS_MAX - 1):
         if not found.flaws:
             break
-        first, found = found, await _survey_once(bucket, of)
-        if found.life == first.life:
-            return replace(found, required_index=first.required_index)
+        before, found = found, await _survey_once(bucket, of)
+        if found.life == before.life:
+            found = replace(found, required_index=before.required_index)
     return found
 
 
@@ -274,46 +274,45 @@ async def _survey_once(bucket: Bucket, of: Life | None) -> Survey:
             found = replace(found, owner=decode_owner(claim, await bucket.get(str(claim))))
         except Unreadable as why:
             found = replace(found, unreadable=(Flaw(str(claim), str(why)),))
-    return await _first_that_counts(bucket, found, listing.lives() if of is None else [of])
+    if of is not None:
+        return await _survey_life(bucket, found, of)
+    return await _first_that_counts(bucket, found, listing.lives())
 
 
 async def _first_that_counts(bucket: Bucket, found: Survey, lives: Sequence[Life]) -> Survey:
-    for life in lives:
-        if (counted := await _survey_life(bucket, replace(found, life=life), lives)) is not None:
+    """A life counts once its copy has reached an index. One whose record is damaged may have, by that record."""
+    for at, life in enumerate(lives):
+        counted = await _survey_life(bucket, found, life)
+        lost = [flaw for flaw in counted.unreadable if flaw.name.endswith(".life")]
+        if counted.required_index or (lost and any(name.life == life for name in found.listing.records)):
+            if lost:  # the points of the life before can still be chosen
+                before = await _first_that_counts(bucket, found, lives[at + 1 :][:_EARLIER_LIVES_MAX])
+                return replace(counted, record=before.as_record(continues=False))
             return counted
     return found
 
 
-async def _survey_life(bucket: Bucket, found: Survey, lives: Sequence[Life]) -> Survey | None:
-    """Adds the life's record and sign. Returns None if the life does not count: no caller has been served by it."""
-    life, listing = found.life, found.listing
-    assert life is not None, "a survey of no life"
-    flaws: list[Flaw] = []
-    sign, record = None, None
-    if (sign_name := SignName(life)) in listing:
+async def _survey_life(bucket: Bucket, found: Survey, life: Life) -> Survey:
+    """Adds a life, its record and sign, and the index that all of them show it to have reached."""
+    found, flaws = replace(found, life=life), []
+    name = next((name for name in found.listing.records if name.life == life), None)
+    try:
+        if name is None:
+            raise Unreadable("is missing")
+        found = replace(found, record=decode_record(name, await bucket.get(str(name))))
+    except Unreadable as why:
+        flaws.append(Flaw(str(name or f"{OWNERS}/{life}-*.life"), str(why)))
+    if (sign := SignName(life)) in found.listing:
         try:
-            sign = decode_sign(sign_name, await bucket.get(str(sign_name)))
+            found = replace(found, sign=decode_sign(sign, await bucket.get(str(sign))))
         except Unreadable as why:
-            flaws.append(Flaw(str(sign_name), str(why)))
-    name = next((name for name in listing.records if name.life == life), None)
-    if name is not None:
-        try:
-            record = decode_record(name, await bucket.get(str(name)))
-        except Unreadable as why:
-            flaws.append(Flaw(str(name), str(why)))
+            flaws.append(Flaw(str(sign), str(why)))
 
-    ends = [*_indexes(found.own_snapshots(), found.own_pieces()), 0 if sign is None else sign.index]
-    if record is not None and record.base is not None and record.continues:
+    record = found.record
+    ends = [*_indexes(found.own_snapshots(), found.own_pieces()), 0 if found.sign is None else found.sign.index]
+    if record.base is not None and record.continues:
         ends += _indexes([record.base], record.pieces)
-    may_continue = name is not None and record is None
-    if not any(ends) and not may_continue:
-        return None
-    if name is None:
-        flaws.append(Flaw(f"{OWNERS}/{life}-*.life", "is missing"))
-    if record is None:  # the points of the life before can still be chosen
-        earlier = [other for other in lives if other < life][:_EARLIER_LIVES_MAX]
-        record = (await _first_that_counts(bucket, replace(found, life=None), earlier)).as_record(continues=False)
-    return replace(found, record=record, sign=sign, required_index=max(ends), unreadable=(*flaws, *found.unreadable))
+    return replace(found, required_index=max(ends), unreadable=(*flaws, *found.unreadable))
 
 
 def _indexes(snapshots: Iterable[ManifestName], pieces: Iterable[PieceName]) -> list[int]:

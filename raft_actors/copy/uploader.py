@@ -373,15 +373,17 @@ class Uploader:
             return
         try:
             name, data = upload.next_object()
+        except BaseException:
+            self.close()
+            self._snapshot_floor = LogIndex(upload.upload.index + 1)  # each try with this file would leave parts behind
+            raise
+        try:
             await self._write(name, data)
-            upload.advance(self._clock())
-        except (BucketError, StorageError, OSError) as trouble:
-            if (
-                not isinstance(trouble, BucketError)
-                or self._clock() - upload.progress_s > self._limits.snapshot_stall_s
-            ):
+        except BucketError:
+            if self._clock() - upload.progress_s > self._limits.snapshot_stall_s:
                 self.close()
             raise
+        upload.advance(self._clock())
         if isinstance(name, ManifestName):
             self.close()
             self._copied(name.upload.index, name.upload.index)
@@ -392,6 +394,8 @@ class Uploader:
         assert self._record is not None, "a snapshot of no life"
         if self._snapshot_floor is None:
             self._snapshot_floor = self._committed.index
+        if self._snapshot_floor > self._committed.index:
+            raise StorageError("the leader cannot read its snapshot; the copy gets a new one after the next write")
         self._polled_s = self._clock()
         if (snapshot := self._source.open_snapshot(self._snapshot_floor)) is not None:
             last = snapshot.meta.last

@@ -57,6 +57,7 @@ from raft_actors.protocol import entries as codec
 from raft_actors.protocol import peer_messages
 from raft_actors.protocol.codec import Malformed
 from tests.campaigns.storage.decoders_of_messages import APPLICATION
+from tests.campaigns.storage.decoders_of_the_copy import COPY
 from tests.campaigns.storage.on_disk import ON_DISK
 from tests.campaigns.storage.target import Decoder
 from tests.support.core.builders import without_heads
@@ -597,5 +598,5 @@ _STORE: Final = (
     ),
 )
 
-DECODERS: Final[tuple[Decoder, ...]] = (*_PEERS, *APPLICATION, *_STORE, *ON_DISK)
+DECODERS: Final[tuple[Decoder, ...]] = (*_PEERS, *APPLICATION, *_STORE, *ON_DISK, *COPY)
 """In a fixed order: a case is the n-th try of a unit."""

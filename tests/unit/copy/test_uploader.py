@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 
 from raft_actors.copy.bucket import complete
 from raft_actors.errors import BucketError, CopyDamaged, CopyForeign
 from tests.support.copy.memory_bucket import failing
-from tests.support.copy.rig import History, Leader, Path
+from tests.support.copy.rig import FakeSnapshot, History, Leader, Path
 
 
 def test_a_flush_is_one_put_and_one_short_listing() -> None:
@@ -291,3 +293,38 @@ def test_the_end_is_marked_only_once_all_is_flushed() -> None:
     sign = path.survey().sign
     assert sign is not None
     assert (sign.ended, sign.index) == (True, index)
+
+
+def test_an_orderly_end_replaces_a_long_log_by_a_snapshot() -> None:
+    path = Path(snapshot_log_bytes=1000)
+    leader = path.start()
+    leader.history.write(1, bytes(20_000))
+    assert leader.flush()
+    assert leader.flush(100)
+    leader.run(10)
+    assert len(path.names("manifest")) == 1
+    leader.run(1, ending=True)
+    assert (len(path.names("manifest")), leader.uploader.status.snapshot_pending) == (2, False)
+
+
+def test_a_new_leader_replaces_a_last_piece_that_is_damaged() -> None:
+    path = Path()
+    leader = path.running().successor()
+    path.bucket.objects[path.names("log-")[-1]] = b"damaged"
+    assert leader.flush()
+    assert path.read() == leader.history.entries
+
+
+def test_a_snapshot_that_cannot_be_read_gets_no_manifest_and_no_second_try(monkeypatch: pytest.MonkeyPatch) -> None:
+    def damaged(_: FakeSnapshot) -> Iterator[bytes]:
+        yield b"first"
+        raise OSError("bad sector")
+
+    path = Path()
+    leader = path.start()
+    with monkeypatch.context() as patch:
+        patch.setattr(FakeSnapshot, "chunks", damaged)
+        leader.run(100)
+    assert (len(path.names("lives/")), leader.history.open_count) == (1, 0)
+    assert "cannot read its snapshot" in str(leader.uploader.status.trouble)
+    assert leader.flush(1)
