@@ -6,12 +6,14 @@ Never:  hooks, options, markers, fixtures that are used unasked, or an import of
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raft_actors import kv
 from raft_actors.kv import testing
+
+if TYPE_CHECKING:
+    from raft_actors import kv
 
 
 @pytest.fixture

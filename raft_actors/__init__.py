@@ -27,9 +27,6 @@ from typing import TYPE_CHECKING, Final
 
 from raft_actors._version import __version__
 
-if sys.platform == "win32":
-    raise ImportError("raft-actors needs file locks and syncs that Windows does not have: run it on Linux or in WSL 2.")
-
 if TYPE_CHECKING:
     import raft_actors.analysis as analysis
     import raft_actors.kv as kv
@@ -198,6 +195,8 @@ _MODULES: Final = {
 def __getattr__(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if sys.platform == "win32":  # not at the import, or pytest, which loads our plugin, would not start there
+        raise ImportError("raft-actors needs file locks and syncs that Windows lacks: run it on Linux or in WSL 2.")
     if name in _PACKAGES:
         return importlib.import_module(f"raft_actors.{name}")
     return getattr(importlib.import_module(_MODULES.get(name, "raft_actors.errors")), name)

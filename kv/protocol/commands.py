@@ -81,6 +81,7 @@ class Opcode(IntEnum):
 
     AWAIT_ROOM = 40
     DEAD_LETTERS = 41
+    PEEK = 42
 
     READ_AT = 55
     TRANSACT = 56

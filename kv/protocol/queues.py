@@ -189,6 +189,14 @@ class Purged(NamedTuple):
     """Where it ends: items that came after the first step are left alone."""
 
 
+class Peeked(NamedTuple):
+    """A page of waiting items."""
+
+    is_cut: bool
+    """Whether items that were asked for are missing, because the answer would be too large."""
+    items: list[Item]
+
+
 class QueueItem(NamedTuple):
     """A queue item, for inspection."""
 
@@ -290,6 +298,11 @@ def encode_dead_query(name: bytes, start_after: int, limit: int) -> bytes:
     return _encode(Opcode.DEAD_LETTERS, name, start_after, limit)
 
 
+def encode_peek(name: bytes, start_after: int, limit: int) -> bytes:
+    """Query for a page of waiting items."""
+    return _encode(Opcode.PEEK, name, start_after, limit)
+
+
 def _encode(opcode: Opcode, *fields: Any) -> bytes:
     return bytes((opcode,)) + pack_many(fields)
 
@@ -306,6 +319,14 @@ def decode_granted(result: bytes) -> Granted | None:
 
 def decode_items(result: bytes) -> list[Item]:
     return _items(results.fields_of(result))
+
+
+def decode_peeked(result: bytes) -> Peeked:
+    match results.fields_of(result):
+        case [bool(is_cut), *fields] if fields or not is_cut:
+            return Peeked(is_cut, _items(fields))
+        case _:
+            raise malformed()
 
 
 def _items(fields: list[Any]) -> list[Item]:
@@ -433,7 +454,8 @@ def decode_claimed_query(query: bytes) -> tuple[int, int]:
             raise CommandMalformed.of()
 
 
-def decode_dead_query(query: bytes) -> tuple[bytes, int, int]:
+def decode_page_query(query: bytes) -> tuple[bytes, int, int]:
+    """The reverse of `encode_dead_query` and of `encode_peek`."""
     match fields_of(query):
         case [name, start_after, limit] if _is_within(start_after) and _is_within(limit, ITEMS_SHOWN_MAX):
             return decode_name(name), start_after, limit
@@ -448,6 +470,10 @@ def encode_granted(granted: Granted | None) -> bytes:
 
 def encode_items(items: Iterable[Item]) -> bytes:
     return results.encode_fields(chain.from_iterable(items))
+
+
+def encode_peeked(peeked: Peeked) -> bytes:
+    return results.encode_fields(chain((peeked.is_cut,), *peeked.items))
 
 
 def _declared(field: object) -> Declared:

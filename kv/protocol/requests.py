@@ -50,6 +50,7 @@ from raft_actors.kv.protocol.queues import (
     Granted,
     Item,
     NewItem,
+    Peeked,
     Purge,
     Purged,
     QueueState,
@@ -520,6 +521,10 @@ class Requests:
     def dead_letters(self, name: str, start_after: int, limit: int) -> StoreRequest[list[Item]]:
         query = queue_commands.encode_dead_query(commands.encode_name(name), start_after, limit)
         return StoreRequest("dead_letters", query, queue_commands.decode_items, "linearizable", count=limit)
+
+    def peek(self, name: str, start_after: int, limit: int) -> StoreRequest[Peeked]:
+        query = queue_commands.encode_peek(commands.encode_name(name), start_after, limit)
+        return StoreRequest("peek", query, queue_commands.decode_peeked, "linearizable", count=limit)
 
     def queue(self, name: str, items_max: int) -> StoreRequest[QueueState]:
         query = queue_commands.encode_queue_query(commands.encode_name(name), items_max)

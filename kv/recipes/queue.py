@@ -267,6 +267,21 @@ class Queue(QueueCalls):
         return await self._listed_state(limit)
 
     @blocking
+    async def peek(
+        self, *, start_after: int = 0, limit: int = ITEMS_SHOWN_MAX, timeout_s: float | None = None
+    ) -> dict[int, Any]:
+        """Returns the items that can be claimed now, in order and by their numbers, and leaves them in the queue.
+
+        Numbers rise in the order in which items were put. Fewer than `limit` items mean that no more were waiting.
+
+        Args:
+            start_after: Only those with a higher number.
+            limit: The most to return, up to 10,000.
+            timeout_s: Seconds that the call may take; by default the client's.
+        """
+        return await self._peek(start_after, limit, timeout_s)
+
+    @blocking
     async def qsize(self) -> int:
         """How many items can be claimed now."""
         return (await self._state()).waiting
@@ -432,6 +447,7 @@ class AsyncQueue(QueueCalls):
     get_nowait_batch = awaited(Queue.get_nowait_batch)
     join = awaited(Queue.join)
     state = awaited(Queue.state)
+    peek = awaited(Queue.peek)
     qsize = size = awaited(Queue.qsize)
     empty = awaited(Queue.empty)
     full = awaited(Queue.full)

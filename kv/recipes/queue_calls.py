@@ -16,11 +16,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
+from raft_actors.client.sender import TIMEOUT_S_MAX
 from raft_actors.errors import Outcome, Timeout
 from raft_actors.kv.calls import POLL_S, Late, left_s, note_release
 from raft_actors.kv.errors import ArgumentInvalid, ClaimLost, Full, GrantsPaused, KVError, LeaseEnded
 from raft_actors.kv.protocol.commands import encode_name
-from raft_actors.kv.protocol.encoded import INT64_MAX
+from raft_actors.kv.protocol.encoded import INT64_MAX, Encoded
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.queues import (
     ITEMS_SHOWN_MAX,
@@ -318,6 +319,19 @@ class QueueCalls(NamedHandle):
                     )
                 with contextlib.suppress(Timeout):
                     await news.wait()
+
+    async def _peek(self, start_after: int, limit: int, timeout_s: float | None) -> dict[int, Any]:
+        start_after, limit = _number("start_after", start_after, least=0), _count("limit", limit, least=1)
+        until_s = self._calls.until_s(timeout_s)
+        await self._compare_settings(until_s)
+        values: dict[int, Any] = {}
+        while wanted := min(limit - len(values), ITEMS_SHOWN_MAX):
+            request = self._requests.peek(self._name, next(reversed(values), start_after), wanted)
+            page = await self._waiter.call(request, min(left_s(until_s), TIMEOUT_S_MAX))
+            values |= {item.number: self._requests.decode(Encoded(item.value)) for item in page.items}
+            if len(page.items) < wanted and not page.is_cut:
+                break
+        return values
 
     async def _dead_letters(self, start_after: int, limit: int) -> list[Item]:
         start_after, limit = _number("start_after", start_after, least=0), _count("limit", limit, least=1)

@@ -652,8 +652,12 @@ class KVMachine:
         return queue_commands.encode_items(self._queues.claimed(*asked, self._limits.batch_bytes_max))
 
     def _dead_letters(self, query: bytes) -> bytes:
-        asked = queue_commands.decode_dead_query(query)
+        asked = queue_commands.decode_page_query(query)
         return queue_commands.encode_items(self._queues.dead_letters(*asked, self._limits.batch_bytes_max))
+
+    def _peek(self, query: bytes) -> bytes:
+        asked = queue_commands.decode_page_query(query)
+        return queue_commands.encode_peeked(self._queues.peek(*asked, self._limits.batch_bytes_max))
 
     # -- rate limiters ------------------------------------------------------------------------------------------------
 
@@ -756,6 +760,7 @@ _DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
     Opcode.RELEASE: (KVMachine._release, _refuse),
     Opcode.AWAIT_ROOM: (KVMachine._await_room, _refuse),
     Opcode.DEAD_LETTERS: (_refuse, KVMachine._dead_letters),
+    Opcode.PEEK: (_refuse, KVMachine._peek),
     Opcode.PURGE: (KVMachine._purge, _refuse),
     Opcode.QUEUE: (_refuse, KVMachine._queue),
     Opcode.CLAIMED: (_refuse, KVMachine._claimed),

@@ -34,6 +34,7 @@ from raft_actors.kv.protocol.queues import (
     Granted,
     Item,
     NewItem,
+    Peeked,
     Purge,
     Purged,
     PurgeMode,
@@ -359,6 +360,11 @@ class QueueTable:
 
     def dead_letters(self, name: bytes, start_after: int, limit: int, bytes_max: int) -> list[Item]:
         return list(self._items(islice(self._entries.walk(name, EntryState.DEAD, start_after + 1), limit), bytes_max))
+
+    def peek(self, name: bytes, start_after: int, limit: int, bytes_max: int) -> Peeked:
+        entries = list(islice(self._entries.walk(name, EntryState.WAITING, start_after + 1), limit))
+        items = list(self._items(entries, bytes_max))
+        return Peeked(len(items) < len(entries), items)
 
     def _items(self, entries: Iterable[QueueEntry], bytes_max: int) -> Iterator[Item]:
         """Yields the first entry with its value, and as many more as fit."""

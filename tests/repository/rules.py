@@ -45,7 +45,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("raft_actors.kv.stand_ins",),
     ("raft_actors.kv.client", "raft_actors.kv.discovery", "raft_actors.kv.admin", "raft_actors.kv.backup"),
     ("raft_actors.kv",),
-    ("raft_actors.kv.testing.*", "raft_actors.kv.pytest_plugin"),
+    ("raft_actors.optuna.*", "raft_actors.kv.testing.*", "raft_actors.kv.pytest_plugin"),
     ("raft_actors.analysis.*",),
     ("raft_actors.kv.cli.*", "raft_actors.kv.__main__"),
 )

@@ -521,9 +521,12 @@ _STORE: Final = (
     ),
     _request_decoder(
         "dead letters",
-        queue_commands.decode_dead_query,
+        queue_commands.decode_page_query,
         queue_commands.encode_dead_query,
         queue_commands.encode_dead_query(b"queue", 5, 9),
+    ),
+    _request_decoder(
+        "peek", queue_commands.decode_page_query, queue_commands.encode_peek, queue_commands.encode_peek(b"queue", 5, 9)
     ),
     Decoder(
         name="machine, applying", decode=_apply, samples=(*_COMMANDS, *_COORDINATING, _EXPIRING, _DELETE_PREFIX, _QUOTA)
@@ -575,6 +578,7 @@ _STORE: Final = (
     _result_decoder("added", results.decode_added),
     _result_decoder("granted", queue_commands.decode_granted),
     _result_decoder("items", queue_commands.decode_items),
+    _result_decoder("peeked", queue_commands.decode_peeked),
     _result_decoder("purged", queue_commands.decode_purged),
     _result_decoder("queue", queue_commands.decode_queue),
     _result_decoder("places", results.decode_contenders),

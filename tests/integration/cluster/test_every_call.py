@@ -159,6 +159,7 @@ async def queues(store: Noted) -> None:
     await jobs.put_nowait(1)
     await jobs.put_nowait_batch([2, 3, 4])
     assert (await jobs.qsize(), await jobs.size(), await jobs.full(), await jobs.empty()) == (5, 5, True, False)
+    assert list((await jobs.peek(limit=2)).values()) == [0, 1]
     assert (await jobs.get(), await jobs.get_nowait(), await jobs.get_nowait_batch(1)) == (0, 1, [2])
     await (await jobs.claim()).ack()
     await (await jobs.claim()).release()

@@ -31,9 +31,9 @@ OPERATIONS = 25
 class LossyServers(FakeServers):
     """One client's way to the group: some calls fail before they are served, some behind it."""
 
-    def __init__(self, group: FakeGroup, lock: threading.Lock, rng: random.Random) -> None:
+    def __init__(self, group: FakeGroup, lock: threading.RLock, rng: random.Random) -> None:
         super().__init__(group)
-        self._lock = lock
+        self.lock = lock
         self._rng = rng
 
     def begin(
@@ -102,7 +102,7 @@ def work(store: kv.Client, rng: random.Random) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_what_clients_record_has_an_order(seed: int) -> None:
-    group, lock, rows = FakeGroup(machine=lambda: KVMachine(kv.Limits())), threading.Lock(), Rows()
+    group, lock, rows = FakeGroup(machine=lambda: KVMachine(kv.Limits())), threading.RLock(), Rows()
 
     def client(number: int) -> None:
         rng = random.Random(f"{seed} {number}")

@@ -151,6 +151,8 @@ class Traffic:
                 return queues.encode_claimed_query(lease_id, 0)
             case Opcode.DEAD_LETTERS:
                 return queues.encode_dead_query(name.encode(), 0, 10)
+            case Opcode.PEEK:
+                return queues.encode_peek(name.encode(), 0, 10)
             case Opcode.TAKE:
                 return encode_take(name, pick((1, 2)), self._declared(NameKind.RATE_LIMITER))
             case Opcode.CONFIGURE:

@@ -1,0 +1,85 @@
+"""The store on Ray that a user's tests get: its contract, its end, and a study of Optuna on it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import optuna
+import pytest
+import ray
+
+from raft_actors import OptionsDiffer, kv
+from raft_actors.client.discovery import group_options
+from raft_actors.kv.testing import ray_store
+from raft_actors.optuna import JournalBackend
+from tests.support.cluster.world import FAST, PATIENCE_S, actors_of, eventually, kill_process, leader_of, row_of
+from tests.support.kv.contract import Elapse, StoreContract
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture(scope="module")
+def store(ray_cluster: None) -> Iterator[kv.Client]:
+    with ray_store("contract", config=kv.Config(raft=FAST)) as given:
+        yield given
+
+
+class TestOnRay(StoreContract):
+    @pytest.fixture
+    def elapse(self, store: kv.Client) -> Elapse:
+        def wait(seconds: float) -> None:
+            store.put("timer", 0, ttl_s=seconds)
+            eventually(lambda: "timer" not in store)
+
+        return wait
+
+
+def test_a_store_that_runs_is_neither_used_nor_removed(store: kv.Client) -> None:
+    store.put("precious", 1)
+    with pytest.raises(OptionsDiffer), ray_store(store.group, config=kv.Config(raft=FAST)):
+        pass
+    assert store.get("precious") == 1
+
+
+class TestTheFixture:
+    @pytest.fixture
+    def kv_store_options(self, ray_cluster: None) -> Iterator[dict[str, Any]]:
+        self.folders: list[Path] = []
+        yield {"name": "fixture", "members": 1}
+        eventually(lambda: not actors_of("fixture"))
+        assert (ray.is_initialized(), [folder.exists() for folder in self.folders]) == (True, [False])
+
+    def test_a_task_finds_it_and_nothing_is_left(self, kv_ray_store: kv.Client) -> None:
+        self.folders.append(Path(group_options("fixture", PATIENCE_S)["data_dir"]))
+        ray.get(ray.remote(lambda: kv.connect("fixture").put("a", 1)).remote())
+        assert (kv_ray_store.get("a"), len(kv.status("fixture").members)) == (1, 1)
+
+
+@pytest.mark.long
+def test_eight_tasks_make_400_distinct_trials_while_the_leader_is_killed(store: kv.Client) -> None:
+    @ray.remote(num_cpus=0, max_retries=0)
+    def search(storage: optuna.storages.JournalStorage) -> list[int]:
+        numbers = []
+
+        def objective(trial: optuna.Trial) -> float:
+            numbers.append(trial.number)
+            return trial.suggest_float("x", -1, 1) ** 2
+
+        optuna.logging.disable_default_handler()
+        study = optuna.load_study(study_name="search", storage=storage, sampler=optuna.samplers.RandomSampler())
+        study.optimize(objective, n_trials=50)
+        return numbers
+
+    storage = optuna.storages.JournalStorage(JournalBackend(store))
+    study = optuna.create_study(study_name="search", storage=storage)
+    searches, records = [search.remote(storage) for _ in range(8)], store.queue("optuna/default")
+    leader = row_of(store.group, leader_of(store.group))
+    eventually(lambda: records.qsize() > 100)
+    kill_process(leader.pid, leader.server_pid)
+    assert records.qsize() < 1 + 3 * 400, "the study was over before the kill"
+    numbers = [number for found in ray.get(searches, timeout=5 * PATIENCE_S) for number in found]
+    assert sorted(numbers) == [trial.number for trial in study.trials] == list(range(400))
+    assert all(trial.value == trial.params["x"] ** 2 for trial in study.trials)
+    assert records.qsize() == 1 + 3 * 400

@@ -1,0 +1,140 @@
+"""Optuna's journal in a store: Optuna's own suite, and what that leaves out."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from optuna.storages import JournalStorage
+from optuna.testing.pytest_storages import StorageTestCase
+
+from raft_actors import ConfigError, VersionDiffers, kv
+from raft_actors.kv import stand_ins
+from raft_actors.kv.testing import memory_store
+from raft_actors.optuna import JournalBackend, journal
+
+
+@pytest.fixture
+def backend(kv_store: kv.Client) -> JournalBackend:
+    return JournalBackend(kv_store)
+
+
+@pytest.fixture
+def storage(backend: JournalBackend) -> JournalStorage:
+    return JournalStorage(backend)
+
+
+class TestOptunasOwnSuite(StorageTestCase):
+    pass
+
+
+def records(*numbers: Any) -> list[dict[str, Any]]:
+    return [{"n": number} for number in numbers]
+
+
+def test_reads_begin_anywhere_and_go_through_pages(backend: JournalBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal, "PAGE_RECORDS", 3)
+    backend.append_logs(records(*range(9)))
+    for first in (4, 0, 9, 3, 8, 12):
+        assert list(backend.read_logs(first)) == records(*range(first, 9))
+        assert list(pickle.loads(pickle.dumps(backend)).read_logs(first)) == records(*range(first, 9))
+
+
+def test_a_reader_asks_only_for_what_is_new(backend: JournalBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    backend.append_logs(records(0, 1, 2))
+    assert next(iter(backend.read_logs(1))) == {"n": 1}  # Optuna stops so when a record raises
+    peek, pages = kv.Queue.peek, []
+    monkeypatch.setattr(kv.Queue, "peek", lambda *given, **options: pages.append(peek(*given, **options)) or pages[-1])
+    assert (list(backend.read_logs(2)), [len(page) for page in pages]) == (records(2), [1])
+
+
+def test_many_writers_need_one_command_a_record_and_all_read_one_order(backend: JournalBackend) -> None:
+    def write(writer: int) -> list[dict[str, Any]]:
+        own, seen = pickle.loads(pickle.dumps(backend)), []
+        for number in range(10):
+            own.append_logs(records([writer, number]))
+            seen += own.read_logs(len(seen))
+            assert {"n": [writer, number]} in seen
+        return seen
+
+    group = stand_ins.find("default").group
+    before = group.index
+    with ThreadPoolExecutor(16) as threads:
+        views = list(threads.map(write, range(16)))
+    whole = list(backend.read_logs(0))
+    assert len(whole) == 160 >= group.index - before
+    assert all(view == whole[: len(view)] for view in views)
+
+
+def test_records_above_the_value_limit_come_back_and_go_with_their_journal() -> None:
+    with memory_store(config=kv.Config(limits=kv.Limits(value_bytes_max=100))) as store:
+        backend, neighbour = JournalBackend(store, "a"), JournalBackend(store, "a/b")
+        logs = records(*("é" * 40, *("x" * size for size in range(70, 200))))
+        for each in (backend, neighbour):
+            each.append_logs(logs)
+        assert list(backend.read_logs(0)) == logs
+        backend.delete()
+        assert (list(backend.read_logs(0)), list(neighbour.read_logs(0))) == ([], logs)
+        neighbour.delete()
+        assert store.quota().state_bytes == 0
+
+
+def fail_puts(monkeypatch: pytest.MonkeyPatch, fate: Callable[[], tuple[bool, kv.KVError | None]]) -> None:
+    """`fate` says for each put of a queue whether it is made, and what it raises."""
+    put = kv.Queue.put
+
+    def failing(*given: Any, **options: Any) -> None:
+        is_made, failure = fate()
+        if is_made:
+            put(*given, **options)
+        if failure is not None:
+            raise failure
+
+    monkeypatch.setattr(kv.Queue, "put", failing)
+
+
+UNKNOWN = kv.SessionLost("the session is lost", outcome="unknown")
+
+
+@pytest.mark.parametrize("is_made", [True, False])
+def test_an_unknown_outcome_ends_in_one_record(
+    backend: JournalBackend, monkeypatch: pytest.MonkeyPatch, is_made: bool
+) -> None:
+    fail_puts(monkeypatch, iter([(is_made, UNKNOWN), (is_made, UNKNOWN), (True, None)]).__next__)
+    backend.append_logs(records(1))
+    assert list(backend.read_logs(0)) == records(1)
+
+
+def test_an_unknown_outcome_stays_unknown_after_a_refusal_and_at_the_deadline(
+    kv_store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fates = iter([(True, UNKNOWN), (False, kv.NoQuorum("no leader", outcome="not_done"))])
+    fail_puts(monkeypatch, lambda: next(fates, (False, UNKNOWN)))
+    for timeout_s in (60, 0.01):
+        with pytest.raises(kv.SessionLost):
+            JournalBackend(kv_store, timeout_s=timeout_s).append_logs(records(1))
+
+
+def test_a_full_store_refuses_at_once(backend: JournalBackend, kv_store: kv.Client) -> None:
+    kv_store.set_quota(1)
+    with pytest.raises(kv.StoreFull):
+        backend.append_logs(records(1))
+
+
+def test_the_format_is_for_ever(backend: JournalBackend, kv_store: kv.Client) -> None:
+    kv_store.put_many({"optuna/default/k/0": '{"n"', "optuna/default/k/1": ":2}"})
+    items = [{"format": 1, "json": '{"n":1}', "later": 0}, {"format": 1, "key": "k", "parts": 2}, {"format": 2}]
+    kv_store.queue("optuna/default").put_nowait_batch(items)
+    logs = backend.read_logs(0)
+    assert [next(logs), next(logs)] == records(1, 2)
+    with pytest.raises(VersionDiffers, match="format 2"):
+        next(logs)
+
+
+def test_bad_arguments_are_refused(kv_store: kv.Client) -> None:
+    for store, name, timeout_s in [("jobs", "a", 1), (kv_store.aio, "a", 1), (kv_store, 1, 1), (kv_store, "a", 0)]:
+        with pytest.raises(ConfigError):
+            JournalBackend(store, name, timeout_s=timeout_s)

@@ -1,0 +1,19 @@
+"""The fixture `kv_store` keeps the contract that tests/integration/cluster/test_fixtures.py shows of a real store."""
+
+from __future__ import annotations
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.testing import ManualClock
+from tests.support.kv.contract import Elapse, StoreContract
+
+
+class TestInMemory(StoreContract):
+    @pytest.fixture
+    def store(self, kv_store: kv.Client) -> kv.Client:
+        return kv_store
+
+    @pytest.fixture
+    def elapse(self, kv_clock: ManualClock) -> Elapse:
+        return kv_clock.advance
