@@ -59,6 +59,8 @@ nav:
       - guide/watches.md
       - guide/rate-limits-and-settings.md
       - guide/asyncio.md
+      - guide/optuna.md
+      - guide/testing.md
       - guide/state-machine.md
       - guide/fault-injection.md
       - guide/analysing-a-run.md
@@ -83,6 +85,8 @@ nav:
           - reference/api/store.md
           - reference/api/client.md
           - reference/api/recipes.md
+          - reference/api/optuna.md
+          - reference/api/testing.md
           - reference/api/groups.md
           - reference/api/faults.md
           - reference/api/analysis.md

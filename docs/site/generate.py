@@ -17,11 +17,19 @@ from pathlib import Path
 import click
 
 import raft_actors
-from raft_actors import analysis, faults, kv
+from raft_actors import analysis, faults, kv, optuna
 from raft_actors.analysis.__main__ import main as raft_analysis
+from raft_actors.kv import testing
 from raft_actors.kv.cli.main import cli as raft_kv
 
-PAGE_OF_PACKAGE = {kv: "store", raft_actors: "groups", faults: "faults", analysis: "analysis"}
+PAGE_OF_PACKAGE = {
+    kv: "store",
+    raft_actors: "groups",
+    faults: "faults",
+    analysis: "analysis",
+    testing: "testing",
+    optuna: "optuna",
+}
 SETTINGS = (kv.Config, kv.Limits, raft_actors.RaftConfig, raft_actors.SessionLimits)
 WRAPPERS = ("Asked[", "Steps[", "-> Arguments", "awaited(", "submitted(")
 

@@ -9,9 +9,14 @@ from collections.abc import Iterator
 from typing import Any
 
 import raft_actors
-from raft_actors import analysis, faults, kv
+from raft_actors import analysis, faults, kv, optuna
+from raft_actors.kv import testing
 
-PUBLIC = [(name, getattr(package, name)) for package in (raft_actors, kv, faults, analysis) for name in package.__all__]
+PUBLIC = [
+    (name, getattr(package, name))
+    for package in (raft_actors, kv, faults, analysis, testing, optuna)
+    for name in package.__all__
+]
 
 
 def public_functions() -> Iterator[Any]:

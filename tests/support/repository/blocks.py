@@ -7,8 +7,9 @@ from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 GUIDE = sorted((DOCS / "guide").glob("*.md"))
-PAGES_ON_RAY = [DOCS / "quickstart.md", *(page for page in GUIDE if page.name != "analysing-a-run.md")]
-"""tests/repository/test_analysis_document.py runs the page that needs no Ray."""
+RUN_ELSEWHERE = ("analysing-a-run.md", "testing.md")
+"""By tests/repository/test_analysis_document.py and tests/unit/testing/test_plugin.py."""
+PAGES_ON_RAY = [DOCS / "quickstart.md", *(page for page in GUIDE if page.name not in RUN_ELSEWHERE)]
 
 
 def blocks(page: Path, language: str) -> str:

@@ -36,15 +36,14 @@ def test_nothing_is_left():
 """
 
 
-def run_pytest(folder: Path, *arguments: str, before: str = "") -> str:
+def run_pytest(folder: Path, *arguments: str) -> str:
     """Runs pytest in the folder, with our entry point and no other plugin. Returns its output."""
     entry_points = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]["pytest11"]
     (info := folder / "installed-0.dist-info").mkdir()
     (info / "METADATA").write_text("Name: installed\nVersion: 0\n")
     (info / "entry_points.txt").write_text("[pytest11]\n" + "".join(f"{a} = {b}\n" for a, b in entry_points.items()))
-    code = f"import sys, pytest\n{before}\nsys.exit(pytest.main())"
     done = subprocess.run(
-        [sys.executable, "-c", code, "-q", "-Werror", "-p", *entry_points, *arguments],
+        [sys.executable, "-m", "pytest", "-q", "-Werror", "-p", *entry_points, *arguments],
         cwd=folder,
         env=os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
@@ -64,11 +63,17 @@ def test_the_guides_tests_pass_and_leave_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("platform", ["linux", "win32"])
-def test_loading_it_imports_nothing_heavy_and_works_where_the_store_does_not(tmp_path: Path, platform: str) -> None:
+def test_loading_it_imports_nothing_heavy_and_gives_a_test_nothing_unasked(tmp_path: Path) -> None:
     (tmp_path / "test_a.py").write_text(UNTOUCHED)
-    before = f"real, sys.platform = sys.platform, {platform!r}\nimport {pytest_plugin.__name__}\nsys.platform = real"
-    assert "1 passed" in run_pytest(tmp_path, before=before if platform != "linux" else "")
+    assert "1 passed" in run_pytest(tmp_path)
+
+
+@pytest.mark.slow
+def test_it_loads_on_windows_where_the_store_does_not() -> None:
+    code = f"import sys, pytest; sys.platform = 'win32'; import {pytest_plugin.__name__}; print('loaded')"
+    command = [sys.executable, "-c", f"{code}; from raft_actors import start"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=100, check=False)
+    assert (done.stdout, "WSL" in done.stderr) == ("loaded\n", True), done.stderr
 
 
 def test_it_has_no_hook() -> None:
