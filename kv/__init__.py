@@ -23,7 +23,7 @@ Begin with `help(kv.start)` and `help(kv.Client)`. The names, by purpose:
   `RateLimiter`.
 - Hand out work and follow changes: `Queue`, `Claim`, `Watch`.
 - Back up and recover: `save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`.
-- Test your own code: the pytest fixtures `kv_store` and `kv_ray_store`, and `raft_actors.kv.testing`.
+- Test your own code: the fixtures kv_store and kv_ray_store of pytest; see help("raft_actors.kv.testing").
 - Handle failures: `KVError`, whose `outcome` is "not_done", or "unknown" if the call may have taken effect.
 """
 
