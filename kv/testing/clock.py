@@ -131,7 +131,7 @@ class ManualClock:
                 stops_ms.append(store.group.hosts[0].next_due_ms() or until_ms)
             for lease in self._leases():
                 stops_ms.append(self._now_ms + math.floor(interval_s(lease.ttl_s) * 1000))
-                if lease.phase is not Phase.REQUESTED:  # a claim with `max_s` ends although it is renewed
+                if lease.until_s > self.now_s:  # a claim with `max_s` ends although it is renewed
                     stops_ms.append(math.ceil(lease.until_s * 1000))
             self._now_ms = max(self._now_ms + 1, min(stops_ms))
             for store in self._stores:
