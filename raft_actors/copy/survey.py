@@ -111,7 +111,7 @@ class Survey:
 
     @property
     def flaws(self) -> list[Flaw]:
-        """What the listing shows to be wrong, the gravest first. A restore loses nothing if `newest` is there."""
+        """What the listing shows to be wrong. A restore loses nothing if `newest` is there."""
         flaws = list(self.unreadable)
         own = self.own_snapshots()
         for snapshot in own:
@@ -153,7 +153,7 @@ class Survey:
         """Returns the point of this name, or the newest. Raises `NoSuchPoint`, `CopyDamaged`."""
         if name is None and self.life is not None:
             if (newest := self.newest) is None:
-                raise self.damaged(self.flaws[0])
+                raise self.damaged(*self.flaws[:3])
             return newest
         for route in self._routes():
             for count in range(len(route.pieces) + 1):
@@ -167,9 +167,9 @@ class Survey:
             points=names,
         )
 
-    def damaged(self, flaw: Flaw, *others: Flaw) -> CopyDamaged:
-        """Returns the refusal that names the flaw, and the best point that needs none of these objects."""
-        best = self.best(without={found.name for found in (flaw, *others)})
+    def damaged(self, *flaws: Flaw) -> CopyDamaged:
+        """Returns the refusal that names these flaws, and the best point that needs none of their objects."""
+        best = self.best(without={flaw.name for flaw in flaws})
         advice = (
             "no other point is left: put the object back, or delete the copy to begin empty"
             if best is None
@@ -177,8 +177,8 @@ class Survey:
             f"owner {best.life.number}"
         )
         return CopyDamaged(
-            f"the copy at {self.uri} cannot be restored, because {flaw}; {advice}",
-            name=flaw.name,
+            f"the copy at {self.uri} cannot be restored, because {' and '.join(map(str, flaws))}; {advice}",
+            name=flaws[0].name,
             point=None if best is None else best.name,
         )
 
