@@ -282,11 +282,62 @@ class BackupOlder(BackupRefused):
     """An older version of raft-actors wrote the file; the message says how to migrate its data."""
 
 
+# -- the copy at `storage_path` ---------------------------------------------------------------------------------------
+
+
+class CopyRefused(RefusedError):
+    """The copy at `storage_path` cannot be used as asked; it is unchanged."""
+
+
+class PathOwned(CopyRefused):
+    """A running cluster owns the path; `owner` is its number, and `about` says which cluster it is."""
+
+
+class CopyForeign(CopyRefused):
+    """The path holds files that are no part of a copy, or the copy of another store than the local data."""
+
+
+class CopyNewer(CopyRefused):
+    """A later release wrote the copy, in a format that this one cannot read."""
+
+
+class CopyDamaged(CopyRefused):
+    """The object `name` is missing or damaged; `point` is the latest point of return without it, or None."""
+
+
+class NoSuchPoint(CopyRefused):
+    """The copy has no such point of return; `points` names those that it has."""
+
+
 # -- peers ----------------------------------------------------------------------------------------------------------
 
 
 class BucketError(RaftActorsError):
     """A call to the bucket or the shared folder failed; the message has the path and the cause."""
+
+
+class BucketMissing(BucketError):
+    """There is no such bucket at this endpoint and in this region, or the folder is gone."""
+
+
+class BucketForbidden(BucketError):
+    """The node has no valid credentials, or they lack a right."""
+
+
+class BucketFull(BucketError):
+    """The bucket or the folder has no room, or its quota is used up."""
+
+
+class BucketUnreachable(BucketError):
+    """The server or the file system gave no answer in time, or failed. A write may still take effect."""
+
+
+class BucketUnfit(BucketError):
+    """The nodes do not share the path, or it does not honour create-if-absent."""
+
+
+class ObstoreMissing(BucketError):
+    """The node lacks the extra `raft-actors[s3]`, which s3://, gs:// and az:// need."""
 
 
 class PeerFailed(RaftActorsError):

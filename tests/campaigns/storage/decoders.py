@@ -57,6 +57,7 @@ from raft_actors.protocol import entries as codec
 from raft_actors.protocol import peer_messages
 from raft_actors.protocol.codec import Malformed
 from tests.campaigns.storage.decoders_of_messages import APPLICATION
+from tests.campaigns.storage.decoders_of_the_copy import COPY
 from tests.campaigns.storage.on_disk import ON_DISK
 from tests.campaigns.storage.target import Decoder
 from tests.support.core.builders import without_heads
@@ -521,9 +522,12 @@ _STORE: Final = (
     ),
     _request_decoder(
         "dead letters",
-        queue_commands.decode_dead_query,
+        queue_commands.decode_page_query,
         queue_commands.encode_dead_query,
         queue_commands.encode_dead_query(b"queue", 5, 9),
+    ),
+    _request_decoder(
+        "peek", queue_commands.decode_page_query, queue_commands.encode_peek, queue_commands.encode_peek(b"queue", 5, 9)
     ),
     Decoder(
         name="machine, applying", decode=_apply, samples=(*_COMMANDS, *_COORDINATING, _EXPIRING, _DELETE_PREFIX, _QUOTA)
@@ -575,6 +579,7 @@ _STORE: Final = (
     _result_decoder("added", results.decode_added),
     _result_decoder("granted", queue_commands.decode_granted),
     _result_decoder("items", queue_commands.decode_items),
+    _result_decoder("peeked", queue_commands.decode_peeked),
     _result_decoder("purged", queue_commands.decode_purged),
     _result_decoder("queue", queue_commands.decode_queue),
     _result_decoder("places", results.decode_contenders),
@@ -597,5 +602,5 @@ _STORE: Final = (
     ),
 )
 
-DECODERS: Final[tuple[Decoder, ...]] = (*_PEERS, *APPLICATION, *_STORE, *ON_DISK)
+DECODERS: Final[tuple[Decoder, ...]] = (*_PEERS, *APPLICATION, *_STORE, *ON_DISK, *COPY)
 """In a fixed order: a case is the n-th try of a unit."""

@@ -43,6 +43,15 @@ def test_living_holders_and_waiters_are_renewed(kv_store: kv.Client, kv_clock: M
         waiting.result(LONG_S).release()
 
 
+def test_the_block_of_a_coroutine_is_not_cancelled(kv_store: kv.Client, kv_clock: ManualClock) -> None:
+    async def main() -> None:
+        async with kv_store.aio.lock("x"):
+            kv_clock.advance(100)
+            await kv_store.aio.put("a", 1)
+
+    asyncio.run(main())
+
+
 def test_a_holder_that_has_not_yet_seen_its_grant_is_renewed(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     async def work() -> int:
         async with await kv_store.aio.queue("jobs").claim() as claim:
