@@ -19,9 +19,9 @@ from itertools import islice
 from typing import Any, Final
 
 from raft_actors.errors import UnknownGroup
-from raft_actors.kv.durable_actors.layout import CommitRecord
+from raft_actors.kv.durable_actors.layout import CallsRecord
 from raft_actors.kv.durable_actors.loading import StoredState
-from raft_actors.kv.durable_actors.owner import OUTAGES, HeadChanged, OutgoingItem, Owner
+from raft_actors.kv.durable_actors.owner import OUTAGES, HeadChanged, HeadOwner, OutgoingItem
 from raft_actors.kv.durable_actors.records import RememberedCalls
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.waiting import BackgroundThread, CallWaiter, new_future
@@ -38,7 +38,7 @@ LARGE_COMMIT_KEYS: Final = 1000
 """A commit with more keys removes no records, which might take it beyond the store's limit."""
 
 
-class Fate(Enum):
+class CallFate(Enum):
     """How a call leaves the queue, unless it fails with an error."""
 
     COMMITTED = auto()
@@ -56,7 +56,7 @@ class EndedCall:
     record: tuple[str, Encoded] | None = None
     """Its id and its result; None: it is not remembered."""
     undo: Changes = field(default_factory=dict)
-    fate: Future[Fate | Exception] = field(default_factory=new_future)
+    fate: Future[CallFate | Exception] = field(default_factory=new_future)
 
     @property
     def writes(self) -> bool:
@@ -66,7 +66,9 @@ class EndedCall:
 class Committer:
     """The state of one load, and the calls on top of it. Thread-safe."""
 
-    def __init__(self, owner: Owner, settings: DurableSettings, state: StoredState, thread: BackgroundThread) -> None:
+    def __init__(
+        self, owner: HeadOwner, settings: DurableSettings, state: StoredState, thread: BackgroundThread
+    ) -> None:
         self.owner: Final = owner
         self.memory: Final = Memory(state.values)
         self.is_outdated = False
@@ -92,7 +94,7 @@ class Committer:
             if (result := self._remembered.result_of(call_id)) is None:
                 return self._open.get(call_id)
         call = EndedCall(record=(call_id, result))
-        call.fate.set_result(Fate.COMMITTED)
+        call.fate.set_result(CallFate.COMMITTED)
         return call
 
     def last_call(self) -> EndedCall | None:
@@ -109,9 +111,9 @@ class Committer:
         """Puts the call into the queue, unless its fate is known already."""
         with self._lock:
             if self._undone or self.is_outdated:
-                call.fate.set_result(Fate.UNDONE)
+                call.fate.set_result(CallFate.UNDONE)
             elif is_stale and not any(each.changes for each in self._queue):
-                call.fate.set_result(Fate.COMMITTED)
+                call.fate.set_result(CallFate.COMMITTED)
             else:
                 call.undo = self.memory.apply(call.changes)
                 self._queue.append(call)
@@ -120,7 +122,7 @@ class Committer:
 
     # -- committing ---------------------------------------------------------------------------------------------------
 
-    async def wait(self, waiter: CallWaiter, call: EndedCall) -> Fate | Exception:
+    async def wait(self, waiter: CallWaiter, call: EndedCall) -> CallFate | Exception:
         """Returns the call's fate. A thread that finds no commit in flight makes the next one itself."""
         with self._lock:
             is_first = bool(self._queue) and not self._is_committing
@@ -155,17 +157,17 @@ class Committer:
             if refusal is not None:
                 self._undo_all({calls[0]: refusal})
         except HeadChanged as changed:
-            self._give_up(calls, Fate.IN_DOUBT if changed.is_in_doubt else Fate.UNDONE)
+            self._give_up(calls, CallFate.IN_DOUBT if changed.is_in_doubt else CallFate.UNDONE)
         except (*OUTAGES, UnknownGroup) as outage:
             self._undo_all({}, otherwise=outage)
         except BaseException as failure:  # Ctrl-C, or a bug of ours: only another load can find out what was applied
-            self._give_up(calls, failure if isinstance(failure, Exception) else Fate.IN_DOUBT)
+            self._give_up(calls, failure if isinstance(failure, Exception) else CallFate.IN_DOUBT)
             if not isinstance(failure, Exception):
                 raise
 
     def _try_commit(self, calls: list[EndedCall]) -> KVError | None:
         """Commits the calls and answers them, or returns the store's refusal of something that they do."""
-        record, expired = None, list[CommitRecord]()
+        record, expired = None, list[CallsRecord]()
         try:
             if any(call.writes for call in calls):
                 changes = self._merge(calls)
@@ -193,7 +195,7 @@ class Committer:
                 if call.record is not None:
                     del self._open[call.record[0]]
         for call in calls:
-            call.fate.set_result(Fate.COMMITTED)
+            call.fate.set_result(CallFate.COMMITTED)
         return None
 
     def _merge(self, calls: list[EndedCall]) -> dict[str, Any]:
@@ -204,12 +206,14 @@ class Committer:
             for path, value in call.changes.items()
         }
 
-    def _give_up(self, sent: list[EndedCall], fate: Fate | Exception) -> None:
+    def _give_up(self, sent: list[EndedCall], fate: CallFate | Exception) -> None:
         with self._lock:
             self.is_outdated = True
         self._undo_all(dict.fromkeys(sent, fate))
 
-    def _undo_all(self, fates: dict[EndedCall, Fate | Exception], otherwise: Fate | Exception = Fate.UNDONE) -> None:
+    def _undo_all(
+        self, fates: dict[EndedCall, CallFate | Exception], otherwise: CallFate | Exception = CallFate.UNDONE
+    ) -> None:
         with self._lock:
             calls = list(self._queue)
             self._undone += calls

@@ -9,7 +9,7 @@ from typing import Any
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.errors import UnknownActor
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, ActorKeys, Manifest
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, ActorKeys, ActorManifest
 from raft_actors.kv.errors import ArgumentInvalid
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 
@@ -35,7 +35,7 @@ def list_durable(store: Client, prefix: str = "") -> list[DurableState]:
         store: A client of the store.
         prefix: Only keys that begin with it.
     """
-    manifests = {key: Manifest.decode(value) for key, value in store.scan_iter(MANIFESTS + _checked(prefix))}
+    manifests = {key: ActorManifest.decode(value) for key, value in store.scan_iter(MANIFESTS + _checked(prefix))}
     return [
         DurableState(key.removeprefix(MANIFESTS), each.class_name, each.version, tuple(sorted(each.fields)))
         for key, each in manifests.items()
@@ -55,7 +55,7 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
     keys = ActorKeys(_checked(key))
     found = store.get_versioned(keys.manifest, consistency="linearizable")
     while found is not None:
-        manifest = Manifest.decode(found.value)
+        manifest = ActorManifest.decode(found.value)
         prefix, values = keys.prefix(manifest.fields_generation), {}
         with store.watch(prefix) as watch:  # unlike the pages of a scan, its first state is of one moment
             while not watch.synced:

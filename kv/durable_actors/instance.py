@@ -14,12 +14,12 @@ from typing import Any, Final, NamedTuple
 
 from raft_actors.errors import RaftActorsError, UnknownGroup
 from raft_actors.kv.durable_actors.arguments import NotCopied, copy_argument, own_id, require_small
-from raft_actors.kv.durable_actors.committer import Committer, EndedCall, Fate
+from raft_actors.kv.durable_actors.committer import CallFate, Committer, EndedCall
 from raft_actors.kv.durable_actors.errors import ActorUnnamed
 from raft_actors.kv.durable_actors.fields import SETTINGS, as_value, copy_kept_dicts, fields_of
 from raft_actors.kv.durable_actors.host import Host
 from raft_actors.kv.durable_actors.loading import Loader
-from raft_actors.kv.durable_actors.owner import OUTAGES, OutageWait, Owner
+from raft_actors.kv.durable_actors.owner import OUTAGES, HeadOwner, OutageWait
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.turn import BodyTurn
 from raft_actors.kv.durable_actors.waiting import BackgroundThread, Blocking, CallWaiter, current_flow, is_on_event_loop
@@ -28,7 +28,7 @@ from raft_actors.kv.errors import Conflict, KVError, UseAio
 from raft_actors.kv.protocol.values import decode
 
 
-class Ending(NamedTuple):
+class BodyEnding(NamedTuple):
     """How a body has ended. The exception is a value here, because a coroutine could not pass on a `StopIteration`."""
 
     result: Any = None
@@ -76,7 +76,7 @@ class DurableInstance:
         self._thread = BackgroundThread()
         self._load_lock = threading.Lock()
         """A load goes on when the call that needed it is cancelled, and gives up its turn."""
-        self._owner: Owner | None = None
+        self._owner: HeadOwner | None = None
         self._committer: Committer | None = None
 
     # -- what the running code is part of -----------------------------------------------------------------------------
@@ -145,7 +145,7 @@ class DurableInstance:
 
     def _try_load(self, outage: OutageWait) -> None:
         try:
-            self._owner = self._owner or Owner(self._settings, self._host, self._checked_key())
+            self._owner = self._owner or HeadOwner(self._settings, self._host, self._checked_key())
             state = Loader(self._owner, self._settings, self._class.__name__, fields_of(self._class)).load()
             self._committer = Committer(self._owner, self._settings, state, self._thread)
         except OUTAGES as failure:
@@ -197,14 +197,14 @@ class DurableInstance:
 
     async def call(
         self, waiter: CallWaiter, method: Method, actor: object, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Ending:
+    ) -> BodyEnding:
         """Runs a method as one call, and returns its ending once that may leave the actor."""
         if method.is_interleaved:
             return await self._call_interleaved(waiter, method, actor, args, kwargs)
         call_id = self._host.call_id(method.name) if method.once_by is None else own_id(method, args, kwargs)
         arguments: tuple[Any, Any] | None = args, kwargs
         """For the next run of the body; None: there can be none."""
-        fate: Fate | Exception | None = None
+        fate: CallFate | Exception | None = None
         is_in_doubt = False
         while True:
             await self._acquire(waiter, method.name)
@@ -219,14 +219,14 @@ class DurableInstance:
             finally:
                 self._turn.release()
             fate = await committer.wait(waiter, call)
-            if fate is Fate.COMMITTED:
+            if fate is CallFate.COMMITTED:
                 if ending is None:
                     assert call.record is not None, "it was found by its id"
-                    return Ending(decode(call.record[1], self._settings.allow_pickle))
+                    return BodyEnding(decode(call.record[1], self._settings.allow_pickle))
                 return ending
             if isinstance(fate, Exception):
                 raise _own_copy(fate)
-            is_in_doubt |= fate is Fate.IN_DOUBT and call.writes
+            is_in_doubt |= fate is CallFate.IN_DOUBT and call.writes
 
     async def _ready_again(self, waiter: CallWaiter, is_in_doubt: bool) -> Committer:
         """Like `_ready`, after a call was undone. The queue runs empty first, so no other call undoes it again."""
@@ -249,7 +249,7 @@ class DurableInstance:
         actor: object,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-    ) -> tuple[EndedCall, Ending]:
+    ) -> tuple[EndedCall, BodyEnding]:
         """Runs the body, and puts the call into the queue. The caller has the turn."""
         body = self._begin_body(committer, "a stale method" if method.is_stale else None)
         try:
@@ -262,9 +262,9 @@ class DurableInstance:
                 require_small(result, encoded)
                 call.record = None if call_id is None else (call_id, encoded)
             copy_kept_dicts(body.workspace)
-            ending = Ending(result)
+            ending = BodyEnding(result)
         except Exception as failure:  # it may show what the body has seen, so it waits like a result
-            call, ending = EndedCall(), Ending(failure=failure)
+            call, ending = EndedCall(), BodyEnding(failure=failure)
         finally:
             self._close(body)
         committer.end_body(call, is_stale=method.is_stale)
@@ -272,7 +272,7 @@ class DurableInstance:
 
     async def _call_interleaved(
         self, waiter: CallWaiter, method: Method, actor: object, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Ending:
+    ) -> BodyEnding:
         if self._init is not None or self._committer is None or self._committer.is_outdated:
             await self._acquire(waiter, method.name)
             try:
@@ -282,9 +282,9 @@ class DurableInstance:
         token = self._scope.set(Scope(None))
         try:
             result = method.function(actor, *args, **kwargs)
-            return Ending(await result if method.is_async else result)
+            return BodyEnding(await result if method.is_async else result)
         except Exception as failure:
-            return Ending(failure=failure)
+            return BodyEnding(failure=failure)
         finally:
             self._scope.reset(token)
 
@@ -318,8 +318,8 @@ class DurableInstance:
         fate = await body.committer.wait(waiter, call)
         if isinstance(fate, Exception):
             raise _own_copy(fate)
-        if fate is not Fate.COMMITTED:
-            is_in_doubt = fate is Fate.IN_DOUBT and call.writes
+        if fate is not CallFate.COMMITTED:
+            is_in_doubt = fate is CallFate.IN_DOUBT and call.writes
             await self._acquire(waiter, "atomic")
             try:
                 await self._ready_again(waiter, is_in_doubt)  # an instance that has lost ends here

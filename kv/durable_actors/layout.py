@@ -45,7 +45,7 @@ def entry_path(field: str, key: str) -> str:
     return field + "/" + key
 
 
-class Head(NamedTuple):
+class ActorHead(NamedTuple):
     """The value of the head key. Its size is constant, so that a full store refuses neither a restart nor a fence."""
 
     instance: str
@@ -59,17 +59,17 @@ class Head(NamedTuple):
         return f"{self.instance} {self.actor} {self.began:016x} {self.serial:016x}"
 
     @staticmethod
-    def decode(found: Versioned[Any]) -> Head:
+    def decode(found: Versioned[Any]) -> ActorHead:
         """Raises `ValueUnreadable`."""
         try:
             instance, actor, began, serial, *_ = found.value.split(" ")
-            return Head(instance, actor, int(began, 16) or found.version, int(serial, 16))
+            return ActorHead(instance, actor, int(began, 16) or found.version, int(serial, 16))
         except (AttributeError, TypeError, ValueError):
             raise _damaged("head") from None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Manifest:
+class ActorManifest:
     """The value of the manifest key: what the stored state is, and where."""
 
     class_name: str
@@ -90,7 +90,7 @@ class Manifest:
         }
 
     @staticmethod
-    def decode(value: Any) -> Manifest:
+    def decode(value: Any) -> ActorManifest:
         """Raises `VersionDiffers` and `ValueUnreadable`."""
         match value:
             case {"format": int(number)} if number > FORMAT:
@@ -106,7 +106,7 @@ class Manifest:
                 "fields_generation": str(fields_generation),
                 "records_generation": str(records_generation),
             } if all(kind in ("value", "dict") for kind in fields.values()):
-                return Manifest(
+                return ActorManifest(
                     class_name=class_name,
                     version=version,
                     fields=fields,
@@ -130,7 +130,7 @@ class Manifest:
         return fields
 
 
-class CommitRecord(NamedTuple):
+class CallsRecord(NamedTuple):
     """The ids and results of the calls of one commit."""
 
     number: int
@@ -149,13 +149,13 @@ class CommitRecord(NamedTuple):
         return [self.age_ms, self.start_ms, {call_id: result.data for call_id, result in self.results.items()}]
 
     @staticmethod
-    def decode(name: str, value: Any) -> CommitRecord:
+    def decode(name: str, value: Any) -> CallsRecord:
         """Raises `ValueUnreadable`."""
         with contextlib.suppress(ValueError):
             match value:
                 case [int(age_ms), int(start_ms), dict(results), *_]:
                     encoded = {call_id: Encoded(data) for call_id, data in results.items()}
-                    return CommitRecord(int(name, 16), age_ms, start_ms, encoded)
+                    return CallsRecord(int(name, 16), age_ms, start_ms, encoded)
                 case _:
                     pass
         raise _damaged("records")

@@ -11,8 +11,8 @@ from typing import Any
 
 from raft_actors.kv.durable_actors.errors import ClassOutdated, MigrationFailed
 from raft_actors.kv.durable_actors.fields import PersistedField, checked_entries
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, CommitRecord, Manifest, entry_path, new_generation
-from raft_actors.kv.durable_actors.owner import HeadChanged, Owner
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorManifest, CallsRecord, entry_path, new_generation
+from raft_actors.kv.durable_actors.owner import HeadChanged, HeadOwner
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.errors import BatchTooLarge
 from raft_actors.kv.protocol.conditions import MISSING
@@ -24,10 +24,10 @@ from raft_actors.kv.protocol.values import decode
 class StoredState:
     """What the store holds of an actor."""
 
-    manifest: Manifest
+    manifest: ActorManifest
     values: dict[str, Encoded]
     """The fields, by path."""
-    records: list[CommitRecord]
+    records: list[CallsRecord]
     """Oldest first."""
 
 
@@ -35,7 +35,7 @@ class StoredState:
 class Loader:
     """Loads the state for one class."""
 
-    owner: Owner
+    owner: HeadOwner
     settings: DurableSettings
     class_name: str
     fields: Mapping[str, PersistedField]
@@ -53,17 +53,17 @@ class Loader:
             except HeadChanged:
                 continue
 
-    def _take(self) -> Manifest | None:
+    def _take(self) -> ActorManifest | None:
         """Takes the head, unless this class could not use the state: it would depose an instance that can."""
         head_version = self.owner.require_latest()
         found = self.owner.store.get_versioned(self.owner.keys.manifest)
-        manifest = None if found is None else Manifest.decode(found.value)
+        manifest = None if found is None else ActorManifest.decode(found.value)
         if manifest is not None:
             self._require_usable(manifest)
         self.owner.take(head_version, 0 if found is None else found.version)
         return manifest
 
-    def _require_usable(self, manifest: Manifest) -> None:
+    def _require_usable(self, manifest: ActorManifest) -> None:
         version = self.settings.version
         if manifest.version > version:
             raise ClassOutdated(
@@ -78,9 +78,9 @@ class Loader:
                         f"{field.kind}: raise the class's version, and convert the field with migrate="
                     )
 
-    def _read(self, manifest: Manifest | None) -> StoredState:
+    def _read(self, manifest: ActorManifest | None) -> StoredState:
         """Reads the current generations, and removes what an interrupted migration or deletion has left."""
-        manifest = manifest or Manifest(
+        manifest = manifest or ActorManifest(
             class_name="",
             version=self.settings.version,
             fields={},
@@ -93,7 +93,7 @@ class Loader:
             if generation == manifest.fields_generation:
                 state.values[name] = self.owner.encode(value)
             elif generation == manifest.records_generation:
-                state.records.append(CommitRecord.decode(name, value))
+                state.records.append(CallsRecord.decode(name, value))
             else:
                 leftovers.append((key, MISSING))
         self._write_in_steps(leftovers)

@@ -26,7 +26,7 @@ from raft_actors.errors import (
 from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.errors import ActorReplaced
 from raft_actors.kv.durable_actors.host import Host
-from raft_actors.kv.durable_actors.layout import ActorKeys, Head
+from raft_actors.kv.durable_actors.layout import ActorHead, ActorKeys
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.errors import AnswerMalformed, Conflict, KVError
 from raft_actors.kv.protocol.conditions import MISSING, Condition, version_of
@@ -75,7 +75,7 @@ class OutageWait:
         time.sleep(self._backoff.next_pause())
 
 
-class Owner:
+class HeadOwner:
     """One instance, as the store knows it."""
 
     def __init__(self, settings: DurableSettings, host: Host, key: str) -> None:
@@ -87,7 +87,7 @@ class Owner:
         self.store: Final = discovery.connect(settings.store, timeout_s=settings.timeout_s, allow_pickle=False)
         """Leaves pickles unopened: only the call that takes a value opens it."""
         self._encoder = discovery.connect(settings.store, allow_pickle=settings.allow_pickle)
-        self._head = Head(os.urandom(8).hex(), host.actor_id, began=0, serial=0)
+        self._head = ActorHead(os.urandom(8).hex(), host.actor_id, began=0, serial=0)
         """What this instance has sent last."""
         self._written = Versioned("", 0)
         """The head after this instance's last write that was applied."""
@@ -115,13 +115,13 @@ class Owner:
         if self._replaced is None:
             if (found := self.store.get_versioned(self.keys.head)) is None:
                 return 0
-            head = Head.decode(found)
+            head = ActorHead.decode(found)
             if head.instance == self._head.instance or head.began < self._head.began:
                 return found.version
             self._yield_to(head)
         raise ActorReplaced(str(self._replaced))
 
-    def _yield_to(self, successor: Head) -> None:
+    def _yield_to(self, successor: ActorHead) -> None:
         if successor.actor == self._head.actor:
             LOG.warning("another process of the durable actor %r has taken its state: this one exits", self.key)
             self._host.restart()
@@ -142,7 +142,7 @@ class Owner:
 
     def _next_head(self) -> str:
         instance, actor, began, serial = self._head
-        self._head = Head(instance, actor, began, serial + 1)
+        self._head = ActorHead(instance, actor, began, serial + 1)
         return self._head.encode()
 
     def _commit_if(self, conditions: list[Condition], head: str, changes: Mapping[str, Any]) -> None:

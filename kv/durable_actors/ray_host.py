@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import threading
 from typing import Final
 
 import ray
@@ -17,6 +18,8 @@ from raft_actors.network.head import ask_head
 
 ANONYMOUS_NAMESPACE: Final = re.compile("[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
 """Ray gives a job without a namespace a random UUID."""
+END_AFTER_S: Final = 1.0
+"""Seconds for which a replaced actor still answers its calls with `ActorReplaced`."""
 
 
 def is_actor_factory(cls: type) -> bool:
@@ -27,6 +30,10 @@ def is_actor_factory(cls: type) -> bool:
 def is_actor_class(cls: type) -> bool:
     """Whether this is the subclass that Ray makes of the user's class, and instantiates in the actor's process."""
     return hasattr(cls, "__ray_ready__")
+
+
+def _find_actor(name: str, namespace: str) -> object:
+    return ask_head(lambda: ray.get_actor(name, namespace))
 
 
 class RayHost:
@@ -44,15 +51,16 @@ class RayHost:
                 "give kv.durable a key"
             )
         with head_timeout():
-            namespace = ask_head(lambda: self._find_namespace(name))
+            namespace = self._find_namespace(name)
         return name if ANONYMOUS_NAMESPACE.fullmatch(namespace) else f"{namespace}/{name}"
 
     def _find_namespace(self, name: str) -> str:
         """The runtime context has only the job's namespace, and not the one of `.options(namespace=...)`."""
-        for row in ray.util.list_named_actors(all_namespaces=True):
+        rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
+        for namespace in (row["namespace"] for row in rows if row["name"] == name):
             with contextlib.suppress(ValueError):  # an actor of that name has just ended
-                if row["name"] == name and ray.get_actor(name, row["namespace"]) == self._context.current_actor:
-                    return str(row["namespace"])
+                if _find_actor(name, namespace) == self._context.current_actor:
+                    return str(namespace)
         raise ActorUnnamed(f"Ray no longer knows this actor by the name {name!r}: create the actor again")
 
     def is_restarted(self) -> bool:
@@ -73,4 +81,7 @@ class RayHost:
         os._exit(1)
 
     def end(self) -> None:
-        self._context.current_actor.__ray_terminate__.remote()
+        # `exit_actor` works only in a call's own thread, and replaces the error that says why.
+        timer = threading.Timer(END_AFTER_S, ray.kill, [self._context.current_actor], {"no_restart": True})
+        timer.daemon = True
+        timer.start()

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from raft_actors.kv.durable_actors.layout import CommitRecord
+from raft_actors.kv.durable_actors.layout import CallsRecord
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.protocol.encoded import Encoded
 
@@ -19,7 +19,7 @@ from raft_actors.kv.protocol.encoded import Encoded
 class RememberedCalls:
     """The results of the committed calls, by id. Not thread-safe."""
 
-    def __init__(self, settings: DurableSettings, found: Sequence[CommitRecord], now_s: float) -> None:
+    def __init__(self, settings: DurableSettings, found: Sequence[CallsRecord], now_s: float) -> None:
         """`found`: the stored records, oldest first. `now_s`, here and below: a monotonic clock."""
         self._settings = settings
         self._number = found[-1].number if found else 0
@@ -27,9 +27,9 @@ class RememberedCalls:
         """The actor's age when this instance loaded."""
         self._loaded_s = now_s
         self._results = {call_id: result for record in found for call_id, result in record.results.items()}
-        self._found: deque[tuple[CommitRecord, float]] = deque()
+        self._found: deque[tuple[CallsRecord, float]] = deque()
         """The loaded records, each with the age until which it is kept. Their repeats may still be on their way."""
-        self._own: deque[tuple[CommitRecord, float]] = deque()
+        self._own: deque[tuple[CallsRecord, float]] = deque()
         """The later ones, likewise."""
         self._own_count = 0
         """The calls in `_own`."""
@@ -44,24 +44,24 @@ class RememberedCalls:
     def result_of(self, call_id: str) -> Encoded | None:
         return self._results.get(call_id)
 
-    def next_record(self, results: dict[str, Encoded], now_s: float) -> CommitRecord:
-        return CommitRecord(self._number + 1, self._age_ms(now_s), self._start_ms, results)
+    def next_record(self, results: dict[str, Encoded], now_s: float) -> CallsRecord:
+        return CallsRecord(self._number + 1, self._age_ms(now_s), self._start_ms, results)
 
-    def add(self, record: CommitRecord, now_s: float) -> None:
+    def add(self, record: CallsRecord, now_s: float) -> None:
         """Remembers a record that is committed. Its time counts from now, for the commit may have taken long."""
         self._number = record.number
         self._results.update(record.results)
         self._own.append((record, self._age_ms(now_s) + 1000 * self._settings.keep_s))
         self._own_count += len(record.results)
 
-    def expired(self, now_s: float, count_max: int) -> list[CommitRecord]:
+    def expired(self, now_s: float, count_max: int) -> list[CallsRecord]:
         """Returns records that may be forgotten."""
         age_ms = self._age_ms(now_s)
         found = self._oldest(self._found, len(self._results), age_ms)
         own = self._oldest(self._own, self._own_count, age_ms)
         return [*islice(found, count_max), *islice(own, count_max)]
 
-    def _oldest(self, records: deque[tuple[CommitRecord, float]], count: int, age_ms: int) -> Iterator[CommitRecord]:
+    def _oldest(self, records: deque[tuple[CallsRecord, float]], count: int, age_ms: int) -> Iterator[CallsRecord]:
         """`count`: the calls of these records and of all later ones."""
         for record, until_ms in records:
             count -= len(record.results)
@@ -69,7 +69,7 @@ class RememberedCalls:
                 return
             yield record
 
-    def forget(self, expired: Sequence[CommitRecord]) -> None:
+    def forget(self, expired: Sequence[CallsRecord]) -> None:
         for record in expired:
             if record.start_ms == self._start_ms:
                 self._own.popleft()

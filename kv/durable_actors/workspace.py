@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.errors import FieldReadOnly, FieldUnavailable
 from raft_actors.kv.durable_actors.layout import entry_path
-from raft_actors.kv.durable_actors.owner import OutgoingItem, Owner
+from raft_actors.kv.durable_actors.owner import HeadOwner, OutgoingItem
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 from raft_actors.kv.protocol.values import decode
@@ -53,7 +53,7 @@ class Memory:
 class Workspace:
     """What one body has taken from the fields, and what it has put there."""
 
-    def __init__(self, memory: Memory, owner: Owner, *, allow_pickle: bool, read_only: str | None) -> None:
+    def __init__(self, memory: Memory, owner: HeadOwner, *, allow_pickle: bool, read_only: str | None) -> None:
         """`read_only` names the place in which nothing may change, for the error; None: the body may write."""
         self._memory = memory
         self._owner = owner
