@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raft_actors.cluster.group import MemberStatus, group_status, start_and_write
+from raft_actors.cluster.group import MemberStatus, copy_trouble, group_status, start_and_write
 from raft_actors.cluster.lifecycle import Progress, ignore_progress
 from raft_actors.cluster.membership import Members
 from raft_actors.cluster.options import MEMBERS_DEFAULT, GroupOptions, copy_options, data_root, run_root
@@ -214,6 +214,16 @@ class Status:
     def keeper_failure(self) -> str | None:
         """The exception that keeps repeating in the keeper, which brings members back and replaces them; or None."""
         return next((member.keeper_failure for member in self.members), None)
+
+    @property
+    def copy_lag_s(self) -> float | None:
+        """Seconds since the copy at `storage_path` last held all that was committed, as the leader says; or None."""
+        return next((member.copy_lag_s for member in self.members if member.id == self.leader), None)
+
+    @property
+    def copy_trouble(self) -> str | None:
+        """Why uploads to the copy fail, or which cluster has taken it; or None."""
+        return copy_trouble(self.members)
 
     def rows(self) -> list[dict[str, Any]]:
         """One dict for each member, for a table or a dataframe."""

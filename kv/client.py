@@ -712,6 +712,23 @@ class Client:
         """
         return self._requests.set_quota(state_bytes_max), timeout_s
 
+    # -- the copy -----------------------------------------------------------------------------------------------------
+
+    @blocking
+    def flush(self, *, timeout_s: float | None = None) -> Asked[None]:
+        """Returns when the copy at `storage_path` holds every write that was acknowledged, to any client, before the
+        call. Every later restore has these writes. Calls at the same time share one upload.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the client's.
+
+        Raises:
+            FlushFailed: The time is over, and the bucket is slow or fails. The message has the cause.
+            Deposed: Another cluster has taken the path.
+            NoStoragePath: The store was started without `storage_path`.
+        """
+        return self._requests.flush(), timeout_s
+
     # -- the same calls without waiting ---------------------------------------------------------------------------
 
     submit_get = submitted(get)
@@ -727,6 +744,7 @@ class Client:
     submit_count = submitted(count)
     submit_quota = submitted(quota)
     submit_set_quota = submitted(set_quota)
+    submit_flush = submitted(flush)
 
     # -- the client itself ----------------------------------------------------------------------------------------
 
@@ -833,6 +851,7 @@ class AsyncClient:
     delete_prefix = awaited(Client.delete_prefix)
     quota = awaited(Client.quota)
     set_quota = awaited(Client.set_quota)
+    flush = awaited(Client.flush)
     commit = awaited(Client.commit)
     wait_for = awaited(Client.wait_for)
     contenders = awaited(Client.contenders)

@@ -178,6 +178,8 @@ class CopyOptions:
     storage_path: str
     storage_options: Mapping[str, str] = field(default_factory=dict)
     upload_every_s: float = UPLOAD_EVERY_S
+    life: str | None = field(default=None, compare=False)
+    """Names the life under which the start found the group to own the path; None if it could not read the path."""
 
     def __post_init__(self) -> None:
         if "://" not in self.storage_path and not self.storage_path.startswith(("/", "~", "$")):

@@ -403,3 +403,17 @@ class SessionLost(OperationError):
 
 class ClientClosed(OperationError):
     """The client was closed."""
+
+
+class Deposed(OperationError):
+    """Another cluster has taken the group's `storage_path`, so this group serves no caller; the message names it."""
+
+
+class FlushFailed(OperationError):
+    """The copy did not get the acknowledged writes in time; the message has the cause. The upload goes on."""
+
+    default_outcome = "unknown"
+
+
+class NoStoragePath(OperationError):
+    """The group was started without `storage_path`, so there is no copy to flush to."""

@@ -22,7 +22,7 @@ from ray.exceptions import RayError
 
 from raft_actors._version import __version__
 from raft_actors.client.discovery import group_options
-from raft_actors.cluster.group import MemberStatus, group_status, low_priority
+from raft_actors.cluster.group import MemberStatus, copy_trouble, group_status, low_priority
 from raft_actors.cluster.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
 from raft_actors.config import MIB
@@ -41,6 +41,8 @@ FSYNC_BYTES: Final = 150
 """About the size of a small put's log record."""
 NEARLY_FULL_SHARE: Final = 0.8
 """The share of the quota above which the doctor warns, like the alert in docs/monitoring/rules.yml."""
+COPY_LAG_S_MAX: Final = 60.0
+"""The lag of the copy above which the doctor warns, like the alert. `upload_every_s` comes on top."""
 CALL_COUNT: Final = 5
 CALL_TIMEOUT_S: Final = 3.0
 INSPECT_TIMEOUT_S: Final = 20.0
@@ -55,6 +57,7 @@ class Findings:
     group: str
     runs: bool = False
     data_dir: str | None = None
+    upload_every_s: float | None = None
     nodes: list[dict[str, Any]] = field(default_factory=list)
     members: list[dict[str, Any]] = field(default_factory=list)
     data: list[dict[str, Any]] = field(default_factory=list)
@@ -113,6 +116,7 @@ def _examine_group(found: Findings) -> None:
         )
         return
     found.data_dir = options["data_dir"]
+    found.upload_every_s = options.get("upload_every_s")
 
 
 # -- nodes -----------------------------------------------------------------------------------------------------------
@@ -218,8 +222,22 @@ def _examine_members(found: Findings) -> None:
     if (risk := low_priority(members)) is not None:
         found.risks.append(risk)
     found.risks.extend(quota_risks(found.group, members))
+    if (trouble := copy_trouble(members)) is not None:
+        found.troubles.append(trouble)
+    elif any((member.copy_lag_s or 0) > COPY_LAG_S_MAX + (found.upload_every_s or 0) for member in members):
+        found.risks.append(f"{copy_progress(members)}: the bucket is slower than the writes")
     if not any(member.role == "leader" and member.state == "running" for member in members):
         found.troubles.append("no member leads: writes and linearizable reads wait until a majority runs")
+
+
+def copy_progress(members: Sequence[MemberStatus]) -> str | None:
+    """Returns a sentence on how far the copy is, according to the newest leader; None without a copy or a leader."""
+    leader = max((each for each in members if each.copy_lag_s is not None), key=lambda each: each.term, default=None)
+    if leader is None:
+        return None
+    owner = "" if leader.copy_owner is None else f" (owner {leader.copy_owner})"
+    lag = "up to date" if leader.copy_index == leader.commit_index else f"{leader.copy_lag_s} s behind"
+    return f"the copy at {leader.copy_path}{owner} is {lag}"
 
 
 def quota_risks(group: str, members: Sequence[MemberStatus]) -> list[str]:

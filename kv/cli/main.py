@@ -30,7 +30,7 @@ from raft_actors.kv.cli import keys
 from raft_actors.kv.cli.backup import dump, recover, snapshot
 from raft_actors.kv.cli.bench import bench
 from raft_actors.kv.cli.demo import demo
-from raft_actors.kv.cli.doctor import Findings, examine
+from raft_actors.kv.cli.doctor import Findings, copy_progress, examine
 from raft_actors.kv.cli.load import load
 from raft_actors.kv.cli.options import (
     Commands,
@@ -179,8 +179,19 @@ def status(common: Common) -> None:
             say(found.keeper_failure)
         for warning in filter(None, (member.warning for member in found.members)):
             say(warning)
+        if sentence := found.copy_trouble or copy_progress(found.members):
+            say(sentence)
     if not found.has_quorum:
         raise No(f"store {common.name!r} has no quorum: see the members' errors, or `raft-kv doctor`")
+
+
+@cli.command()
+@command_options
+def flush(common: Common) -> None:
+    """Wait until the copy at the store's --storage-path holds every write that has been acknowledged."""
+    with common.store() as store:
+        store.flush()
+    say(f"store {common.name!r} is flushed")
 
 
 @cli.command("restart-member")

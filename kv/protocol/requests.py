@@ -13,7 +13,7 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
-from raft_actors.client.operation import Request
+from raft_actors.client.operation import FlushRequest, Request
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import (
     ArgumentInvalid,
@@ -104,6 +104,13 @@ class StoreRequest(Request[T]):
 
     def asked(self) -> Row:
         return self.row(*self.known)
+
+
+class _Flush(StoreRequest[None]):
+    """A flush travels in a batch of its own kind."""
+
+    __slots__ = ()
+    kind = FlushRequest.kind
 
 
 class LeaseToken:
@@ -259,6 +266,9 @@ class Requests:
         return StoreRequest(
             "set_quota", commands.encode_quota(plain(state_bytes_max)), results.decode_quota, is_exempt=True
         )
+
+    def flush(self) -> StoreRequest[None]:
+        return _Flush(FlushRequest.op, FlushRequest.data, FlushRequest.decode, "linearizable")
 
     def put_many(
         self, values: Mapping[str, Any], lease: LeaseToken | None = None, ttl_s: float | None = None

@@ -12,6 +12,7 @@ from itertools import chain
 from typing import Final, NamedTuple, TypeAlias
 
 from raft_actors.kv.protocol.encoded import pack_many, unpack_many
+from raft_actors.protocol.refusals import Deposed
 
 HOLD_MS: Final = 2_000
 """Milliseconds that a server waits for a change before it answers that there was none."""
@@ -125,7 +126,7 @@ class Gone(NamedTuple):
 
 
 class Refusal(IntEnum):
-    """First byte of an answer that refuses the call. `News` starts with 0, and `Gone` with 1."""
+    """First byte of an answer that refuses the call. `News` starts with 0, `Gone` with 1, and `Deposed` with 4."""
 
     BUSY = 2
     """Ask another member."""
@@ -133,7 +134,7 @@ class Refusal(IntEnum):
     """This server does not have the topics of the call `base`: send them all."""
 
 
-WatchAnswer: TypeAlias = News | Gone | Refusal
+WatchAnswer: TypeAlias = News | Gone | Refusal | Deposed
 
 
 def encode_call(call: WatchCall) -> bytes:
@@ -164,6 +165,8 @@ def encode_answer(answer: WatchAnswer) -> bytes:
     """The result of a server's `watch`."""
     if isinstance(answer, Refusal):
         return bytes((answer,))
+    if isinstance(answer, Deposed):
+        return b"\4" + answer.why.encode()
     if isinstance(answer, Gone):
         return b"\1" + pack_many(answer)
     return b"\0" + pack_many(chain((answer.until, answer.has_more), *answer.changes))
@@ -177,6 +180,8 @@ def decode_answer(data: bytes) -> WatchAnswer:
                 return Gone(position)
             case _:
                 raise ValueError("no position")
+    if data[:1] == b"\4":
+        return Deposed(why=data[1:].decode())
     if data[:1] != b"\0":
         return Refusal(data[0] if data else 0)
     match unpack_many(data[1:]):

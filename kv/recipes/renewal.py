@@ -24,7 +24,7 @@ from raft_actors.client.operation import OperationKind, OperationReport, RawRequ
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient
 from raft_actors.clock import LEASE_CLOCK
-from raft_actors.errors import RaftActorsError
+from raft_actors.errors import Deposed, RaftActorsError
 from raft_actors.kv.errors import KVError
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.leases import encode_renew
@@ -135,6 +135,8 @@ class Renewer:
             if isinstance(result, KVError):
                 raise result
             ended = set(decode_ended(result))
+        except Deposed:  # the successor may give these locks to others
+            ended = {lease.id for lease in leases}
         except KVError:
             for lease in leases:
                 lease.renew_at_s = 0.0  # retry at the next check

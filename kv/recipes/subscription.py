@@ -10,10 +10,10 @@ import math
 import time
 import weakref
 from collections.abc import Callable
-from typing import Final, Self, TypeVar
+from typing import Final, NoReturn, Self, TypeVar
 
 from raft_actors.client.operation import Request
-from raft_actors.errors import ClientClosed, NoQuorum, Overloaded, RaftActorsError, Timeout
+from raft_actors.errors import ClientClosed, Deposed, NoQuorum, Overloaded, RaftActorsError, Timeout
 from raft_actors.kv.calls import POLL_S, Late, Mailbox, Waiter
 from raft_actors.kv.errors import ArgumentInvalid
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, News
@@ -96,7 +96,7 @@ class Subscription:
         return await self._waiter.call(request, timeout_s)
 
     async def receive(self) -> Delivery | None:
-        """Returns the next news; None: there is a gap. Raises `Timeout`, `NoQuorum` and `ClientClosed`."""
+        """Returns the next news; None: there is a gap. Raises `Timeout`, `NoQuorum`, `Deposed`, `ClientClosed`."""
         while True:
             self.inbox.is_awaited = True  # before the check for a `close`, so that one of the two notices the other
             try:
@@ -105,6 +105,8 @@ class Subscription:
                 continue
             finally:
                 self.inbox.is_awaited = False
+            if isinstance(item, Deposed):
+                self._fail(item)
             if not isinstance(item, ClientClosed):
                 return self._accept(item)
             self._require_open()
@@ -161,7 +163,7 @@ class Subscription:
             return
         self._fail(end)
 
-    def _fail(self, end: ClientClosed) -> None:
+    def _fail(self, end: ClientClosed | Deposed) -> NoReturn:
         self._has_lost_client = True
         self.close()
         raise end

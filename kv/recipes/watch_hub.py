@@ -22,7 +22,7 @@ from typing import Final, TypeAlias
 
 from raft_actors.client.sender import GroupClient
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ClientClosed
+from raft_actors.errors import ClientClosed, Deposed
 from raft_actors.kv.protocol.watch import (
     HOLD_MS,
     Gone,
@@ -35,6 +35,7 @@ from raft_actors.kv.protocol.watch import (
     encode_call,
     topic_of,
 )
+from raft_actors.protocol import refusals
 from raft_actors.retry import Backoff
 
 log = logging.getLogger(__name__)
@@ -61,7 +62,7 @@ class Delivery:
     """The number of the latest `WatchInbox.refresh` served: the watch now has every change from before that call."""
 
 
-Item: TypeAlias = Delivery | ClientClosed | None
+Item: TypeAlias = Delivery | ClientClosed | Deposed | None
 """None marks a gap: the servers no longer have the changes."""
 
 
@@ -349,6 +350,10 @@ class Hub:
         self._call = None
         if answer is Refusal.BUSY:
             self._failed()
+        elif isinstance(answer, refusals.Deposed):
+            self._failed()
+            for inbox in list(self._inboxes):
+                self._dismiss(inbox, Deposed(answer.why))
         elif answer is Refusal.BASE_UNKNOWN:
             self._topics_at = None
         elif isinstance(answer, Gone) and self._gone_count + 1 < call.member_count:

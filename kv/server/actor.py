@@ -20,17 +20,17 @@ from raft_actors.application.settings import HostLimits
 from raft_actors.client.operation import ClientSession, Request
 from raft_actors.clock import monotonic_ms
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ConfigError, DiskFull, LogFull, OperationError, VersionDiffers
+from raft_actors.errors import ConfigError, Deposed, DiskFull, LogFull, OperationError, VersionDiffers
 from raft_actors.kv.config import Limits, decode_genesis_settings, decode_settings, encode_settings, without_quota
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.protocol.encoded import Versioned
 from raft_actors.kv.protocol.requests import Requests, checked_consistency
 from raft_actors.kv.protocol.values import opened
-from raft_actors.kv.protocol.watch import HOLD_MS
+from raft_actors.kv.protocol.watch import HOLD_MS, encode_answer
 from raft_actors.kv.server.change_log import Watched, Watchers
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.protocol import application_messages
-from raft_actors.protocol.application_messages import Apply, ApplyAnswer, NotLeader
+from raft_actors.protocol.application_messages import Apply, ApplyAnswer, CopyState, NotLeader
 from raft_actors.protocol.batches import ClientId, SessionExpired, encode_batch
 from raft_actors.protocol.client_messages import (
     ANSWER,
@@ -115,11 +115,20 @@ class KVServer(ApplicationActor):
         self._watchers.applied()
         return answer
 
+    def peer_reports_copy(self, copy: CopyState) -> None:
+        super().peer_reports_copy(copy)
+        if copy.deposed is not None:
+            self._watchers.end_all(copy.deposed)
+
     async def watch(self, *data: bytes) -> bytes:
         """Returns the changes since the caller's position (change_log.py). Waits a few seconds at most for one."""
         return await self._await_reply(self._watch, b"".join(data))
 
     def _watch(self, data: bytes, reply: Reply) -> None:
+        if self._flushes.deposed is not None:
+            reply(encode_answer(self._flushes.deposed))
+            return
+
         def answer(news: bytes) -> None:
             hold.cancel()
             reply(news)
@@ -213,6 +222,8 @@ class KVServer(ApplicationActor):
                 return OperationError(f"{me} does not lead, nothing happened: {whom}, or use a kv.Client")
             case application_messages.LogFull(is_disk=is_disk, why=why):
                 return (DiskFull if is_disk else LogFull)(f"{me} refused, nothing happened: {why}; make room there")
+            case application_messages.Deposed(why=why):
+                return Deposed(why)
             case Unknown(why=why):
                 return OperationError(f"{me} does not know the outcome of the operation ({why})", outcome="unknown")
             case _:

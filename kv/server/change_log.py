@@ -234,6 +234,11 @@ class Watchers:
                 del self._waiting[process]
                 self._answer_confirmed(waiting, self._matched)
 
+    def end_all(self, answer: WatchAnswer) -> None:
+        """Gives all waiting calls this answer."""
+        while self._waiting:
+            self._waiting.popitem()[1].reply(encode_answer(answer))
+
     def _answer_confirmed(self, waiting: _Waiting, matched: int | None = None) -> None:
         self._confirming_count += 1
         self._confirm(partial(self._confirmed, waiting, matched))

@@ -20,6 +20,7 @@ from typing import Any, Final, TypedDict, TypeVar
 import ray
 
 from raft_actors.application.client_listener import ClientListener, Method, Reply
+from raft_actors.application.flushes import HOLD_MS, Flushes
 from raft_actors.application.host import ApplicationHost, ApplicationStopped
 from raft_actors.application.machine import MachineSource, create_machine
 from raft_actors.application.peer_link import PeerEnd, PeerLink
@@ -53,6 +54,7 @@ from raft_actors.protocol.batches import Unreadable, raw_batch
 from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
+    Query,
     QueryAnswer,
     Unknown,
     decode_query,
@@ -160,6 +162,7 @@ class ApplicationActor:
         self._waits: Waits[Any] = Waits()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._reads = ReadRounds(self._ask_read_index)
+        self._flushes = Flushes()
         self._error: str | None = None
         self._failures = Failures(f"group={group} member={member_id}")
         self._malformed_count = 0
@@ -341,12 +344,13 @@ class ApplicationActor:
     def _check(self, due_s: float) -> None:
         """Run the periodic checks, above all for callers' deadlines."""
         self._check_timer = None
-        self._schedule_check(EXPIRE_S if self._waits or self._reads else IDLE_S)
+        self._schedule_check(EXPIRE_S if self._waits or self._reads or self._flushes else IDLE_S)
         self._stalls.check(due_s)
         freeze_what_lasts()
         self._snapshots.expire()
         self._backups.expire()
         self._reads.expire(monotonic_ms())
+        self._flushes.expire(monotonic_ms())
         if self._host is not None:
             if self._host.read_lease.is_wanted(now_ms := lease_clock_ms()):
                 self._schedule_check(EXPIRE_S)
@@ -432,6 +436,9 @@ class ApplicationActor:
 
     def peer_asks_slice(self, asked: application_messages.AskSlice, link: PeerLink) -> None:
         self._spawn(self._snapshots.give(self._host, asked, link))
+
+    def peer_reports_copy(self, copy: application_messages.CopyState) -> None:
+        self._flushes.update(copy)
 
     def peer_gone(self) -> None:
         """Answer all callers that wait for the co-located peer, which is gone."""
@@ -532,6 +539,12 @@ class ApplicationActor:
             self._count_malformed(malformed)
             reply(QUERY_ANSWER.encode(Unknown(why=str(malformed))))
             return
+        if self._flushes.deposed is not None:
+            reply(QUERY_ANSWER.encode(self._flushes.deposed))
+            return
+        if request.flush_index is not None:
+            self._flush(request, lambda outcome: reply(QUERY_ANSWER.encode(outcome)))
+            return
         deadline_ms = monotonic_ms() + request.timeout_ms
         leased_index = self._leased_index() if request.consistency == "lease" else None
         times = self._times["query" if leased_index is None else "lease_read"]
@@ -550,6 +563,21 @@ class ApplicationActor:
         else:
             self._schedule_check(EXPIRE_S)
             self._reads.ask(known, deadline_ms)
+
+    def _flush(self, request: Query, answer: Callable[[QueryAnswer], object]) -> None:
+        """Wait for the copy to hold the read index. The commit index of a leader that has been replaced is too low."""
+        now_ms = monotonic_ms()
+
+        def known(verdict: application_messages.ReadAnswer | None) -> None:
+            if not isinstance(verdict, application_messages.ReadAt):
+                answer(verdict or NO_READ_INDEX)
+                return
+            index = min(request.flush_index or verdict.index, verdict.index)
+            if self._flushes.wait(index, len(request.requests), now_ms + HOLD_MS, answer) and self._link is not None:
+                self._link.want_upload(index)
+
+        self._schedule_check(EXPIRE_S)
+        self._reads.ask(known, now_ms + request.timeout_ms)
 
     def _leased_index(self) -> LogIndex | None:
         """Returns the index for a lease read that has just arrived, or None if it has to take the read index."""

@@ -22,7 +22,7 @@ import psutil
 from ray.exceptions import RayError
 
 from raft_actors.application.proposals import Proposal
-from raft_actors.core.types import Incarnation, MemberId
+from raft_actors.core.types import Incarnation, LogIndex, MemberId
 from raft_actors.network.actors import find_actor, members_with
 from raft_actors.network.names import peer_name
 from raft_actors.network.pending import Waits
@@ -58,6 +58,9 @@ class Application(Protocol):
 
     def peer_asks_slice(self, asked: application_messages.AskSlice, link: PeerLink) -> None:
         """The peer requests the next slice of the state."""
+
+    def peer_reports_copy(self, copy: application_messages.CopyState) -> None:
+        """The group's copy has advanced, has failed, or has another owner."""
 
     def peer_gone(self) -> None:
         """The connection ended."""
@@ -113,6 +116,10 @@ class PeerLink(asyncio.Protocol):
         """Request a read index or a read lease. `ended` is called once, with the answer or with None if there is
         none."""
         self._write(IpcKind.READ, self._reads.begin(ended), application_messages.READ.encode(request))
+
+    def want_upload(self, index: LogIndex) -> None:
+        """Ask the peer to upload the entries up to `index` now. `peer_reports_copy` may follow."""
+        self._write(IpcKind.WANT_UPLOAD, index, b"")
 
     def slice(self, job: int, slice_: Slice, data: bytes) -> None:
         """Send a slice of the state over the socket instead of through the object store."""
@@ -199,6 +206,8 @@ class PeerLink(asyncio.Protocol):
             case IpcKind.READ_ANSWER:
                 read = application_messages.READ_ANSWER.decode(frame.payload) if frame.payload else None
                 self._reads.end(frame.number, read)
+            case IpcKind.COPY_STATE:
+                self._application.peer_reports_copy(application_messages.COPY_STATE.decode(frame.payload))
             case _:
                 raise Malformed(f"a peer does not send {frame.kind.name}")
 

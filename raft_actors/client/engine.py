@@ -37,6 +37,7 @@ from raft_actors.client.operation import (
 from raft_actors.client.pending_operations import PendingOperations
 from raft_actors.client.route import Route, TimeoutEstimator
 from raft_actors.core.types import MemberId, Term
+from raft_actors.errors import OperationError
 from raft_actors.protocol.batches import (
     ClientId,
     Fenced,
@@ -49,12 +50,14 @@ from raft_actors.protocol.batches import (
 from raft_actors.protocol.client_messages import (
     Answer,
     Done,
+    NoCopy,
     QueryAnswer,
     QueryDone,
     TooLarge,
     Unknown,
+    Uploading,
 )
-from raft_actors.protocol.refusals import LogFull, NotLeader, Overloaded
+from raft_actors.protocol.refusals import Deposed, LogFull, NotLeader, Overloaded, ShuttingDown
 
 URGENT_SHARE: Final = 16
 """A sixteenth of the window is kept for urgent commands."""
@@ -64,6 +67,7 @@ SENDING_ORDER: Final = (
     OperationKind.READ,
     OperationKind.LEASE_READ,
     OperationKind.STALE,
+    OperationKind.FLUSH,
 )
 STALE_DEADLINES_MAX: Final = 50
 """The heap may hold this many deadlines of ended operations, plus one per unfinished operation."""
@@ -103,6 +107,8 @@ class ClientEngine:
         """When `next_calls` was last called."""
         self._seeks_leader = False
         """Whether any work was waiting for a leader at that time."""
+        self._uploading: Uploading | None = None
+        """The latest answer to a flush, if it was this. It explains the end of every flush, sent or not."""
 
     # -- the caller -----------------------------------------------------------------------------------------------
 
@@ -192,9 +198,10 @@ class ClientEngine:
         else:
             late = [each for each in batch.operations if each.number in self._operations]
         knows_leader = self._route.leader is not None
-        self._end(
-            [(each, outcomes.deadline_passed(each, now_ms=now_ms, leader_known=knows_leader)) for each in late], batch
-        )
+        error_of = partial(outcomes.deadline_passed, now_ms=now_ms, leader_known=knows_leader)
+        if operation.kind is OperationKind.FLUSH and self._uploading is not None:
+            error_of = partial(outcomes.not_flushed, cause=self._uploading.cause)
+        self._end([(each, error_of(each)) for each in late], batch)
         if batch is not None and now_ms >= batch.last_deadline_ms:
             self._give_up(batch, now_ms)
 
@@ -262,7 +269,8 @@ class ClientEngine:
 
     @property
     def _has_reads_for_leader(self) -> bool:
-        return bool(self._pending[OperationKind.READ] or self._pending[OperationKind.LEASE_READ])
+        pending = self._pending
+        return bool(pending[OperationKind.READ] or pending[OperationKind.LEASE_READ] or pending[OperationKind.FLUSH])
 
     def _session_is_ready(self, now_ms: int) -> bool:
         """Whether batches of commands can be cut. A session needs an applied index first, which costs one read.
@@ -429,7 +437,9 @@ class ClientEngine:
             self._route.silent(call.member_id, now_ms)
         else:
             self._route.spoke(call.member_id)
-            if not isinstance(answer, Unknown):
+            if call.kind is OperationKind.FLUSH:  # its time is the bucket's, and says nothing about the group
+                self._uploading = answer if isinstance(answer, Uploading) else None
+            elif not isinstance(answer, Unknown):
                 self._timeouts.answered(now_ms - call.began_ms, in_time=not call.silent)
         if batch is None:
             self._take_contact(call, answer, now_ms)
@@ -450,8 +460,21 @@ class ClientEngine:
                 if self._operations and not self._timeouts.is_quick:  # pause as long as answers take now
                     pause_ms = max(self._limits.backoff_ms_min, now_ms - call.began_ms)
                     self._pending[OperationKind.CONTACT].backoff.shorten(now_ms + pause_ms)
+            case Deposed(why=why):
+                self._refuse_what_waits(partial(outcomes.deposed, why=why), now_ms)
             case _:
                 pass  # this server cannot name the leader
+
+    def _refuse_what_waits(self, error_of: Callable[[Operation], OperationError], now_ms: int) -> None:
+        """End all that waits to be sent, because no leader will take it. Later operations ask again: another group may
+        have the name by then."""
+        self._fence_until_ms = now_ms
+        for pending in self._pending.values():
+            self._end([(operation, error_of(operation)) for operation in pending.waiting], None)
+            pending.waiting.clear()
+            for batch in tuple(pending.again):
+                self._end([(operation, error_of(operation)) for operation in batch.operations], batch)
+                self._finish(batch)
 
     def _succeeded(
         self, call: ServerCall, batch: PendingBatch, answer: Done | QueryDone, results: Sequence[Result], now_ms: int
@@ -502,6 +525,14 @@ class ClientEngine:
                 batch.final = batch.final or partial(outcomes.too_large, bytes_max=bytes_max)
             case Unreadable() | SequenceTaken():
                 batch.final = batch.final or outcomes.unreadable
+            case Deposed(why=why):
+                batch.final = batch.final or partial(outcomes.deposed, why=why)
+            case ShuttingDown():
+                batch.final = batch.final or outcomes.closed
+            case NoCopy():
+                batch.final = batch.final or outcomes.no_copy
+            case Uploading(index=index):
+                batch.flush_index = index
             case Done() | QueryDone():
                 raise AssertionError("a success is no refusal")
             case _:

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
-from raft_actors.core.types import MemberId, Term, WriteClass
+from raft_actors.core.types import LogIndex, MemberId, Term, WriteClass
 from raft_actors.errors import OperationError
 from raft_actors.protocol.batches import Batch, ClientId
 from raft_actors.protocol.client_messages import Consistency
@@ -144,6 +144,8 @@ class OperationKind(StrEnum):
     """A read that the leader's server may answer alone, under its read lease. Sent to the leader."""
     STALE = "stale"
     """A stale read. Sent to any member."""
+    FLUSH = "flush"
+    """Waits until the group's copy holds every acknowledged write. Sent to the leader."""
     CONTACT = "contact"
     """The engine's own read, sent to all members to find the leader."""
 
@@ -159,6 +161,7 @@ class OperationKind(StrEnum):
 READ_CONSISTENCY: Final[dict[OperationKind, Consistency]] = {
     OperationKind.CONTACT: "linearizable",
     OperationKind.READ: "linearizable",
+    OperationKind.FLUSH: "linearizable",
     OperationKind.LEASE_READ: "lease",
     OperationKind.STALE: "stale",
 }
@@ -219,6 +222,23 @@ class RawRequest(Request[bytes]):
     data: bytes
     kind: OperationKind = OperationKind.COMMAND
     count: int = 1
+
+
+class FlushRequest(Request[None]):
+    """Waits until the group's copy holds every write that was acknowledged before."""
+
+    __slots__ = ()
+    op, data, read, kind = "flush", b"", "linearizable", OperationKind.FLUSH
+
+    @staticmethod
+    def decode(result: bytes) -> None:
+        """A flush has no result."""
+
+    def asked(self) -> Row:
+        return {}
+
+    def measure(self, result: bytes) -> Row:
+        return {}
 
 
 Result: TypeAlias = bytes | OperationError
@@ -294,6 +314,8 @@ class PendingBatch:
     """Whether the last refusal was due to overload rather than a missing leader."""
     final: Callable[[Operation], OperationError] | None = None
     """Set when a retry cannot help: builds the error to report if no open attempt succeeds."""
+    flush_index: LogIndex = LogIndex(0)
+    """The index that a batch of flushes waits for; 0 until a leader has named it."""
     ended: bool = False
 
     @property

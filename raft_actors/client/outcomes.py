@@ -10,9 +10,12 @@ from typing import Any, Final, TypeVar
 from raft_actors.client.operation import READ_CONSISTENCY, Operation, OperationKind, PendingBatch, Result
 from raft_actors.errors import (
     ClientClosed,
+    Deposed,
     DiskFull,
+    FlushFailed,
     LogFull,
     NoQuorum,
+    NoStoragePath,
     OperationError,
     Outcome,
     Overloaded,
@@ -50,7 +53,10 @@ def encode_call(kind: OperationKind, batch: PendingBatch | None, timeout_ms: int
             key_count=key_count,
         )
     requests = [FIRST_CONTACT] if batch is None else [operation.request for operation in batch.operations]
-    return encode_query(Query(timeout_ms=timeout_ms, consistency=READ_CONSISTENCY[kind], requests=requests))
+    flush_index = batch.flush_index if batch is not None and kind is OperationKind.FLUSH else None
+    return encode_query(
+        Query(timeout_ms=timeout_ms, consistency=READ_CONSISTENCY[kind], requests=requests, flush_index=flush_index)
+    )
 
 
 def decode_answer(
@@ -142,6 +148,23 @@ def no_room(operation: Operation, *, is_disk: bool, why: str) -> OperationError:
         advice = "delete data, or free space there" if is_growth else "free space there"
     sentence = f"no majority of the members has room for this write ({{tried}}), because {why}: {advice}"
     return _failed(DiskFull if is_disk else LogFull, operation, sentence)
+
+
+def not_flushed(operation: Operation, cause: str | None) -> OperationError:
+    """The deadline of a flush has passed while the leader uploads. `cause`: why its last upload failed, if it did."""
+    advice = f"{cause}; the upload goes on by itself" if cause else "the upload is under way; raise timeout_s"
+    sentence = f"the copy did not get the acknowledged writes within {operation.timeout_ms / 1000:g} s: {advice}"
+    return _failed(FlushFailed, operation, sentence, "unknown")
+
+
+def no_copy(operation: Operation) -> OperationError:
+    sentence = "the group has no copy to flush to: start it with storage_path, or do without the flush"
+    return _failed(NoStoragePath, operation, sentence, "not_done")
+
+
+def deposed(operation: Operation, why: str) -> OperationError:
+    """Another cluster owns the group's copy. `why` names it, and says what to do."""
+    return _failed(Deposed, operation, why, outcome_of(operation) if operation.kind.is_command else "not_done")
 
 
 def too_large(operation: Operation, bytes_max: int) -> OperationError:

@@ -18,7 +18,7 @@ from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.client.discovery import group_options, may_have_faults, recorder_of
-from raft_actors.client.operation import Request
+from raft_actors.client.operation import FlushRequest, Request
 from raft_actors.client.records import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.shared_client import Requester, shared_caller
@@ -46,9 +46,10 @@ from raft_actors.cluster.shutdown import stop_group
 from raft_actors.config import RaftConfig
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId, WriteClass
-from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownGroup
+from raft_actors.errors import ConfigError, Deposed, StartFailed, StartTimeout, UnknownGroup
 from raft_actors.network.actors import NICENESS_VARIABLE, begin_named, find_actor, get, head_timeout
 from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
+from raft_actors.protocol import refusals
 from raft_actors.protocol.batches import raw_batch
 from raft_actors.protocol.client_messages import ANSWER, CONSISTENCIES, Consistency, Done, encode_submit
 from raft_actors.recording.recorder import Recorder
@@ -255,7 +256,7 @@ class Group:
             shared_caller(name, faults=faults, records=records, likely_leader=likely_leader), records, timeout_s
         )
         self.aio = AsyncGroup(self._requester, self._consistency)
-        """`submit` and `query` for coroutines: `await group.aio.query(b"")`."""
+        """`submit`, `query` and `flush` for coroutines: `await group.aio.query(b"")`."""
 
     def __repr__(self) -> str:
         return f"Group({self.name!r})"
@@ -309,6 +310,19 @@ class Group:
         """
         return self._requester.wait(_Query(request, _chosen(consistency, self._consistency)), timeout_s)
 
+    def flush(self, *, timeout_s: float | None = None) -> None:
+        """Returns when the copy at `storage_path` holds every command that was acknowledged before the call.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the handle's.
+
+        Raises:
+            FlushFailed: The time is over, and the bucket is slow or fails. The message has the cause.
+            Deposed: Another cluster has taken the path.
+            NoStoragePath: The group was started without `storage_path`.
+        """
+        self._requester.wait(FlushRequest(), timeout_s)
+
     @property
     def peers(self) -> list[Any]:
         """Actor handles of the peers: `ray.get(group.peers[0].get_state.remote())`, and Ruaft's other calls."""
@@ -346,7 +360,7 @@ class Group:
 
 
 class AsyncGroup:
-    """`Group.aio`: `submit` and `query` as coroutines, for any number of event loops. When a call is cancelled, a note
+    """`Group.aio`: the handle's calls as coroutines, for any number of event loops. When a call is cancelled, a note
     on its `CancelledError` says whether it was withdrawn before it was sent or is still in flight."""
 
     def __init__(self, requester: Requester, consistency: Consistency) -> None:
@@ -386,6 +400,19 @@ class AsyncGroup:
             OperationError: The call failed.
         """
         return await self._requester.perform(_Query(request, _chosen(consistency, self._consistency)), timeout_s)
+
+    async def flush(self, *, timeout_s: float | None = None) -> None:
+        """Returns when the copy at `storage_path` holds every command that was acknowledged before the call.
+
+        Args:
+            timeout_s: Seconds that the call may take; by default the handle's.
+
+        Raises:
+            FlushFailed: The time is over, and the bucket is slow or fails. The message has the cause.
+            Deposed: Another cluster has taken the path.
+            NoStoragePath: The group was started without `storage_path`.
+        """
+        await self._requester.perform(FlushRequest(), timeout_s)
 
 
 @dataclass(slots=True)
@@ -467,6 +494,18 @@ class MemberStatus:
     """What is short and what to do, unless the pressure is "ok"."""
     disk_free_bytes: int | None = None
     disk_total_bytes: int | None = None
+    copy_path: str | None = None
+    """Where the group's copy lies; None without `storage_path`. Only the leader has the next four fields."""
+    copy_owner: int | None = None
+    """The number under which this life of the group owns the copy; None until the bucket has answered."""
+    copy_index: int | None = None
+    """Every later restore holds the entries up to this index."""
+    copy_lag_s: float | None = None
+    """Seconds since the copy last held all that was committed, counted within this leadership; 0 if it does now."""
+    copy_error: str | None = None
+    """Why the last upload failed; cleared when one succeeds."""
+    deposed: str | None = None
+    """Names the cluster that has taken the copy. The member then serves no caller."""
     directory_id: str | None = None
     incarnation: int | None = None
     uptime_s: float | None = None
@@ -593,6 +632,20 @@ def low_priority(rows: Sequence[MemberStatus]) -> str | None:
     )
 
 
+def copy_trouble(rows: Sequence[MemberStatus]) -> str | None:
+    """A sentence if the group is deposed, or its uploads fail; else None."""
+    for row in rows:
+        if row.deposed:
+            return row.deposed
+    for row in rows:
+        if row.copy_error:
+            return (
+                f"the copy at {row.copy_path} is {row.copy_lag_s:.0f} s behind, and catches up by itself once this is "
+                f"mended: {row.copy_error}"
+            )
+    return None
+
+
 def start_and_write(
     options: GroupOptions,
     passed: Mapping[str, object],
@@ -633,7 +686,7 @@ def _warn(group: str, began: Began) -> None:
 
 
 def _committed_write(group: str, deadline_s: float, timeout_s: float) -> int:
-    """Commit one entry without commands, and return its index. Raises `StartFailed` or `StartTimeout`."""
+    """Commit one entry without commands, and return its index. Raises `StartFailed`, `StartTimeout`, `Deposed`."""
     blocked, diagnose_s = Blocked(), time.monotonic() + DIAGNOSE_S
     while True:
         for member_id in members_of(group):
@@ -664,4 +717,6 @@ def _try_to_write(group: str, member_id: MemberId) -> int | None:
         answer = ANSWER.decode(get(server.submit.remote(request), WRITE_ATTEMPT_MS / 500))
     except (ValueError, RayError):
         return None
+    if isinstance(answer, refusals.Deposed):
+        raise Deposed(answer.why)
     return answer.index if isinstance(answer, Done) else None

@@ -33,6 +33,10 @@ TIMEOUT_S: Final = 2.0
 METRICS: Final = {
     "raft_members": "Voters of the group.",
     "raft_has_quorum": "1 while a majority of the voters runs and one of them leads, else 0.",
+    "raft_copy_lag_seconds": "Time since the copy at `storage_path` last held all that was committed.",
+    "raft_copy_failing": "1 while uploads to the copy fail, else 0.",
+    "raft_copy_owner": "The number under which the group owns its copy.",
+    "raft_deposed": "1 once another cluster has taken the copy, and the group serves no caller; else 0.",
     "raft_up": "1 while the member runs, else 0.",
     "raft_is_leader": "1 while the member leads, else 0.",
     "raft_term": "The member's term.",
@@ -87,6 +91,7 @@ def samples(rows: list[MemberAnswers]) -> Iterator[Sample]:
     if voters:
         yield "raft_members", {}, len(voters)
     yield "raft_has_quorum", {}, bool(voters) and leads and len(up) >= majority(len(voters))
+    yield from _copy(running)
     for row in rows:
         member = {"member": str(row.member_id)}
         yield "raft_up", member, row.peer is not None and row.peer["state"] == "running"
@@ -106,6 +111,18 @@ def samples(rows: list[MemberAnswers]) -> Iterator[Sample]:
                 yield "raft_state", {**member, "what": what}, count
             for kind, times in row.server["requests"].items():
                 yield from _requests({**member, "kind": kind}, times)
+
+
+def _copy(running: list[PeerRow]) -> Iterator[Sample]:
+    """The copy belongs to the group, so that an alert goes on waiting when the leader changes."""
+    if any("copy_path" in peer for peer in running):
+        yield "raft_deposed", {}, any(peer.get("deposed") for peer in running)
+    leader = max((peer for peer in running if "copy_lag_s" in peer), key=lambda peer: peer["term"], default=None)
+    if leader is not None:
+        yield "raft_copy_lag_seconds", {}, leader["copy_lag_s"]
+        yield "raft_copy_failing", {}, leader["copy_error"] is not None
+        if leader["copy_owner"] is not None:
+            yield "raft_copy_owner", {}, leader["copy_owner"]
 
 
 def _room(member: dict[str, str], peer: PeerRow) -> Iterator[Sample]:

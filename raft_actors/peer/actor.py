@@ -10,18 +10,20 @@ import logging
 import os
 import threading
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import psutil
 import ray
 
+from raft_actors import peer as lazily
 from raft_actors._version import __version__
 from raft_actors.core.effects import TransferEnd, TransferEnded
 from raft_actors.core.events import TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.errors import DiskFull, LogFull, OperationError, PeerFailed
+from raft_actors.errors import Deposed, DiskFull, LogFull, OperationError, PeerFailed
 from raft_actors.failures import Failures
 from raft_actors.network.actors import DIRECT, detached
 from raft_actors.network.faulty_wire import subscribe
@@ -40,15 +42,20 @@ from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, SLICE_REQUEST
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import FetchedRecorder, RunClock, boot_id
-from raft_actors.storage.directory import clear_stopped, read_stopped, write_stopped
+from raft_actors.storage.directory import clear_stopped, read_stopped, settle_deposed, write_deposed, write_stopped
 from raft_actors.storage.inspection import member_path, peek_identity
 from raft_actors.storage.interface import Storage
 from raft_actors.system import require_calls
+
+if TYPE_CHECKING:
+    from raft_actors.copy.bucket import Bucket
 
 LOG: Final = logging.getLogger("raft_actors.peer")
 
 HAND_OVER_S: Final = 2.0
 """Seconds to wait for each attempt to transfer leadership."""
+DRAIN_S: Final = 3.0
+"""Seconds that a peer whose node leaves waits for its last upload."""
 CLOSE_S: Final = 4.0
 ANSWER_S: Final = 0.2
 """Seconds allowed for sending the reply to `kill` or `leave` before the process ends."""
@@ -68,6 +75,7 @@ class RayPeer(Peer):
     shorten_replay = ray.method(concurrency_group="save")(Peer.shorten_replay)
     await_followers = ray.method(concurrency_group="save")(Peer.await_followers)
     ask = ray.method(concurrency_group="ask")(Peer.ask)
+    end_copy = ray.method(concurrency_group="ask")(Peer.end_copy)
     _member = "?"
     """The id, for `repr`, which must work at any time."""
 
@@ -134,6 +142,8 @@ class RayPeer(Peer):
                 )
             case application_messages.LogFull(is_disk=is_disk, why=why):
                 raise (DiskFull if is_disk else LogFull)(f"nothing was appended: {why}; make room there")
+            case application_messages.Deposed(why=why):
+                raise Deposed(why)
             case _:
                 raise OperationError(f"nothing was appended ({type(answer).__name__}); try again later")
 
@@ -192,6 +202,7 @@ class RayPeer(Peer):
     def __ray_shutdown__(self) -> None:
         """Shut down when Ray asks the process to end (`ray stop`, SIGTERM). This need not finish in time: an unclosed
         log is just as valid, and only takes longer to open."""
+        self.drain_copy(DRAIN_S)
         with contextlib.suppress(PeerFailed):  # the failures are already logged
             super().kill(CLOSE_S)
 
@@ -247,6 +258,7 @@ class _Node:
         self._records = records
         self._retried = retried
         self._options = options
+        self._life = None if options.copy is None else (options.copy.uri(options.group), options.copy.life)
         self._opened: DirectoryId | None = None
         """The directory that was opened, if any."""
         self._path = member_path(options.data_dir, options.group, options.member_id)
@@ -282,6 +294,17 @@ class _Node:
     def clear_stopped(self) -> None:
         if os.path.isdir(self._path):
             clear_stopped(self._path)
+
+    def open_bucket(self, uri: str, options: Mapping[str, str]) -> Bucket:
+        return lazily.open_bucket(uri, options, must_exist=True)
+
+    def deposed_reason(self) -> str | None:
+        return settle_deposed(self._path, self._life) if os.path.isdir(self._path) else None
+
+    def write_deposed(self, reason: str) -> None:
+        """Write the DEPOSED file, unless another directory has replaced ours: it may belong to the successor."""
+        if self._life is not None and self._opened == self.peek():
+            write_deposed(self._path, self._life, reason)
 
     def end_process(self, why: str) -> None:
         LOG.error("group=%s member=%s ends its process: %s", self._options.group, self._options.member_id, why)

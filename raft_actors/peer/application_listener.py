@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
+from raft_actors.core.types import LogIndex
 from raft_actors.failures import SUCCESSOR_S, Failures
 from raft_actors.network.pending import Waits
 from raft_actors.peer.environment import ApplyDone
@@ -125,6 +126,9 @@ class ApplicationConnection:
     def attached(self, answer: application_messages.AttachAnswer) -> None:
         self._write(IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(answer))
 
+    def report_copy(self, copy: application_messages.CopyState) -> None:
+        self._write(IpcKind.COPY_STATE, 0, application_messages.COPY_STATE.encode(copy))
+
     def apply(self, call: ApplyCall, done: ApplyDone) -> None:
         payload = application_messages.encode_apply(call.epoch, call.first_index, call.entries, call.proposals)
         self._write(IpcKind.APPLY, self._calls.begin(done), *payload)
@@ -200,6 +204,8 @@ class ApplicationConnection:
                 peer.application_proposes(frame.payload, self, frame.number, PROPOSED_CLASSES[frame.kind])
             case IpcKind.READ:
                 peer.application_reads(application_messages.READ.decode(frame.payload), self, frame.number)
+            case IpcKind.WANT_UPLOAD:
+                peer.want_upload(LogIndex(frame.number))
             case IpcKind.SLICE:
                 peer.slice_arrived(frame.number, *decode_slice(frame.payload))
             case IpcKind.SLICE_REFUSED:

@@ -26,6 +26,7 @@ from raft_actors.core.messages import (
 )
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, RequestId, RpcId
 from raft_actors.network.pending import Waits
+from raft_actors.peer.copying import DEPOSED_NOTICE, DeposedNotice
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import ApplicationLink, Fetched, SliceLost, Transport
 from raft_actors.peer.feed import ApplyCall
@@ -143,6 +144,8 @@ class Queues:
         """Calls to other peers, made by the sync log entries daemon."""
         self.applies = WorkQueue("apply command", self.inbox, on_failure)
         """Messages to the application, sent by the apply command daemon."""
+        self.uploader = Sleep()
+        """The uploader sleeps on this."""
         self.timers = threading.Condition()
         """Notified when the election deadline or the role changes."""
         self.ticked_s = self.tick_at_s = time.monotonic()
@@ -250,6 +253,22 @@ class EffectRunner:
     def report_chains(self, to: MemberId, report: ChainReport) -> None:
         data, transport = CHAIN_REPORT.encode(report), self._transport
         self._queues.calls.put(lambda: transport.call(to, "report_chains", data, lambda _: None))
+
+    def wake_uploader(self) -> None:
+        self._queues.uploader.wake()
+
+    def report_copy(self, copy: application_messages.CopyState) -> None:
+        link = self._queues.application
+        if link is not None:
+            self._queues.applies.put(lambda: link.report_copy(copy), direct=link.has_room)
+
+    def announce_deposed(self, to: MemberId, notice: DeposedNotice, ended: Callable[[bool], None]) -> None:
+        queues, transport, data = self._queues, self._transport, DEPOSED_NOTICE.encode(notice)
+
+        def answered(answer: bytes | None) -> None:
+            queues.inbox.put(lambda _: ended(answer is not None))
+
+        queues.calls.put(lambda: transport.call(to, "depose", data, answered))
 
     def ask_application(self, asked: application_messages.AskSlice) -> None:
         link = self._queues.application

@@ -22,6 +22,7 @@ from raft_actors.core.state import State
 from raft_actors.core.step import step
 from raft_actors.core.types import LogIndex, MemberId, RequestId, Role, RpcId, WriteClass, WriteSeq
 from raft_actors.peer.capacity import Capacity
+from raft_actors.peer.copying import CopyControl
 from raft_actors.peer.environment import Ports
 from raft_actors.peer.feed import ApplicationFeed
 from raft_actors.peer.leadership import OWN_QUESTION, ElectionTimer, LeaderHealth, Successor
@@ -66,9 +67,10 @@ class PeerEngine:
         log_bytes: int = 0,
         node: str = "localhost",
         check_every_event: bool = False,
+        copy_uri: str | None = None,
     ) -> None:
         """`node`: this member's address, for messages. `check_every_event`: check the state's invariants after every
-        event, not just once a second."""
+        event, not just once a second. `copy_uri`: the path of the group's copy, if it has one."""
         self.state = state
         self.genesis = genesis
         self.dropped: Counter[str] = Counter()
@@ -93,6 +95,7 @@ class PeerEngine:
         self.chains = ChainWatch(state, ports)
         self.snapshots = SnapshotManager(state, config, ports, provenance=self.chains.provenance, log_bytes=log_bytes)
         self.invitations = Invitations(state, ports)
+        self.copy = None if copy_uri is None else CopyControl(state, copy_uri, ports, now_ms)
         self._leader_health = LeaderHealth(config.application_absent_ms_max, now_ms)
         self._incarnations = Incarnations(genesis.cluster_id)
         self._internal: deque[events.Event] = deque()
@@ -144,7 +147,9 @@ class PeerEngine:
     def propose(self, proposal_id: int, data: bytes, write_class: WriteClass = WriteClass.ORDINARY) -> None:
         """Propose `data` as a log entry. Calls `proposal_ended` before it returns."""
         now_ms = self._clock.now_ms()
-        if self.chains.in_doubt or len(data) > self._config.proposal_bytes_max:
+        if self.copy is not None and (closed := self.copy.refusal(now_ms)):
+            self._ports.proposal_ended(proposal_id, closed)
+        elif self.chains.in_doubt or len(data) > self._config.proposal_bytes_max:
             self._ports.proposal_ended(proposal_id, application_messages.Overloaded())
         elif refusal := self._refusal_for_room(write_class, ENTRY_OVERHEAD_BYTES + len(data), now_ms):
             self._ports.proposal_ended(proposal_id, refusal)
@@ -272,7 +277,11 @@ class PeerEngine:
         )
         if self.snapshots.needs_compaction(self.log_bytes, now_ms):
             self._drop_older()
-        if self.snapshots.should_release(self.feed.applied_index):
+        needed_after = self.feed.applied_index
+        if self.copy is not None:
+            self.copy.poll(now_ms)
+            needed_after = self.copy.needed_after(needed_after)
+        if self.snapshots.should_release(needed_after):
             self.handle(events.ReleaseRequested(now_ms=now_ms))
 
     # -- room ---------------------------------------------------------------------------------------------------------
@@ -479,6 +488,8 @@ class PeerEngine:
             "role", {"role": effect.role.value, "term": effect.term, "leader": effect.leader, "why": effect.why}
         )
         self._ports.timers_changed()
+        if self.copy is not None:
+            self.copy.role_changed(effect.role, effect.term, self._clock.now_ms())
 
     def _configuration_changed(self, index: LogIndex) -> None:
         configurations = self.state.configurations

@@ -7,10 +7,10 @@ These are protocols, so that a peer and its threads can be tested without Ray.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
-from typing import Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from raft_actors.config import CopyOptions, RaftConfig
 from raft_actors.core.effects import (
@@ -19,6 +19,7 @@ from raft_actors.core.effects import (
 )
 from raft_actors.core.messages import Envelope
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, RequestId, RpcId
+from raft_actors.peer.copying import CopyPorts
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.membership import InvitationPorts
 from raft_actors.peer.snapshots import SnapshotPorts
@@ -26,6 +27,9 @@ from raft_actors.peer.state_hash import ChainPorts
 from raft_actors.protocol import application_messages
 from raft_actors.storage.interface import OpenStorage, Storage
 from raft_actors.storage.wal import FileStorage
+
+if TYPE_CHECKING:
+    from raft_actors.copy.bucket import Bucket
 
 Done: TypeAlias = Callable[[bytes | None], None]
 """Called once, in any thread, with the reply's bytes, or None on failure. It must only record the result."""
@@ -72,7 +76,10 @@ class ApplicationLink(Protocol):
         """Whether a small message can be written now without a wait."""
 
     def attached(self, answer: application_messages.AttachAnswer) -> None:
-        """Answer an attach request, before any other message: accepted, not yet, or restore a snapshot first."""
+        """Answer an attach request, before any entry: accepted, not yet, or restore a snapshot first."""
+
+    def report_copy(self, copy: application_messages.CopyState) -> None:
+        """Send the state of the group's copy."""
 
     def apply(self, call: ApplyCall, done: ApplyDone) -> None:
         """Send committed entries. `done` is called once, with the answer or with None when the link is gone."""
@@ -131,11 +138,22 @@ class Environment(Protocol):
     def clear_stopped(self) -> None:
         """Remove the STOPPED file."""
 
+    def open_bucket(self, uri: str, options: Mapping[str, str]) -> Bucket:
+        """Reach the place of the group's copy. It may block, and raise."""
+
+    def deposed_reason(
+        self,
+    ) -> str | None:
+        """Returns the reason in the DEPOSED file. One that is about another copy or an earlier life is removed."""
+
+    def write_deposed(self, reason: str) -> None:
+        """Write the DEPOSED file. Raises OSError or `StorageError`."""
+
     def end_process(self, why: str) -> None:
         """End this process at once; it will be started again."""
 
 
-class Ports(ChainPorts, SnapshotPorts, InvitationPorts, Protocol):
+class Ports(ChainPorts, SnapshotPorts, InvitationPorts, CopyPorts, Protocol):
     """The world as one peer sees it. Nothing here blocks, raises or calls back into the engine."""
 
     def write(self, persist: Persist) -> None:

@@ -23,6 +23,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from raft_actors import peer as lazily
 from raft_actors.core.effects import Answer
 from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.events import Question
@@ -99,6 +100,10 @@ class Peer:
         self._storage: Storage | None = None
         self.runtime: Runtime | None = None
         """The runtime while the peer runs, else None. It may be about to stop."""
+        self._uploads: lazily.UploadDaemon | None = None
+        """Set with `runtime`, if the group has a copy."""
+        self._deposed: str | None = None
+        """The reason in the DEPOSED file when the directory was opened."""
         self._writers: tuple[Writer, ...] = ()
         """Writers of the genesis or of the runtime, kept even after it stops: they may hang on the disk."""
         self._lock = threading.RLock()
@@ -155,6 +160,7 @@ class Peer:
                 f"member {self._options.member_id} stopped before ({reason}); when the cause is gone run "
                 + shell_command(self._options.group, f"restart-member {self._options.member_id}")
             )
+        self._deposed = self._environment.deposed_reason()
         storage = self._environment.open_storage()
         with self._lock:
             if self._leave.is_set():
@@ -200,10 +206,14 @@ class Peer:
             trace=self.journal.trace if self.journal.is_tracing else None,
             node=self._node,
             check_every_event=self._options.faults,
+            copy_uri=None if self._options.copy is None else self._options.copy.uri(self._options.group),
+            deposed=self._deposed,
         )
         self._writers = self.runtime.writers
         self._enter(PeerState.RUNNING)
         self.runtime.start()
+        if self._options.copy is not None:
+            self._uploads = lazily.UploadDaemon(self.runtime, storage, self._options.copy, self._environment)
 
     def bootstrap(self, data: bytes) -> str | None:
         """Adopt the genesis record. Returns None if it is adopted or already was, else why not (nothing changed).
@@ -342,6 +352,9 @@ class Peer:
     def _stop_runtime(self, timeout_s: float) -> None:
         with self._lock:
             runtime, self.runtime = self.runtime, None
+            uploads, self._uploads = self._uploads, None
+        if uploads is not None:
+            uploads.stop()
         if runtime is not None:
             failures: list[DaemonFailed] = runtime.stop(timeout_s)
             self._failures.extend(str(failure) for failure in failures if str(failure) not in self._failures)
@@ -379,6 +392,11 @@ class Peer:
         """Handle another peer's report of state chains."""
         if (runtime := self.runtime) is not None:
             runtime.chains_reported(b"".join(data))
+
+    def depose(self, *data: bytes) -> bytes | None:
+        """Handle another peer's notice that the copy has another owner. Returns None unless it is on our disk."""
+        uploads = self._uploads
+        return None if uploads is None else uploads.receive_notice(b"".join(data))
 
     # -- people, and the application ----------------------------------------------------------------------------------
 
@@ -445,6 +463,17 @@ class Peer:
         """Before a shutdown: if this peer leads, wait until the followers in step hold its log, or for `timeout_s`."""
         if (runtime := self.runtime) is not None:
             runtime.await_followers(int(timeout_s * 1000))
+
+    def end_copy(self, timeout_s: float, closed_s: float) -> bool:
+        """Before a shutdown: refuse writes for `closed_s`. If a majority confirms that this peer leads, upload its
+        whole log and mark the orderly end. Returns whether it has. Raises `FlushFailed` and `Deposed`."""
+        uploads = self._uploads
+        return uploads is not None and uploads.end(timeout_s, closed_s)
+
+    def drain_copy(self, timeout_s: float) -> None:
+        """Before the node leaves: if this peer leads or has just led, upload what it knows to be committed."""
+        if (uploads := self._uploads) is not None:
+            uploads.drain(timeout_s)
 
     def read_snapshot(self, data: bytes) -> tuple[Slice, bytes] | None:
         runtime = self.runtime

@@ -24,7 +24,7 @@ from raft_actors.core.entries import Genesis
 from raft_actors.core.events import HelloReceived, IncarnationEnded, Question, RequestReceived
 from raft_actors.core.messages import Envelope
 from raft_actors.core.state import State
-from raft_actors.core.types import RequestId, Role, WriteClass
+from raft_actors.core.types import LogIndex, RequestId, Role, WriteClass
 from raft_actors.errors import DaemonFailed, SnapshotDamaged, StorageFailed
 from raft_actors.peer.disk import Disk
 from raft_actors.peer.effect_runner import OWNER, TICK_S, EffectRunner, Mailbox, Note, Queues, result
@@ -34,7 +34,7 @@ from raft_actors.peer.membership import Membership, membership_of
 from raft_actors.peer.snapshot_files import SnapshotSliceReader
 from raft_actors.peer.snapshots import SaveAnswer
 from raft_actors.peer.state_hash import CHAIN_REPORT
-from raft_actors.peer.turn import Daemon
+from raft_actors.peer.turn import Daemon, Job
 from raft_actors.process import StallGauge, freeze_what_lasts
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.codec import Malformed
@@ -80,7 +80,10 @@ class Runtime:
         trace: Callable[[str], None] | None = None,
         node: str = "localhost",
         check_every_event: bool = False,
+        copy_uri: str | None = None,
+        deposed: str | None = None,
     ) -> None:
+        """`copy_uri`: the path of the group's copy, if it has one. `deposed`: the reason in the DEPOSED file."""
         self._config = config
         self._clock = clock = MonotonicClock()
         self._transport = transport
@@ -99,7 +102,11 @@ class Runtime:
             log_bytes=storage.log_bytes,
             node=node,
             check_every_event=check_every_event,
+            copy_uri=copy_uri,
         )
+        if self.engine.copy is not None and deposed is not None:
+            self.engine.copy.depose(deposed)
+        self.uploader_sleep = queues.uploader
         self._cluster_id = genesis.cluster_id
         self._snapshot_reader = SnapshotSliceReader(storage.open_snapshot, clock.now_ms)
         self._queues.inbox.begin(self.engine)
@@ -239,6 +246,8 @@ class Runtime:
                 before.close()
             answer = engine.attach(request)
             self._queues.application = link if isinstance(answer, application_messages.Attached) else None
+            if engine.copy is not None:  # first: a deposed member's application must never serve
+                self._queues.applies.put(partial(link.report_copy, engine.copy.report()))
             self._queues.applies.put(lambda: link.attached(answer))
 
         self._queues.inbox.put(job)
@@ -277,6 +286,11 @@ class Runtime:
             deadline_ms=self._clock.now_ms() + ASK_TIMEOUT_MS,
         )
         self._queues.inbox.put_and_work(lambda engine: engine.read(read_id, request))
+
+    def want_upload(self, index: LogIndex) -> None:
+        """Upload the entries up to `index` now, if this peer uploads. Returns at once."""
+        if (copy := self.engine.copy) is not None:
+            self.run(lambda engine: copy.want(index, engine.now_ms()))
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
 
@@ -343,6 +357,10 @@ class Runtime:
         deadline_ms = self._clock.now_ms() + timeout_ms
         while (left_ms := deadline_ms - self._clock.now_ms()) > 0 and self.query(_has_lagging_follower, left_ms):
             time.sleep(min(FOLLOWERS_POLL_MS, left_ms) / 1000)
+
+    def run(self, job: Job) -> None:
+        """Run `job` in the owner's turn: in this thread if the turn is free, else later."""
+        self._queues.inbox.put_and_work(job)
 
     def query(self, question: Callable[[PeerEngine], object], timeout_ms: int) -> object | None:
         """Run `question` on the engine in the owner's turn. Returns its result, or None on timeout."""

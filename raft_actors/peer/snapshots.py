@@ -338,10 +338,10 @@ class SnapshotManager:
         # The target depends on the state's size, which a process learns from its first snapshot.
         return self._state_bytes > 0 and self._is_idle_and_too_large(log_bytes, now_ms)
 
-    def should_release(self, applied_index: LogIndex) -> bool:
-        """Whether memory holds much of the log that neither our application nor another member needs (ADR 36)."""
+    def should_release(self, needed_after: LogIndex) -> bool:
+        """Whether memory holds much of the log that neither this member nor another needs (ADR 36)."""
         is_much = releasable_bytes(self._state) >= max(1, self._config.snapshot_log_bytes // RELEASE_SHARE)
-        return is_much and applied_index >= self._stored_index
+        return is_much and needed_after >= self._stored_index
 
     def is_replay_long(self, log_bytes: int) -> bool:
         """Whether a snapshot now takes less time than the next start would need for the log that it covers."""

@@ -22,6 +22,7 @@ from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, Incarnation, MemberId
 from raft_actors.failures import Failures
 from raft_actors.peer.capacity import Capacity
+from raft_actors.peer.copying import CopyRow
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.runtime import Gauges, Runtime
 from raft_actors.protocol.codec import TEXT_CHARS_MAX
@@ -161,7 +162,7 @@ class PeerDescription(OwnDescription, ProcessRow):
     """A peer's answer to `describe`, in every lifecycle state."""
 
 
-class RunningRow(Gauges, total=False):
+class RunningRow(Gauges, CopyRow, total=False):
     """The fields that `status` adds for a running peer."""
 
     cluster: str
@@ -290,6 +291,7 @@ def status_of_running(runtime: Runtime) -> RunningRow:
     They are read outside the owner's turn: each value is correct, but they may be from slightly different moments.
     """
     state, feed, snapshots = runtime.engine.state, runtime.engine.feed, runtime.engine.snapshots
+    copy: CopyRow = {} if runtime.engine.copy is None else runtime.engine.copy.row(runtime.engine.now_ms())
     return {
         "cluster": state.cluster_id.hex(),
         "role": state.role.value,
@@ -309,6 +311,7 @@ def status_of_running(runtime: Runtime) -> RunningRow:
         "reads_waiting": 0 if state.leading is None else len(state.leading.reads),
         **_room_of(runtime.engine.capacity),
         **runtime.gauges(),
+        **copy,
     }
 
 

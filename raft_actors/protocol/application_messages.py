@@ -24,9 +24,11 @@ from raft_actors.core.entries import Entry
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.protocol.codec import Codec, Malformed
 from raft_actors.protocol.entries import CodecError, entry_parts, read_entries
+from raft_actors.protocol.refusals import Deposed as Deposed
 from raft_actors.protocol.refusals import LogFull as LogFull
 from raft_actors.protocol.refusals import NotLeader as NotLeader
 from raft_actors.protocol.refusals import Overloaded as Overloaded
+from raft_actors.protocol.refusals import ShuttingDown as ShuttingDown
 from raft_actors.protocol.slices import SLICE, Slice
 
 Epoch = NewType("Epoch", bytes)
@@ -231,9 +233,23 @@ class ReadAt:
     index: LogIndex
 
 
+# -- the copy ---------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CopyState:
+    """Peer to application, before the answer to an attach and after each change; only if the group has a copy."""
+
+    flushed_index: LogIndex
+    """Every later restore holds the entries up to here."""
+    error: str | None
+    """Why the last upload failed."""
+    deposed: Deposed | None
+
+
 AttachAnswer: TypeAlias = Attached | NotReady | Restore
 ApplyAnswer: TypeAlias = Applied | Gap | WrongEpoch | Stopped
-ProposeRefusal: TypeAlias = NotLeader | Overloaded | LogFull
+ProposeRefusal: TypeAlias = NotLeader | Overloaded | LogFull | Deposed | ShuttingDown
 ProposeAnswer: TypeAlias = Started | ProposeRefusal
 ReadRequest: TypeAlias = Read | AskReadLease
 ReadAnswer: TypeAlias = ReadAt | NotLeader | Overloaded
@@ -247,6 +263,7 @@ SLICE_REFUSED: Final[Codec[SliceRefused]] = Codec(SliceRefused, version=EXCHANGE
 PROPOSE_ANSWER: Final[Codec[ProposeRefusal]] = Codec(ProposeRefusal, version=EXCHANGE_VERSION)
 READ: Final[Codec[ReadRequest]] = Codec(ReadRequest, version=EXCHANGE_VERSION)
 READ_ANSWER: Final[Codec[ReadAnswer]] = Codec(ReadAnswer, version=EXCHANGE_VERSION)
+COPY_STATE: Final[Codec[CopyState]] = Codec(CopyState, version=EXCHANGE_VERSION)
 
 _APPLY_HEAD: Final = Struct("<B16sQII")  # version, epoch, first index, count of entries, count of proposals
 _PROPOSAL: Final = Struct("<QQ")  # index, number; one for each proposal, before the entries

@@ -3,9 +3,9 @@
 Never:  when a client tries again (the client's business), what a command means (the machine's).
 
 An answer speaks of one attempt at a batch, for all of its commands. `Done` is definite. `NotLeader`, `Overloaded`,
-`LogFull`, `TooLarge`, `SessionExpired`, `WindowExceeded`, `Unreadable` and `SequenceTaken` say for certain that *this
-attempt* changed nothing: the batch was not applied only if the same is known of every other attempt at it.
-`Fenced` and `Unknown` leave open whether it was.
+`LogFull`, `TooLarge`, `SessionExpired`, `WindowExceeded`, `Unreadable`, `SequenceTaken`, `Deposed` and `ShuttingDown`
+say for certain that *this attempt* changed nothing: the batch was not applied only if the same is known of every other
+attempt at it. `Fenced` and `Unknown` leave open whether it was.
 """
 
 from __future__ import annotations
@@ -26,13 +26,16 @@ from raft_actors.protocol.batches import (
 )
 from raft_actors.protocol.batches import read_head as read_batch_head
 from raft_actors.protocol.codec import Codec, Malformed, join_pieces, split_pieces
-from raft_actors.protocol.refusals import LogFull, NotLeader, Overloaded
+from raft_actors.protocol.refusals import Deposed, LogFull, NotLeader, Overloaded, ShuttingDown
 
 PROTOCOL_VERSION: Final = 5
 _SUBMIT: Final = Struct("<BIQBI")
 """Version, timeout in ms, number of the attempt, `WriteClass`, key count. The batch follows."""
 _QUERY: Final = Struct("<BIB")
 """Version, timeout in ms, place in `CONSISTENCIES`. The requests follow, as pieces."""
+_FLUSH: Final = Struct("<BIBQ")
+"""The head of a flush: that of a query with `_FLUSH_PLACE`, and the index."""
+_FLUSH_PLACE: Final = 255
 
 Consistency: TypeAlias = Literal["stale", "linearizable", "lease"]
 """What a read promises. "linearizable": it sees every write that was done before it began. "lease": the same, sooner,
@@ -95,6 +98,23 @@ class Query:
     timeout_ms: int
     consistency: Consistency
     requests: list[bytes]
+    flush_index: LogIndex | None = None
+    """Makes it a flush, whose results are empty: answer once the copy holds every acknowledged write. 0 at first, and
+    then the index that `Uploading` named. Without that, a retry would wait for later writes too."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Uploading:
+    """The copy does not hold `index` yet, which the flush waits for: ask again."""
+
+    index: LogIndex
+    cause: str | None
+    """Why the last upload failed; None if it did not."""
+
+
+@dataclass(frozen=True, slots=True)
+class NoCopy:
+    """The group has no `storage_path`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,8 +149,10 @@ Answer: TypeAlias = (
     | TooLarge
     | Unknown
     | SequenceTaken
+    | Deposed
+    | ShuttingDown
 )
-QueryAnswer: TypeAlias = QueryDone | NotLeader | Overloaded | Unknown
+QueryAnswer: TypeAlias = QueryDone | NotLeader | Overloaded | Unknown | Deposed | Uploading | NoCopy
 
 ANSWER: Final[Codec[Answer]] = Codec(Answer, version=PROTOCOL_VERSION)
 QUERY_ANSWER: Final[Codec[QueryAnswer]] = Codec(QueryAnswer, version=PROTOCOL_VERSION)
@@ -160,15 +182,21 @@ def decode_submit(data: bytes) -> tuple[Attempt, int]:
 
 def encode_query(query: Query) -> bytes:
     """The one argument of a server's `query`."""
-    return _QUERY.pack(PROTOCOL_VERSION, query.timeout_ms, CONSISTENCIES.index(query.consistency)) + join_pieces(
-        query.requests
-    )
+    if query.flush_index is None:
+        head = _QUERY.pack(PROTOCOL_VERSION, query.timeout_ms, CONSISTENCIES.index(query.consistency))
+    else:
+        head = _FLUSH.pack(PROTOCOL_VERSION, query.timeout_ms, _FLUSH_PLACE, query.flush_index)
+    return head + join_pieces(query.requests)
 
 
 def decode_query(data: bytes) -> Query:
     """The reverse of `encode_query`. Raises `Malformed`."""
     _check(data, _QUERY)
     _, timeout_ms, place = _QUERY.unpack_from(data)
+    if place == _FLUSH_PLACE:
+        _check(data, _FLUSH)
+        requests, index = split_pieces(data, _FLUSH.size), _FLUSH.unpack_from(data)[-1]
+        return Query(timeout_ms=timeout_ms, consistency="linearizable", requests=requests, flush_index=index)
     if place >= len(CONSISTENCIES):
         raise Malformed(f"a query of the unknown consistency {place}")
     return Query(timeout_ms=timeout_ms, consistency=CONSISTENCIES[place], requests=split_pieces(data, _QUERY.size))

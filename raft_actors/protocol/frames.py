@@ -51,6 +51,9 @@ class IpcKind(IntEnum):
     """Between a relay and a server: the call of this number is answered by a later reply (bundles.py)."""
     PING = 21
     """From a client to a relay, which answers at once; `NO_ANSWER` if it gets nothing from the server."""
+    WANT_UPLOAD = 22
+    """From the application, without a payload. Number: the index that a flush waits for."""
+    COPY_STATE = 23
 
 
 PROPOSE_KINDS: Final = {

@@ -27,3 +27,16 @@ class LogFull:
     """Whether a disk is full; otherwise a log has reached `log_bytes_max`."""
     why: str
     """Names the members that lack room, their nodes and their disks."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Deposed:
+    """Definite, nothing was appended or read, and no member will: another cluster owns the group's copy."""
+
+    why: str
+    """Names the path and its new owner."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShuttingDown:
+    """Definite, nothing was appended: the group uploads its last writes, and then ends."""

@@ -1,4 +1,4 @@
-"""Opens a data directory: its lock, its identity, and the file that says why its member stopped.
+"""Opens a data directory: its lock, its identity, and the files that say why its member stopped or serves no caller.
 
 See also: whether data is safe there (protection.py), the log (recovery.py, wal.py).
 
@@ -16,7 +16,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, TypeAlias
 
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, MemberId
 from raft_actors.errors import (
@@ -45,6 +45,7 @@ from raft_actors.storage.reserve import Reserve
 IDENTITY: Final = "IDENTITY"
 LOCK: Final = "LOCK"
 STOPPED: Final = "STOPPED"
+DEPOSED: Final = "DEPOSED"
 SEGMENT_SUFFIX: Final = ".seg"
 SNAPSHOT_SUFFIX: Final = ".snap"
 UNFINISHED_SUFFIX: Final = ".new"
@@ -204,6 +205,41 @@ def clear_stopped(path: str, *, files: Files | None = None) -> None:
         with suppress(FileNotFoundError):
             files.unlink(directory, STOPPED)
         files.sync(directory)
+
+
+# -- DEPOSED ------------------------------------------------------------------------------------------------------
+
+
+Life: TypeAlias = tuple[str, str | None]
+"""The path of a group's copy, and the life under which its start found it to be the owner, if it could."""
+
+
+def write_deposed(path: str, life: Life, reason: str, *, files: Files | None = None) -> None:
+    """Durably records that another cluster has taken the group's copy from this life. Raises OSError."""
+    files = files or Files()
+    content = "\0".join((life[0], life[1] or "", reason))
+    with closed_after(files, files.open_directory(path)) as directory:
+        _replace_file(files, directory, path, DEPOSED, content.encode(errors="replace"))
+
+
+def settle_deposed(path: str, life: Life | None, *, files: Files | None = None) -> str | None:
+    """Returns the reason that `write_deposed` gave for this life. Raises OSError.
+
+    Removes the file if the group now has no copy or another one, or if its start has found that it owns the path again.
+    """
+    files = files or Files()
+    with closed_after(files, files.open_directory(path)) as directory:
+        content = _read_small(files, directory, path, DEPOSED, _STOPPED_BYTES_MAX)
+        if content is None:
+            return None
+        uri, _, rest = content.decode(errors="replace").partition("\0")
+        deposed_life, _, reason = rest.partition("\0")
+        if life in ((uri, deposed_life), (uri, None)):
+            return reason
+        with suppress(FileNotFoundError):
+            files.unlink(directory, DEPOSED)
+        files.sync(directory)
+        return None
 
 
 # -- files in it --------------------------------------------------------------------------------------------------

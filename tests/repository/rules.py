@@ -303,6 +303,7 @@ BANS = (
             "raft_actors/__init__.py",
             "raft_actors/faults/__init__.py",
             "raft_actors/network/__init__.py",
+            "raft_actors/peer/__init__.py",
             "kv/recipes/__init__.py",
             "kv/testing/__init__.py",
             "kv/__init__.py",

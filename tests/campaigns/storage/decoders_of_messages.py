@@ -14,6 +14,7 @@ from raft_actors.application.host import ApplicationHost
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.errors import ConfigError, VersionDiffers
 from raft_actors.kv import config
+from raft_actors.peer.copying import DEPOSED_NOTICE, DeposedNotice
 from raft_actors.peer.state_hash import CHAIN_REPORT, ChainReport
 from raft_actors.protocol import batches, bundles, client_messages, codec
 from raft_actors.protocol.application_messages import Provenance, decode_apply, decode_slice, encode_apply, encode_slice
@@ -39,7 +40,11 @@ def _codecs() -> Iterable[Decoder]:
         agreed=False,
         checkpoints=(CHECKPOINT, CHECKPOINT),
     )
-    for each, message in (*MESSAGES, (CHAIN_REPORT, report)):
+    for each, message in (
+        *MESSAGES,
+        (CHAIN_REPORT, report),
+        (DEPOSED_NOTICE, DeposedNotice(cluster_id=CLUSTER, why="owner 8")),
+    ):
         by_codec.setdefault(id(each), (each, []))[1].append(each.encode(message))
     for each, good in by_codec.values():
         name = f"message {type(each.decode(good[0])).__name__}"
@@ -129,6 +134,9 @@ APPLICATION: Final = (
         samples=(
             client_messages.encode_query(
                 client_messages.Query(timeout_ms=400, consistency="linearizable", requests=[b"a", b"", b"b"])
+            ),
+            client_messages.encode_query(
+                client_messages.Query(timeout_ms=9, consistency="linearizable", requests=[b""], flush_index=LogIndex(7))
             ),
         ),
     ),

@@ -91,6 +91,8 @@ async def keys(store: Noted) -> None:
     assert kv.decode(await store.encode({"a": 1})) == {"a": 1}
     quota = await store.quota()
     assert await store.set_quota(quota.state_bytes_max) == quota
+    with pytest.raises(kv.NoStoragePath):  # test_copying.py has a store with one
+        await store.flush()
     assert await store.wait_for("k/d") == 3
     watch = await store.watch("k/d")
     assert (await first(watch.real)).value == 3
@@ -195,6 +197,8 @@ async def futures(store: Noted) -> None:
     assert await store.submit_delete("f/a")
     assert (await store.submit_contains("f/a"), await store.submit_count("f/")) == (False, 1)
     await store.submit_set_quota((await store.submit_quota())[1])
+    with pytest.raises(kv.NoStoragePath):
+        await store.submit_flush()
     assert (await store.submit_commit(then={"f/c": 2})).held
     assert await store.submit_get_many(["f/b", "f/c"]) == await store.submit_scan("f/") == {"f/b": 1, "f/c": 2}
 

@@ -32,7 +32,7 @@ PROGRAM_S: Final = 200.0
 def running_store(data_dir: str) -> Iterator[None]:
     """The store that every program finds."""
     with nothing_left_of("running"):
-        kv.start("running", members=1, data_dir=data_dir, config=CONFIG).close()
+        kv.start("running", members=1, data_dir=data_dir, config=CONFIG, storage_path=f"{data_dir}/copy").close()
         yield
 
 

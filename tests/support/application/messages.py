@@ -13,6 +13,8 @@ from raft_actors.protocol.application_messages import (
     Attached,
     Checkpoint,
     ClusterId,
+    CopyState,
+    Deposed,
     Gap,
     LogFull,
     NotLeader,
@@ -22,6 +24,7 @@ from raft_actors.protocol.application_messages import (
     Read,
     ReadAt,
     Restore,
+    ShuttingDown,
     SliceRefused,
     Stopped,
     TermLost,
@@ -32,10 +35,12 @@ from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
     Done,
+    NoCopy,
     QueryDone,
     QueryFailed,
     TooLarge,
     Unknown,
+    Uploading,
 )
 from raft_actors.protocol.codec import COUNT_MAX, Codec
 from raft_actors.protocol.slices import SLICE, SLICE_REQUEST, Slice, SliceRequest
@@ -126,4 +131,9 @@ MESSAGES: list[tuple[Codec[Any], Any]] = [
     (QUERY_ANSWER, NotLeader(leader=MemberId(1))),
     (QUERY_ANSWER, Overloaded()),
     (QUERY_ANSWER, Unknown(why="deadline")),
+    *((codec, Deposed(why="owner 8")) for codec in (application_messages.PROPOSE_ANSWER, ANSWER, QUERY_ANSWER)),
+    *((codec, ShuttingDown()) for codec in (application_messages.PROPOSE_ANSWER, ANSWER)),
+    (QUERY_ANSWER, Uploading(index=LogIndex(5), cause="403")),
+    (QUERY_ANSWER, NoCopy()),
+    (application_messages.COPY_STATE, CopyState(flushed_index=LogIndex(5), error=None, deposed=Deposed(why="owner 8"))),
 ]

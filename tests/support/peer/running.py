@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
+from raft_actors.application.flushes import Flushes
 from raft_actors.application.host import ApplicationHost
 from raft_actors.application.settings import SessionLimits
 from raft_actors.config import RaftConfig
@@ -90,6 +91,7 @@ class Application:
     def __init__(self) -> None:
         self.journal = Journal()
         self.host = ApplicationHost(self.journal, SessionLimits())
+        self.flushes = Flushes()
         self.ready = threading.Event()
         self.answers: dict[int, object] = {}
         self.restores: queue.SimpleQueue[application_messages.Restore] = queue.SimpleQueue()
@@ -114,6 +116,9 @@ class Application:
 
     def term_lost(self, news: application_messages.TermLost) -> None:
         self.host.term_lost(news)
+
+    def report_copy(self, copy: application_messages.CopyState) -> None:
+        self.flushes.update(copy)
 
     def ask_slice(self, asked: application_messages.AskSlice) -> None:
         if asked.offset == 0:

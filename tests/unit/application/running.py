@@ -13,7 +13,7 @@ from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.machine import MachineSource
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.protocol import application_messages
-from raft_actors.protocol.application_messages import Applied, Attached
+from raft_actors.protocol.application_messages import Applied, Attached, ReadAt
 from raft_actors.protocol.batches import encode_batch
 from raft_actors.protocol.client_messages import (
     ANSWER,
@@ -25,6 +25,7 @@ from raft_actors.protocol.client_messages import (
     encode_query,
     encode_submit,
 )
+from raft_actors.protocol.frames import IpcKind
 from tests.support.application.builders import Journal, batch
 from tests.support.application.fake_peer import LONG_S, Connection, FakePeer, attached, until
 
@@ -91,6 +92,14 @@ _SEQUENCES = itertools.count(1)
 async def decoded(call: Coroutine[Any, Any, bytes], decode: Callable[[bytes], Any]) -> Any:
     async with asyncio.timeout(LONG_S):
         return decode(await call)
+
+
+async def answer_read(peer: Connection, index: int) -> None:
+    """Take a question for a read index and answer it."""
+    number = (await peer.take(IpcKind.READ)).number
+    await peer.send(
+        (IpcKind.READ_ANSWER, number, application_messages.READ_ANSWER.encode(ReadAt(index=LogIndex(index))))
+    )
 
 
 def story(told: Callable[[Pair], Coroutine[Any, Any, None]], machine: MachineSource = Journal) -> None:

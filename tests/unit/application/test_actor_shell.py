@@ -49,8 +49,8 @@ from tests.support.application.builders import (
     found,
     noop,
 )
-from tests.support.application.fake_peer import CLUSTER, LONG_S, Connection, attached, until
-from tests.unit.application.running import LONG_MS, Context, Pair, story
+from tests.support.application.fake_peer import CLUSTER, LONG_S, attached, until
+from tests.unit.application.running import LONG_MS, Context, Pair, answer_read, story
 
 pytestmark = pytest.mark.usefixtures("context")
 
@@ -709,11 +709,3 @@ class TestMemoryThatWasFreed:
             assert len(trims) == 1
 
         story(told, Shrinking)
-
-
-async def answer_read(peer: Connection, index: int) -> None:
-    """Take a question for a read index and answer it."""
-    number = (await peer.take(IpcKind.READ)).number
-    await peer.send(
-        (IpcKind.READ_ANSWER, number, application_messages.READ_ANSWER.encode(ReadAt(index=LogIndex(index))))
-    )

@@ -88,6 +88,7 @@ class Node:
         self.may_stop.set()
         self.opening, self.ended = threading.Event(), threading.Event()
         self.stopped: str | None = None
+        self.deposed: str | None = None
         self.unwritable: Exception | None = None
         self.end_reasons: list[str] = []
         self.transport = Unreachable()
@@ -121,6 +122,14 @@ class Node:
 
     def clear_stopped(self) -> None:
         self.stopped = None
+
+    def deposed_reason(self) -> str | None:
+        return self.deposed
+
+    def write_deposed(self, reason: str) -> None:
+        if self.unwritable is not None:
+            raise self.unwritable
+        self.deposed = reason
 
     def end_process(self, why: str) -> None:
         self.end_reasons.append(why)

@@ -62,6 +62,8 @@ class TestFormat:
             "PROPOSE_EXEMPT": 19,
             "COLLECT": 20,
             "PING": 21,
+            "WANT_UPLOAD": 22,
+            "COPY_STATE": 23,
         }
 
     def test_a_payload_that_nobody_would_read_is_not_made(self) -> None:

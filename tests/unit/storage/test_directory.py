@@ -28,7 +28,14 @@ from raft_actors.errors import (
     UnsafeDirectory,
 )
 from raft_actors.storage import records
-from raft_actors.storage.directory import clear_stopped, open_data_directory, read_stopped, write_stopped
+from raft_actors.storage.directory import (
+    clear_stopped,
+    open_data_directory,
+    read_stopped,
+    settle_deposed,
+    write_deposed,
+    write_stopped,
+)
 from raft_actors.storage.files import Files, FileStatus
 from raft_actors.storage.wal import FileStorage
 from tests.support.storage.logs import GENESIS, GROUP, MEMBER, append, command, vote
@@ -375,6 +382,22 @@ class TestStopped:
         clear_stopped(path)
         assert read_stopped(path) is None
         clear_stopped(path)
+
+    @pytest.mark.parametrize(
+        ("now", "counts"),
+        [
+            (("s3://b", "7"), True),
+            (("s3://b", None), True),
+            (("s3://b", "9"), False),
+            (("s3://c", None), False),
+            (None, False),
+        ],
+        ids=["same life", "path not read", "owner again", "another path", "no path"],
+    )
+    def test_a_deposed_file_counts_until_a_start_knows_better(self, tmp_path, now, counts):
+        write_deposed(str(tmp_path), ("s3://b", "7"), "owner 8")
+        for life in (now, ("s3://b", "7")):
+            assert settle_deposed(str(tmp_path), life) == ("owner 8" if counts else None)
 
     def test_no_directory_no_reason(self, tmp_path):
         assert read_stopped(str(tmp_path / "none")) is None

@@ -1,0 +1,57 @@
+"""The last upload of a group that shuts down (docs/internals/adr/0038).
+
+See also: the rest of a shutdown (shutdown.py), what a peer does for it (peer/upload_daemon.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+import ray
+from ray.exceptions import RayError, RayTaskError
+
+from raft_actors.core.types import MemberId
+from raft_actors.errors import Deposed, FlushFailed
+from raft_actors.network.actors import ANSWERED_S, begin
+
+CLOSED_S: Final = 60.0
+"""Seconds beyond the upload's time for which the members refuse writes. The shutdown stops them well before."""
+ANSWER_S: Final = 1.0
+"""Seconds that a leader's refusal, which has the cause, may take to arrive after the deadline."""
+POLL_S: Final = 0.05
+
+
+def end_copy(peers: Mapping[MemberId, Any], timeout_s: float) -> None:
+    """Makes the peers refuse writes, and returns when a leader has uploaded its log and marked the orderly end.
+
+    Raises `FlushFailed` or `Deposed`. Call it only for a group with a copy, while its servers run.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    asked: dict[Any, MemberId] = {}
+    while (left_s := deadline_s - time.monotonic()) > -ANSWER_S and (asked or left_s > 0):
+        for member_id in set(peers).difference(asked.values()) if left_s > 0 else ():
+            if (ref := begin(peers[member_id], "end_copy", left_s, left_s + CLOSED_S)) is not None:
+                asked[ref] = member_id
+        answered, _ = ray.wait(list(asked), num_returns=len(asked), timeout=POLL_S) if asked else ([], [])
+        for ref in answered:
+            del asked[ref]
+            if _has_ended(ref):
+                return
+        if not asked:  # an election is under way
+            time.sleep(POLL_S)
+    raise FlushFailed(
+        f"no leader was found within {timeout_s:.0f} s to upload the last writes: see `raft-kv status`",
+    )
+
+
+def _has_ended(ref: Any) -> bool:
+    with contextlib.suppress(RayError):
+        try:
+            return bool(ray.get(ref, timeout=ANSWERED_S))
+        except RayTaskError as failure:
+            if isinstance(failure.cause, FlushFailed | Deposed):
+                raise failure.cause from None
+    return False

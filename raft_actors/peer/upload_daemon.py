@@ -1,0 +1,160 @@
+"""The thread that uploads a group's copy, and the calls that wait for it (docs/internals/adr/0038).
+
+Never:  decisions (copying.py, uploads.py).
+
+Unlike the peer's other daemons, it is never joined, and its exceptions do not fail the member: a call to the bucket may
+take a minute, and a store must outlive its bucket's trouble. It changes nothing in the data directory but `DEPOSED`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import random
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeVar
+
+from raft_actors.config import CopyOptions
+from raft_actors.copy.bucket import complete
+from raft_actors.errors import Deposed, FlushFailed, StorageError
+from raft_actors.peer.copying import DEPOSED_NOTICE
+from raft_actors.peer.engine import PeerEngine
+from raft_actors.peer.environment import Environment
+from raft_actors.peer.runtime import ASK_TIMEOUT_MS, Runtime
+from raft_actors.peer.uploads import Uploads
+from raft_actors.protocol.application_messages import ReadAt
+from raft_actors.protocol.codec import Malformed
+from raft_actors.storage.interface import Storage
+
+T = TypeVar("T")
+
+LOG: Final = logging.getLogger("raft_actors.peer")
+
+POLL_S: Final = 0.005
+"""Seconds between two checks by a shutdown or a drain that waits for the upload."""
+ANSWER_S: Final = 0.5
+"""Seconds that the news of an orderly end may take to reach the shutdown."""
+
+
+class _Stopped(BaseException):
+    """Unwinds a step of a peer that has stopped, past everything that handles a failed upload."""
+
+
+class UploadDaemon:
+    """Runs the `Uploads` of one running peer. Thread-safe."""
+
+    def __init__(self, runtime: Runtime, storage: Storage, options: CopyOptions, environment: Environment) -> None:
+        assert runtime.engine.copy is not None, "a peer without a copy uploads nothing"
+        self._runtime = runtime
+        self._copy = runtime.engine.copy
+        self._environment = environment
+        self._uploads = Uploads(
+            runtime.engine,
+            in_turn=self._in_turn,
+            open_bucket=partial(environment.open_bucket, self._copy.uri, options.storage_options),
+            open_snapshot=storage.open_snapshot,
+            depose=self._depose,
+            upload_every_s=options.upload_every_s,
+            rng=random.Random(),
+        )
+        self._is_stored = self._copy.deposed is not None
+        """Whether the DEPOSED file exists."""
+        self._storing = threading.Lock()
+        self._stop = threading.Event()
+        threading.Thread(target=self._run, name="upload", daemon=True).start()
+
+    def stop(self) -> None:
+        """Returns at once. The thread ends with its present call to the bucket."""
+        self._stop.set()
+        self._runtime.uploader_sleep.wake()
+
+    def receive_notice(self, data: bytes) -> bytes | None:
+        """Handle another peer's `DeposedNotice`. Returns empty bytes once it is stored, else None."""
+        with contextlib.suppress(Malformed, _Stopped):
+            notice = DEPOSED_NOTICE.decode(data)
+            if notice.cluster_id == self._runtime.engine.genesis.cluster_id:
+                self._depose(notice.why)
+                return b"" if self._is_stored else None
+        return None
+
+    def drain(self, timeout_s: float) -> None:
+        """If this peer uploads, wait until the copy holds what is committed here, or for `timeout_s`."""
+        copy, index = self._copy, self._runtime.engine.state.commit_index
+        self._runtime.want_upload(index)
+        self._wait_for(
+            lambda: copy.term is None or copy.has_ended or copy.flushed_index >= index, time.monotonic() + timeout_s
+        )
+
+    def end(self, timeout_s: float, closed_s: float) -> bool:
+        """See `Peer.end_copy`."""
+        copy, state, deadline_s = self._copy, self._runtime.engine.state, time.monotonic() + timeout_s
+        now_ms = self._runtime.engine.now_ms
+        with contextlib.suppress(_Stopped):
+            self._in_turn(lambda: copy.refuse_writes(now_ms() + round(closed_s * 1000)), deadline_s)
+            leading, last_index = state.leading, state.log.last.index
+            if isinstance(self._runtime.read(min(ASK_TIMEOUT_MS, round(timeout_s * 1000))), ReadAt):
+
+                def is_over() -> bool:
+                    return state.leading is not leading or copy.deposed is not None
+
+                self._wait_for(lambda: is_over() or state.commit_index >= last_index, deadline_s)
+                if not is_over() and state.commit_index >= last_index:
+                    self._in_turn(lambda: copy.end(now_ms()), deadline_s)
+                    if not self._wait_for(lambda: is_over() or copy.has_ended, deadline_s):
+                        cause = copy.error or "the upload is under way"
+                        raise FlushFailed(f"the copy did not get the last writes in time: {cause}")
+                    if copy.has_ended:
+                        # A last snapshot only shortens the next start, so one that is late is no failure.
+                        self._wait_for(lambda: not copy.is_ending, deadline_s - ANSWER_S)
+                        return True
+        if copy.deposed is not None:
+            raise Deposed(copy.deposed.why)
+        return False
+
+    # -- inside -------------------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        with contextlib.suppress(_Stopped), contextlib.closing(self._uploads):
+            while not self._stop.is_set():
+                due_ms = complete(self._uploads.step())
+                if due_ms is None:
+                    self._runtime.uploader_sleep.wait(None)
+                elif (wait_ms := due_ms - self._runtime.engine.now_ms()) > 0:
+                    self._runtime.uploader_sleep.wait(min(wait_ms / 1000, threading.TIMEOUT_MAX))
+
+    def _in_turn(self, job: Callable[[], T], deadline_s: float = float("inf")) -> T:
+        """Run `job` in the owner's turn. Raises `_Stopped` once the peer stops, or the deadline has passed."""
+        results: list[T] = []
+        done = threading.Event()
+
+        def run(_: PeerEngine) -> None:
+            results.append(job())
+            done.set()
+
+        self._runtime.run(run)
+        while not done.wait(min(ASK_TIMEOUT_MS / 1000, deadline_s - time.monotonic())):
+            if self._stop.is_set() or time.monotonic() >= deadline_s:
+                raise _Stopped
+        return results[0]
+
+    def _wait_for(self, reached: Callable[[], bool], deadline_s: float) -> bool:
+        """Returns False at the deadline. A peer that stops has nothing to wait for."""
+        while not reached() and not self._stop.wait(POLL_S):
+            if time.monotonic() >= deadline_s:
+                return False
+        return True
+
+    def _depose(self, why: str) -> None:
+        """Refuse first, then write: the disk may hang. If the write fails, the other members repeat their notices."""
+        self._in_turn(lambda: self._copy.depose(why))
+        if not self._is_stored and self._storing.acquire(blocking=False):
+            try:
+                self._environment.write_deposed(why)
+                self._is_stored = True
+            except (StorageError, OSError) as failure:
+                LOG.debug("the DEPOSED file was not written: %s", failure)
+            finally:
+                self._storing.release()

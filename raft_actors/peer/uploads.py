@@ -1,0 +1,172 @@
+"""One step of a peer's upload: takes the engine's order, has the copy's `Uploader` work on it, and reports back.
+
+Never:  threads, Ray. A simulated world awaits `step` with its own bucket and clock.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Final, Protocol, TypeVar
+
+from raft_actors.copy.bucket import Bucket
+from raft_actors.copy.limits import LIMITS, Limits
+from raft_actors.copy.uploader import Uploader
+from raft_actors.core.entries import Entry
+from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.errors import RaftActorsError, SnapshotFailed, SnapshotGone
+from raft_actors.failures import describe
+from raft_actors.peer.copying import UploadOrder, UploadProgress
+from raft_actors.peer.engine import PeerEngine
+from raft_actors.peer.leadership import OWN_QUESTION
+from raft_actors.peer.snapshots import RETRY_MS
+from raft_actors.retry import RetryTimer
+from raft_actors.storage.interface import SnapshotSource
+
+T = TypeVar("T")
+
+LOG: Final = logging.getLogger("raft_actors.peer")
+
+PIECE_ENTRIES_MAX: Final = 16_384
+"""Most entries in one piece, so that fetching them holds the turn for well under a millisecond."""
+
+
+class InTurn(Protocol):
+    """Runs a job in the owner's turn, and returns its result."""
+
+    def __call__(self, job: Callable[[], T], /) -> T: ...
+
+
+class CommittedLog:
+    """A peer's committed entries and its snapshots: the copy's `Source`."""
+
+    def __init__(self, engine: PeerEngine, in_turn: InTurn, open_file: Callable[[LogIndex], SnapshotSource]) -> None:
+        self._engine = engine
+        self._in_turn = in_turn
+        self._open_file = open_file
+        self._asking = RetryTimer(*RETRY_MS)
+        """A request for a snapshot ends the backoff of one that has failed, so requests back off too."""
+
+    def committed(self) -> EntryId:
+        state = self._engine.state
+        return self._in_turn(lambda: state.log.entry_id_at(state.commit_index))
+
+    def read_log(self, after: LogIndex, bytes_max: int) -> tuple[Term, Sequence[Entry]] | None:
+        state, first = self._engine.state, LogIndex(after + 1)
+
+        def read() -> tuple[Term, Sequence[Entry]] | None:
+            if (term := state.log.term_at(after)) is None:
+                return None
+            return term, state.log.read(first, state.commit_index, bytes_max=bytes_max, entries_max=PIECE_ENTRIES_MAX)
+
+        return self._in_turn(read)
+
+    def open_snapshot(self, at_least: LogIndex) -> SnapshotSource | None:
+        engine = self._engine
+        if (stored := engine.snapshots.stored) is not None and stored.last.index >= at_least:
+            self._asking.reset()
+            try:
+                return self._open_file(stored.last.index)
+            except SnapshotGone:  # a newer one has just replaced it
+                return None
+        if (now_ms := engine.now_ms()) >= self._asking.until_ms:
+            self._asking.grow(now_ms)
+            self._in_turn(lambda: engine.save_snapshot(OWN_QUESTION))
+        if (error := engine.snapshots.error) is not None:
+            raise SnapshotFailed(f"the copy needs a snapshot, and the leader cannot take one: {error}")
+        return None
+
+
+class Uploads:
+    """The uploads of one running peer, through all its leaderships. Used by one thread."""
+
+    def __init__(
+        self,
+        engine: PeerEngine,
+        *,
+        in_turn: InTurn,
+        open_bucket: Callable[[], Bucket],
+        open_snapshot: Callable[[LogIndex], SnapshotSource],
+        depose: Callable[[str], None],
+        upload_every_s: float,
+        rng: Random,
+        limits: Limits = LIMITS,
+    ) -> None:
+        """`depose` gets the reason once a successor is found; it must lead to `CopyControl.depose`."""
+        assert engine.copy is not None, "a peer without a copy uploads nothing"
+        self._engine, self._copy = engine, engine.copy
+        self._in_turn, self._open_bucket, self._depose = in_turn, open_bucket, depose
+        self._upload_every_s, self._rng, self._limits = upload_every_s, rng, limits
+        self._source = CommittedLog(engine, in_turn, open_snapshot)
+        self._bucket: Bucket | None = None
+        self._uploader: tuple[Term, Uploader] | None = None
+
+    async def step(self) -> int | None:
+        """Takes one step if one is due. Returns when to call it again, unless `wake_uploader` comes first."""
+        copy, now_ms = self._copy, self._engine.now_ms
+        order, due_ms = self._in_turn(lambda: (copy.begin_step(now_ms()), copy.due_ms()))
+        if order is None:
+            if due_ms is None:
+                self.close()
+            return due_ms
+        try:
+            progress = await self._work(order)
+        except Exception as failure:  # no bucket could be opened, or a bug: neither may fail the member
+            self.close()
+            why = str(failure) if isinstance(failure, RaftActorsError) else describe(failure)
+            if why != copy.error and not isinstance(failure, RaftActorsError):
+                LOG.exception("group=%s the upload has failed, and starts over", self._engine.genesis.group)
+            progress = UploadProgress(due_ms=now_ms() + round(self._limits.retry_s_max * 1000), error=why)
+
+        def report() -> int | None:
+            copy.stepped(progress, now_ms())
+            return copy.due_ms()
+
+        due_ms = self._in_turn(report)
+        return now_ms() if due_ms is None else due_ms  # one more step closes the uploader
+
+    def close(self) -> None:
+        """Abandons the upload in progress, and its open snapshot."""
+        uploader, self._uploader = self._uploader, None
+        if uploader is not None:
+            uploader[1].close()
+
+    async def _work(self, order: UploadOrder) -> UploadProgress:
+        uploader = self._uploader_of(order)
+        wait_s = await uploader.step(order.wanted_index, ending=order.ends)
+        status = uploader.status
+        if status.successor is not None:
+            self._depose(
+                f"{self._copy.uri} has been taken by {status.successor}, so this group serves no caller any more: use "
+                "the one there, or shut this one down and start it without storage_path"
+            )
+        return UploadProgress(
+            due_ms=self._engine.now_ms() + math.ceil(wait_s * 1000),
+            flushed_index=LogIndex(status.flushed_index),
+            owner=status.owner,
+            current_ms=round(status.current_at_s * 1000),
+            error=None if status.trouble is None else str(status.trouble),
+            has_ended=status.ended,
+            needs_snapshot=status.snapshot_pending,
+        )
+
+    def _uploader_of(self, order: UploadOrder) -> Uploader:
+        """Other leaders may have uploaded in between, so each leadership begins from what the bucket lists."""
+        if self._uploader is None or self._uploader[0] != order.term:
+            self.close()
+            self._bucket = self._bucket or self._open_bucket()
+            engine = self._engine
+            uploader = Uploader(
+                self._bucket,
+                self._source,
+                genesis=engine.genesis,
+                term=order.log_term,
+                upload_every_s=self._upload_every_s,
+                clock=lambda: engine.now_ms() / 1000,
+                rng=self._rng,
+                limits=self._limits,
+            )
+            self._uploader = order.term, uploader
+        return self._uploader[1]

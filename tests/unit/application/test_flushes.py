@@ -1,0 +1,119 @@
+"""A server's flushes, and its refusals once it is deposed; beside a peer that the test plays."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raft_actors.application import actor as actor_module
+from raft_actors.core.types import LogIndex
+from raft_actors.protocol.application_messages import COPY_STATE, READ_ANSWER, CopyState, Deposed, NotLeader
+from raft_actors.protocol.client_messages import (
+    CONSISTENCIES,
+    QUERY_ANSWER,
+    NoCopy,
+    Query,
+    QueryAnswer,
+    QueryDone,
+    Uploading,
+    encode_query,
+)
+from raft_actors.protocol.codec import split_pieces
+from raft_actors.protocol.frames import IpcKind
+from tests.support.application.fake_peer import Connection, until
+from tests.unit.application.running import LONG_MS, Pair, answer_read, decoded, story
+
+pytestmark = pytest.mark.usefixtures("context")
+
+DEPOSED = Deposed(why="owner 8 has the path")
+
+
+@pytest.fixture(autouse=True)
+def long_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(actor_module, "HOLD_MS", LONG_MS)
+
+
+def flush(pair: Pair, index: int = 0) -> asyncio.Task[QueryAnswer]:
+    query = Query(requests=[b"", b""], consistency="linearizable", timeout_ms=LONG_MS, flush_index=LogIndex(index))
+    return asyncio.create_task(decoded(pair.actor.query(encode_query(query)), QUERY_ANSWER.decode))
+
+
+async def report(pair: Pair, peer: Connection, index: int, error: str | None = None, *, deposed: bool = False) -> None:
+    copy = CopyState(flushed_index=LogIndex(index), error=error, deposed=DEPOSED if deposed else None)
+    await peer.send((IpcKind.COPY_STATE, 0, COPY_STATE.encode(copy)))
+    await until(lambda: pair.actor._flushes._copy == copy)
+
+
+async def waiting_flush(pair: Pair, read_index: int, index: int = 0) -> tuple[Connection, asyncio.Task[QueryAnswer]]:
+    peer, _ = await pair.attached()
+    await report(pair, peer, 3)
+    flushed = flush(pair, index)
+    await answer_read(peer, read_index)
+    assert (await peer.take(IpcKind.WANT_UPLOAD)).number == (index or read_index)
+    return peer, flushed
+
+
+@pytest.mark.parametrize(("read_index", "index"), [(5, 0), (9, 5)], ids=["first", "again"])
+def test_a_flush_is_answered_when_the_copy_holds_its_index(read_index: int, index: int) -> None:
+    async def scenario(pair: Pair) -> None:
+        peer, flushed = await waiting_flush(pair, read_index, index)
+        await report(pair, peer, 4)
+        assert len(pair.actor._flushes) == 1
+        await report(pair, peer, 5)
+        assert isinstance(answer := await flushed, QueryDone)
+        assert split_pieces(answer.results) == [b"", b""]
+
+    story(scenario)
+
+
+def test_a_leader_that_was_replaced_answers_no_flush_however_far_its_copy_is() -> None:
+    async def scenario(pair: Pair) -> None:
+        peer, _ = await pair.attached()
+        await report(pair, peer, 100)
+        flushed = flush(pair)
+        number = (await peer.take(IpcKind.READ)).number
+        await peer.send((IpcKind.READ_ANSWER, number, READ_ANSWER.encode(NotLeader(leader=None))))
+        assert await flushed == NotLeader(leader=None)
+
+    story(scenario)
+
+
+def test_a_flush_that_has_waited_learns_its_index_and_the_cause() -> None:
+    async def scenario(pair: Pair) -> None:
+        peer, flushed = await waiting_flush(pair, 5)
+        await report(pair, peer, 3, "403 Forbidden")
+        pair.actor._flushes.expire(2**62)
+        assert await flushed == Uploading(index=LogIndex(5), cause="403 Forbidden")
+
+    story(scenario)
+
+
+def test_the_hold_ends_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(pair: Pair) -> None:
+        _, flushed = await waiting_flush(pair, 5)
+        assert await flushed == Uploading(index=LogIndex(5), cause=None)
+
+    monkeypatch.setattr(actor_module, "HOLD_MS", 1)
+    story(scenario)
+
+
+def test_a_peer_that_reports_no_copy_has_none() -> None:
+    async def scenario(pair: Pair) -> None:
+        peer, _ = await pair.attached()
+        flushed = flush(pair)
+        await answer_read(peer, 0)
+        assert await flushed == NoCopy()
+
+    story(scenario)
+
+
+def test_a_deposed_server_ends_the_flushes_that_wait_and_refuses_every_read() -> None:
+    async def scenario(pair: Pair) -> None:
+        peer, flushed = await waiting_flush(pair, 5)
+        await report(pair, peer, 3, deposed=True)
+        assert await flushed == DEPOSED
+        for consistency in CONSISTENCIES:
+            assert await pair.query(b"all", consistency=consistency) == DEPOSED
+
+    story(scenario)

@@ -1,0 +1,134 @@
+"""How a client waits for the copy, and ends the operations of a deposed group; under a manual clock."""
+
+from __future__ import annotations
+
+import pytest
+
+from raft_actors.application.flushes import HOLD_MS
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.operation import OperationKind
+from raft_actors.core.types import LogIndex
+from raft_actors.errors import ClientClosed, Deposed, FlushFailed, NoQuorum, NoStoragePath
+from raft_actors.protocol import refusals
+from raft_actors.protocol.client_messages import ANSWER, QUERY_ANSWER, NoCopy, Uploading, decode_query
+from tests.support.client.world import Rig
+
+DEPOSED = refusals.Deposed(why="owner 8 has the path")
+UPLOADING = Uploading(index=LogIndex(7), cause=None)
+
+
+def held_rig() -> Rig:
+    rig = Rig().connected()
+    rig.fate = lambda _: "hold"
+    return rig
+
+
+def flush(rig: Rig, timeout_ms: int = 5_000) -> int:
+    return rig._begin(OperationKind.FLUSH, b"", timeout_ms)
+
+
+def answer_all(rig: Rig, answer: object, after_ms: int = 0) -> None:
+    rig.pass_time(after_ms)
+    held, rig.held = rig.held, []
+    for call in held:
+        codec = ANSWER if call.kind.is_command else QUERY_ANSWER
+        rig.engine.answered(call.number, codec.encode(answer), rig.now_ms)
+    rig.pump()
+
+
+class TestFlush:
+    def test_a_crowd_shares_a_call(self) -> None:
+        rig = Rig().connected()
+        numbers = [flush(rig) for _ in range(100)]
+        rig.pump()
+        assert [decode_query(call.data).flush_index for call in rig.calls] == [0]
+        assert all(isinstance(rig.result(number), bytes) for number in numbers)
+
+    def test_it_asks_the_next_leader_for_the_index_that_the_first_has_named(self) -> None:
+        rig = held_rig()
+        number = flush(rig)
+        answer_all(rig, UPLOADING, HOLD_MS)
+        rig.group.elect(2)
+        rig.fate = lambda _: "deliver"
+        rig.deliver_held()
+        assert isinstance(rig.result(number), bytes)
+        assert (rig.calls[-1].member_id, decode_query(rig.calls[-1].data).flush_index) == (2, 7)
+
+    def test_a_later_flush_gets_an_index_of_its_own(self) -> None:
+        rig = held_rig()
+        flush(rig)
+        answer_all(rig, UPLOADING, HOLD_MS)
+        flush(rig)
+        rig.pump()
+        assert [decode_query(call.data).flush_index for call in rig.held] == [7, 0]
+
+    def test_at_its_deadline_it_names_the_cause_even_if_it_was_never_sent(self) -> None:
+        rig = held_rig()
+        began_ms = rig.now_ms
+        numbers = [flush(rig, timeout_ms) for timeout_ms in (9_000, 6_000, 1_000)]  # too far apart for one batch
+        while len(rig.outcomes) < 4:
+            answer_all(rig, Uploading(index=LogIndex(7), cause="403 Forbidden"), HOLD_MS)
+        assert rig.now_ms == began_ms + 9_000
+        for number in numbers:
+            assert isinstance(rig.result(number), FlushFailed)
+            assert "403 Forbidden" in str(rig.result(number))
+
+    def test_without_a_leader_the_bucket_is_not_blamed(self) -> None:
+        rig = held_rig()
+        number = flush(rig, 2_000)
+        answer_all(rig, UPLOADING, HOLD_MS)
+        rig.group.elect(None)
+        rig.fate = lambda _: "deliver"
+        rig.deliver_held()
+        rig.pass_time(2_000)
+        assert isinstance(rig.result(number), NoQuorum)
+
+    def test_a_slow_bucket_does_not_make_the_group_seem_slow(self) -> None:
+        rig = held_rig()
+        flush(rig, 60_000)
+        for _ in range(50):
+            answer_all(rig, UPLOADING, HOLD_MS)
+        assert {call.kind for call in rig.calls} == {OperationKind.FLUSH}, "the leader was suspected"
+        assert rig.engine._timeouts.usual_ms == 0
+        assert ClientLimits().attempt_ms > HOLD_MS + 100
+
+    def test_a_group_without_a_copy_says_so_at_once(self) -> None:
+        rig = held_rig()
+        number = flush(rig)
+        answer_all(rig, NoCopy())
+        assert isinstance(rig.result(number), NoStoragePath)
+
+
+class TestDeposed:
+    @pytest.mark.parametrize("knows_leader", [True, False])
+    def test_every_kind_of_operation_ends_at_once_and_definitely(self, knows_leader: bool) -> None:
+        rig = held_rig() if knows_leader else Rig(fate=lambda _: "hold")
+        numbers = [rig.submit(), rig.read(), rig.stale(), flush(rig)]
+        answer_all(rig, DEPOSED)
+        for number in numbers:
+            assert isinstance(error := rig.result(number), Deposed)
+            assert (str(error), error.outcome) == (DEPOSED.why, "not_done")
+
+    def test_a_write_whose_first_attempt_may_have_happened_ends_as_unknown(self) -> None:
+        rig = held_rig()
+        number = rig.submit()
+        rig.pump()
+        rig.carry(rig.held.pop(), "break")
+        answer_all(rig, DEPOSED)
+        assert (type(rig.result(number)), rig.result(number).outcome) == (Deposed, "unknown")
+
+    def test_the_client_serves_the_group_that_has_the_name_afterwards(self) -> None:
+        rig = Rig(fate=lambda _: "hold")
+        rig.submit()
+        answer_all(rig, DEPOSED)
+        rig.fate = lambda _: "deliver"
+        number = rig.submit()
+        rig.pass_time(1_000)
+        assert isinstance(rig.result(number), bytes)
+
+
+def test_a_write_during_a_shutdown_ends_at_once_and_definitely() -> None:
+    rig = held_rig()
+    number = rig.submit()
+    answer_all(rig, refusals.ShuttingDown())
+    assert (type(rig.result(number)), rig.result(number).outcome) == (ClientClosed, "not_done")

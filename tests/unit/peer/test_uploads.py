@@ -1,0 +1,268 @@
+"""Three peers with real threads upload to a folder whose calls can hang or fail. No Ray."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raft_actors.config import CopyOptions
+from raft_actors.copy.bucket import complete
+from raft_actors.copy.formats import Owner
+from raft_actors.copy.layout import Life
+from raft_actors.copy.owners import create_claim
+from raft_actors.copy.real_bucket import open_bucket
+from raft_actors.copy.survey import Survey, survey
+from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.errors import BucketError, Deposed, FlushFailed, PeerFailed
+from raft_actors.peer.environment import Done, PeerOptions
+from raft_actors.peer.peer import Peer
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import Epoch, ShuttingDown, Started
+from raft_actors.protocol.batches import join_batches, raw_batch
+from tests.simulation.rig.disks import GROUP, directory_id
+from tests.simulation.rig.memory_storage import MemoryStorage
+from tests.support.peer.running import LONG_S, QUICK, Application, wait_for
+from tests.unit.peer.node import ATTACH, Node, genesis, runtime_of, wait_for_state
+
+CONFIG = replace(QUICK, check_quorum_ms=600_000, snapshot_slice_bytes_max=2**20, application_absent_ms_max=600_000)
+"""A leader stays until the test ends it."""
+
+
+class Gate:
+    """A bucket, and what its calls meet first."""
+
+    def __init__(self, bucket: Any) -> None:
+        self.bucket, self.uri = bucket, bucket.uri
+        self.is_open = threading.Event()
+        self.is_open.set()
+        self.failure: Exception | None = None
+        self.calls: list[tuple[str, str]] = []
+
+    def __getattr__(self, method: str) -> Callable[..., Any]:
+        def call(*arguments: Any, **options: Any) -> Any:
+            self.calls.append((method, str(arguments[:1])))
+            assert self.is_open.wait(LONG_S)
+            if self.failure is not None:
+                raise self.failure
+            return getattr(self.bucket, method)(*arguments, **options)
+
+        return call
+
+
+class Member(Node):
+    """A node, its peer's transport, and its processes."""
+
+    def __init__(self, group: Group, number: int) -> None:
+        super().__init__(genesis(1, 2, 3))
+        self.disk.directory_id = directory_id(number)
+        self.group, self.id = group, MemberId(number)
+        self.peer: Peer | None = None
+        self.application = Application()
+
+    def open_storage(self) -> MemoryStorage:
+        return MemoryStorage.open(self.disk, group=GROUP, member_id=self.id)
+
+    def open_transport(self, others: tuple[MemberId, ...], hello: bytes) -> Member:
+        return self
+
+    def open_bucket(self, uri: str, options: Mapping[str, str]) -> Gate:
+        return self.group.gate
+
+    def call(self, to: MemberId, method: str, data: bytes, done: Done) -> None:
+        peer, name = self.group.members[to].peer, method if method in ("depose", "report_chains") else "receive"
+        self.group.workers.submit(lambda: done(None if peer is None else getattr(peer, name)(data)))
+
+    def know(self, others: tuple[MemberId, ...]) -> None: ...
+
+    def close(self) -> None: ...
+
+    def start(self) -> None:
+        options = PeerOptions(group=GROUP, member_id=self.id, config=CONFIG, copy=self.group.options)
+        peer = Peer(options, self, rng=random.Random(self.id))
+        wait_for_state(peer, "running")
+        self.peer, self.application, epoch = peer, Application(), Epoch(os.urandom(16))
+        self.application.gives = runtime_of(peer).slice_arrived
+        self.application.host.attach(epoch)
+        runtime_of(peer).application_attaches(replace(ATTACH, epoch=epoch), self.application)
+        wait_for(lambda: self.application.ready.is_set() or not self.application.restores.empty())
+
+    def kill(self) -> None:
+        peer, self.peer = self.peer, None
+        if peer is not None:
+            peer.kill(LONG_S / 2)
+
+    def write(self, command: bytes = b"x") -> LogIndex:
+        started = self.peer.propose(join_batches([raw_batch([command])]), int(LONG_S * 1000))
+        assert isinstance(started, Started), started
+        wait_for(lambda: self.application.host.applied_index >= started.index)
+        return started.index
+
+    def flush(self) -> None:
+        """As a server does, which repeats its wish."""
+        index = self.peer.read(int(LONG_S * 1000)).index
+        wait_for(lambda: runtime_of(self.peer).want_upload(index) or self.reported.flushed_index >= index)
+
+    @property
+    def reported(self) -> application_messages.CopyState:
+        return self.application.flushes._copy
+
+
+class Group:
+    def __init__(self, folder: Path, workers: ThreadPoolExecutor) -> None:
+        self.workers = workers
+        self.options = CopyOptions(storage_path=str(folder), upload_every_s=3600)
+        self.gate = Gate(open_bucket(self.options.uri(GROUP)))
+        self.members = {number: Member(self, number) for number in (1, 2, 3)}
+
+    def leader(self) -> Member:
+        def leaders() -> list[Member]:
+            return [each for each in self.members.values() if each.peer and each.peer.get_state()[1]]
+
+        wait_for(lambda: len(leaders()) == 1)
+        return leaders()[0]
+
+    def copy(self) -> Survey:
+        return complete(survey(self.gate.bucket))
+
+    def take_over(self) -> None:
+        assert complete(create_claim(self.gate.bucket, Owner(life=Life(2, "0123456789abcdef"))))
+
+
+@pytest.fixture
+def group(tmp_path: Path) -> Iterator[Group]:
+    """Its first snapshot is in the copy."""
+    with ThreadPoolExecutor(8) as workers:
+        group = Group(tmp_path, workers)
+        try:
+            for member in group.members.values():
+                member.start()
+            group.leader().write()
+            group.leader().flush()
+            yield group
+        finally:
+            group.gate.is_open.set()
+            for member in group.members.values():
+                with contextlib.suppress(PeerFailed):
+                    member.kill()
+
+
+def test_a_flush_after_writes_uploads_one_piece(group: Group) -> None:
+    leader = group.leader()
+    before = len(group.gate.calls)
+    index = [leader.write() for _ in range(5)][-1]
+    leader.flush()
+    assert group.copy().newest.last.index == index
+    assert [method for method, _ in group.gate.calls[before:]].count("create") == 1
+    assert leader.peer.status()["copy_owner"] == 1
+
+
+def test_the_next_leader_goes_on_without_a_snapshot(group: Group) -> None:
+    first = group.leader()
+    first.write()
+    first.kill()
+    index = group.leader().write()
+    group.leader().flush()
+    assert (group.copy().newest.last.index, len(group.copy().listing.manifests)) == (index, 1)
+
+
+def test_a_leader_that_appends_no_entry_of_its_own_uploads_too(group: Group) -> None:
+    first = group.leader()
+    index = first.write()
+    wait_for(lambda: all(each.peer.status()["commit_index"] == index for each in group.members.values()))
+    first.kill()
+    group.leader().flush()
+    assert group.copy().newest.last.index >= index
+
+
+@pytest.mark.parametrize("failure", [BucketError("403 Forbidden"), KeyError("403 Forbidden")], ids=["bucket", "bug"])
+def test_a_failure_is_reported_and_the_copy_catches_up_by_itself(group: Group, failure: Exception) -> None:
+    leader, group.gate.failure = group.leader(), failure
+    runtime_of(leader.peer).want_upload(index := leader.write())
+    wait_for(lambda: leader.reported.error)
+    row = leader.peer.status()
+    assert ("403 Forbidden" in row["copy_error"], row["state"], row["failure"]) == (True, "running", None)
+    assert leader.reported.flushed_index < index
+    group.gate.failure = None
+    if isinstance(failure, KeyError):  # the pause after a bug is the longest
+        leader.flush()
+    wait_for(lambda: leader.reported.flushed_index == index and leader.reported.error is None)
+
+
+def test_a_bucket_that_hangs_holds_back_no_write_no_compaction_and_no_kill(group: Group) -> None:
+    leader, before = group.leader(), len(group.gate.calls)
+    group.gate.is_open.clear()
+    runtime_of(leader.peer).want_upload(leader.write())
+    wait_for(lambda: len(group.gate.calls) > before)
+    first, _ = (leader.write() and leader.peer.save_snapshot(LONG_S) for _ in range(2))
+    wait_for(lambda: runtime_of(leader.peer).engine.state.log.base.index == first)
+    leader.kill()
+
+
+def test_after_a_gap_a_snapshot_goes_up(group: Group) -> None:
+    leader = group.leader()
+    for _ in range(2):
+        index = leader.write()
+        leader.peer.save_snapshot(LONG_S)
+    leader.flush()
+    assert group.copy().newest.snapshot.upload.index == index
+
+
+def test_a_drained_leader_uploads_what_it_has_committed(group: Group) -> None:
+    leader = group.leader()
+    index = leader.write()
+    leader.peer.drain_copy(LONG_S)
+    assert group.copy().newest.last.index == index
+
+
+class TestEnd:
+    def test_all_refuse_writes_and_the_leader_uploads_its_whole_log_and_marks_the_end(self, group: Group) -> None:
+        leader = group.leader()
+        others = [member for member in group.members.values() if member is not leader]
+        for member in others:
+            member.kill()
+        started = leader.peer.propose(join_batches([raw_batch([b"not committed yet"])]))
+        others[0].start()
+        assert not others[0].peer.end_copy(LONG_S, 3600)
+        wait_for(lambda: leader.peer.end_copy(LONG_S, 3600))
+        assert (group.copy().newest.last.index, group.copy().sign.ended) == (started.index, True)
+        assert leader.peer.propose(b"") == others[0].peer.propose(b"") == ShuttingDown()
+
+    def test_it_fails_with_the_cause_and_lapses(self, group: Group) -> None:
+        leader, group.gate.failure = group.leader(), BucketError("403 Forbidden")
+        runtime_of(leader.peer).want_upload(leader.write())
+        wait_for(lambda: leader.reported.error)
+        with pytest.raises(FlushFailed, match="403 Forbidden"):
+            wait_for(lambda: leader.peer.end_copy(0.2, 0))
+        leader.write()
+
+
+class TestDeposed:
+    def test_every_member_learns_it_and_remembers_it_without_the_bucket(self, group: Group) -> None:
+        leader = group.leader()
+        absent = next(member for member in group.members.values() if member is not leader)
+        absent.kill()
+        flushed_index, index = leader.reported.flushed_index, leader.write()
+        group.take_over()
+        runtime_of(leader.peer).want_upload(index)
+        wait_for(lambda: sum(member.deposed is not None for member in group.members.values()) == 2)
+        assert leader.reported.flushed_index <= flushed_index
+        group.gate.failure = BucketError("gone")
+        for member in group.members.values():
+            member.kill()
+        leader.start()
+        assert "owner 2" in leader.reported.deposed.why, "its application knows before it is attached"
+        absent.start()
+        wait_for(lambda: absent.reported.deposed and absent.deposed)
+        assert absent.peer.propose(b"") == leader.peer.propose(b"") == leader.reported.deposed
+        assert absent.peer.status()["deposed"] == leader.deposed
+        with pytest.raises(Deposed, match="owner 2"):
+            absent.peer.end_copy(LONG_S, 0)
