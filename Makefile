@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
+.PHONY: help bench-coordination bench-copy demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
 
 help: ## say what there is
 	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
@@ -201,6 +201,9 @@ bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5 SHAPE= PUBLISH=: another commit a
 
 bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what they are compared with
 	$(BIN)/python -m tests.benchmarks coordination
+
+bench-copy: $(STAMP) ## what a storage_path costs, with an S3 server on this machine; about 4 minutes
+	$(BIN)/python -m tests.benchmarks copy
 
 failover: $(STAMP) ## KILLS=10: from the leader's SIGKILL to the next acknowledged put
 	$(BIN)/python -m tests.benchmarks failover --kills $(KILLS)

@@ -28,6 +28,7 @@ from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
 from raft_actors.kv.cli.render import rows_text
 from tests.benchmarks.against import cpu_rows, gain_rows, run_against
 from tests.benchmarks.coordination import run_coordination
+from tests.benchmarks.copying import local_s3, run_copy
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
@@ -88,6 +89,17 @@ def coordination(record: Path | None) -> None:
     """Locks, watches, leases and queues beside what they are compared with; about 5 minutes."""
     with _store() as store:
         _report("coordination", run_coordination(store, _say), record)
+
+
+@main.command(cls=Question)
+@click.option("--keys", default=1_000_000, show_default=True, type=click.IntRange(1), help="Of the large store.")
+@click.option("--turns", default=7, show_default=True, type=click.IntRange(1))
+@click.option("--seconds", default=5.0, show_default=True, type=click.FloatRange(0.1), help="A turn of puts.")
+@_record_option
+def copy(keys: int, turns: int, seconds: float, record: Path | None) -> None:
+    """What a storage_path costs, with an S3 server on this machine; about 4 minutes."""
+    with local_s3() as server, _ray():
+        _report("copy", run_copy(server, keys, turns, seconds, _say), record)
 
 
 @main.command(cls=Question)

@@ -9,17 +9,18 @@ from __future__ import annotations
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from raft_actors import kv
 from raft_actors.kv.cli.demo_setup import StatusPoller, ended_afterwards, fresh_directory, fresh_name
 
 
 @contextmanager
-def fresh_store(purpose: str, *, members: int = 3, config: kv.Config | None = None) -> Iterator[kv.Client]:
-    """A new store with a new directory, both gone afterwards. Raises what `kv.start` does."""
+def fresh_store(purpose: str, *, members: int = 3, **options: Any) -> Iterator[kv.Client]:
+    """A new store with a new directory, both gone afterwards. Takes and raises what `kv.start` does."""
     name, directory = fresh_name(purpose), fresh_directory(purpose)
     try:
-        with ended_afterwards(name), kv.start(name, members=members, data_dir=str(directory), config=config) as store:
+        with ended_afterwards(name), kv.start(name, members=members, data_dir=str(directory), **options) as store:
             yield store
     finally:
         shutil.rmtree(directory)
