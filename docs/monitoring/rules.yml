@@ -75,3 +75,24 @@ groups:
         annotations:
           summary: "Store {{ $labels.group }} has {{ $value }} dead letters: items that no consumer gets any more."
           action: "raft-kv --name {{ $labels.group }} queue QUEUE shows their errors; --retry-dead or --drop-dead ends them."
+      - alert: RaftCopyFailing
+        expr: max by (group) (ray_raft_copy_failing) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Store {{ $labels.group }} cannot upload to its storage_path: the loss of its cluster would lose the writes since."
+          action: "raft-kv --name {{ $labels.group }} status names the cause. Once it is mended, the copy catches up by itself."
+      - alert: RaftCopyLagging
+        expr: max by (group) (ray_raft_copy_lag_seconds) > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The copy of store {{ $labels.group }} is {{ $value | humanizeDuration }} behind."
+          action: "raft-kv --name {{ $labels.group }} status says whether uploads fail. If not, the bucket is slower than the writes."
+      - alert: RaftDeposed
+        expr: max by (group) (ray_raft_deposed) == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Another cluster has taken the storage_path of store {{ $labels.group }}, which serves no caller any more."
+          action: "raft-kv --name {{ $labels.group }} status names that cluster. Use the store there, and shut this one down."

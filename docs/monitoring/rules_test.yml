@@ -121,3 +121,35 @@ tests:
               summary: "Store a has 3 dead letters: items that no consumer gets any more."
               action: "raft-kv --name a queue QUEUE shows their errors; --retry-dead or --drop-dead ends them."
       - {eval_time: 5m, alertname: RaftDeadLetters, exp_alerts: []}
+  - interval: 15s
+    input_series:
+      - {series: 'ray_raft_copy_failing{group="a"}', values: "1x12 0x20"}
+      - {series: 'ray_raft_copy_lag_seconds{group="a"}', values: "0+15x12 3x20"}
+      - {series: 'ray_raft_copy_lag_seconds{group="b"}', values: "5x32"}
+      - {series: 'ray_raft_deposed{group="a"}', values: "1x12 0x20"}
+      - {series: 'ray_raft_deposed{group="b"}', values: "0x32"}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RaftCopyFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, group: a}
+            exp_annotations:
+              summary: "Store a cannot upload to its storage_path: the loss of its cluster would lose the writes since."
+              action: "raft-kv --name a status names the cause. Once it is mended, the copy catches up by itself."
+      - {eval_time: 5m, alertname: RaftCopyFailing, exp_alerts: []}
+      - eval_time: 3m
+        alertname: RaftCopyLagging
+        exp_alerts:
+          - exp_labels: {severity: warning, group: a}
+            exp_annotations:
+              summary: "The copy of store a is 3m 0s behind."
+              action: "raft-kv --name a status says whether uploads fail. If not, the bucket is slower than the writes."
+      - {eval_time: 5m, alertname: RaftCopyLagging, exp_alerts: []}
+      - eval_time: 3m
+        alertname: RaftDeposed
+        exp_alerts:
+          - exp_labels: {severity: critical, group: a}
+            exp_annotations:
+              summary: "Another cluster has taken the storage_path of store a, which serves no caller any more."
+              action: "raft-kv --name a status names that cluster. Use the store there, and shut this one down."
+      - {eval_time: 5m, alertname: RaftDeposed, exp_alerts: []}
