@@ -42,8 +42,6 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 	@echo "installing into $(VENV), once ..." >&2
 	@$(PYTHON) -m venv $(VENV)
 	@$(PIP) install --constraint $(CONSTRAINTS) --editable '.[analysis,cli,s3,dev]'
-	@# The build leaves a list of our files, by which pytest would rewrite the assertions of the product as a plugin's.
-	@rm -rf raft_actors.egg-info
 	@# An editable install is an import hook, which type checkers do not run. They get a folder with the package alone.
 	@mkdir -p $(VENV)/checkout && ln -sfn "$$(pwd)/raft_actors" $(VENV)/checkout/raft_actors
 	@echo "$$(cd $(VENV)/checkout && pwd)" > "$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')/raft_actors.pth"

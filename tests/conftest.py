@@ -18,7 +18,7 @@ for variable in [name for name in os.environ if name.startswith(("AWS_", "AZURE_
     del os.environ[variable]
 os.environ.update(CREDENTIALS)
 
-pytest_plugins = ["raft_actors.kv.pytest_plugin"]  # also where the package is not installed
+pytest_plugins = ["raft_actors.kv.pytest_plugin"]  # pyproject.toml turns the loading of installed plugins off
 
 settings.register_profile("repeatable", deadline=None, derandomize=True)  # a red run must be red again, on any machine
 settings.load_profile("repeatable")
