@@ -42,10 +42,13 @@ if __name__ == "kv":
 if TYPE_CHECKING:
     from raft_actors.errors import (
         ClientClosed,
+        Deposed,
         DiskFull,
+        FlushFailed,
         HeadUnreachable,
         LogFull,
         NoQuorum,
+        NoStoragePath,
         Overloaded,
         SessionLost,
         Timeout,
@@ -131,6 +134,7 @@ __all__ = [
     "Counter",
     "CounterOverflow",
     "DeadLetter",
+    "Deposed",
     "DiskFull",
     "DurableState",
     "Election",
@@ -138,6 +142,7 @@ __all__ = [
     "Encoded",
     "FieldReadOnly",
     "FieldUnavailable",
+    "FlushFailed",
     "Full",
     "GrantsPaused",
     "HeadUnreachable",
@@ -158,6 +163,7 @@ __all__ = [
     "MigrationFailed",
     "Named",
     "NoQuorum",
+    "NoStoragePath",
     "NotANumber",
     "NotHeld",
     "Overloaded",
@@ -223,6 +229,9 @@ __all__ = [
 _MODULES: Final = {
     "raft_actors.errors": (
         "ClientClosed",
+        "Deposed",
+        "FlushFailed",
+        "NoStoragePath",
         "HeadUnreachable",
         "DiskFull",
         "LogFull",
