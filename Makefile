@@ -186,6 +186,10 @@ power-cuts: $(STAMP) ## CUTS=2000: real power cuts of ext4 on a loop device, as 
 full-disks: $(STAMP) ## three members on small loop-mounted disks that fill up, as root; says why where it cannot
 	$(BIN)/python -m tests.campaigns.full_disks
 
+.PHONY: durable-actors bench-durable-actors
+durable-actors: $(STAMP) ## CALLS=10000: durable actors, their node and the leader are killed and paused; each call counts once
+	$(BIN)/python -m tests.campaigns.durable_actors $(addprefix --calls=,$(CALLS))
+
 replace: $(STAMP) ## a member killed with its disk removed, on three nodes, replaced unasked under load
 	$(BIN)/python -m tests.benchmarks replace
 
@@ -202,6 +206,9 @@ bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what th
 
 bench-copy: $(STAMP) ## what a storage_path costs, with an S3 server on this machine; about 4 minutes
 	$(BIN)/python -m tests.benchmarks copy
+
+bench-durable-actors: $(STAMP) ## a durable actor's calls beside those of a plain one, in turns
+	$(BIN)/python -m tests.benchmarks durable-actors
 
 failover: $(STAMP) ## KILLS=10: from the leader's SIGKILL to the next acknowledged put
 	$(BIN)/python -m tests.benchmarks failover --kills $(KILLS)

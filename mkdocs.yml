@@ -51,6 +51,7 @@ nav:
       - performance.md
   - Guide:
       - guide/index.md
+      - guide/durable-actors.md
       - guide/keys-and-values.md
       - guide/expiry-and-quota.md
       - guide/transactions.md
@@ -85,6 +86,7 @@ nav:
           - reference/api/store.md
           - reference/api/client.md
           - reference/api/recipes.md
+          - reference/api/durable-actors.md
           - reference/api/optuna.md
           - reference/api/testing.md
           - reference/api/groups.md

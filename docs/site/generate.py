@@ -51,6 +51,8 @@ def page_of(path: str, value: object) -> str:
         return "client"
     if ".kv.recipes." in getattr(value, "__module__", ""):
         return "recipes"
+    if ".kv.durable_actors." in getattr(value, "__module__", ""):
+        return "durable-actors"
     return PAGE_OF_PACKAGE[sys.modules[path.rpartition(".")[0]]]
 
 

@@ -26,7 +26,7 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError, UnknownGroup
 from raft_actors.exit_codes import NO, No, Question, Questions, preserve_exit_code
-from raft_actors.kv.cli import keys
+from raft_actors.kv.cli import actors, keys
 from raft_actors.kv.cli.backup import dump, recover, snapshot
 from raft_actors.kv.cli.bench import bench
 from raft_actors.kv.cli.demo import demo
@@ -116,7 +116,7 @@ def main() -> None:
         cli(prog_name="raft-kv")
 
 
-for command in (bench, demo, dump, load, recover, snapshot, top, *keys.COMMANDS):
+for command in (bench, demo, dump, load, recover, snapshot, top, *actors.COMMANDS, *keys.COMMANDS):
     cli.add_command(command)
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raft_actors.errors import (
     ClientClosed,
+    Deposed,
     HeadUnreachable,
     LogFull,
     NoQuorum,
@@ -208,6 +209,8 @@ class HeadOwner:
                 except HeadChanged:
                     found = self.store.get_versioned(self.keys.head)
                     break
+            except Deposed:  # this store will never answer, and its successor may have the commit
+                raise HeadChanged(is_in_doubt=True) from None
             except (KVError, UnknownGroup) as failure:
                 outage.pause(failure)
         if found is None or found.value not in (sent, fence):

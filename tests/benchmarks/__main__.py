@@ -29,6 +29,7 @@ from raft_actors.kv.cli.render import rows_text
 from tests.benchmarks.against import cpu_rows, gain_rows, run_against
 from tests.benchmarks.coordination import run_coordination
 from tests.benchmarks.copying import local_s3, run_copy
+from tests.benchmarks.durable_actors import run_durable_actors
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
@@ -89,6 +90,15 @@ def coordination(record: Path | None) -> None:
     """Locks, watches, leases and queues beside what they are compared with; about 5 minutes."""
     with _store() as store:
         _report("coordination", run_coordination(store, _say), record)
+
+
+@main.command("durable-actors", cls=Question)
+@click.option("--turns", default=15, show_default=True, type=click.IntRange(1))
+@_record_option
+def durable_actors(turns: int, record: Path | None) -> None:
+    """A durable actor's calls beside those of a plain one; about a minute and a half."""
+    with _store() as store:
+        _report("durable actors", run_durable_actors(store, turns, _say), record)
 
 
 @main.command(cls=Question)

@@ -12,10 +12,10 @@ from tests.support.repository.blocks import DOCS, GUIDE, blocks
 README = DOCS.parent / "README.md"
 
 
-def test_the_readme_is_short_and_opens_with_a_lock_and_a_queue_in_a_task() -> None:
+def test_the_readme_is_short_and_opens_with_a_durable_actor() -> None:
     assert README.stat().st_size <= 7000
     first_screen = "\n".join(README.read_text().splitlines()[:25])
-    assert all(each in first_screen for each in ("@ray.remote", ".lock(", ".queue("))
+    assert all(each in first_screen for each in ("@ray.remote", "@kv.durable", "kv.persisted("))
 
 
 def test_documents_lie_in_folders_by_reader() -> None:

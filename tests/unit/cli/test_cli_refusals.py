@@ -23,7 +23,7 @@ from raft_actors.kv.cli.options import Common, command_options
 from tests.support.repository.sources import ROOT
 
 COMMANDS = {
-    *("count", "delete-prefix", "names", "quota", "flush"),
+    *("count", "delete-prefix", "names", "quota", "flush", "actors", "actor"),
     "append",
     "bench",
     "delete",
@@ -47,7 +47,7 @@ def invoke(*words: str, stdin: str | None = None) -> Result:
     return CliRunner(env={"RAY_ADDRESS": ""}).invoke(cli, words, input=stdin, prog_name="raft-kv")
 
 
-QUESTIONS = {"unlock", "get", "delete", "status", "doctor"}
+QUESTIONS = {"actor", "unlock", "get", "delete", "status", "doctor"}
 """Commands whose exit code 1 is an answer."""
 
 
@@ -87,7 +87,7 @@ class TestWithoutRay:
             ),
             *(
                 ["scan"],
-                *(["watch"], ["locks"], ["unlock", "x"], ["queue", "x"]),
+                *(["watch"], ["locks"], ["unlock", "x"], ["queue", "x"], ["actors"], ["actor", "x"]),
                 ["dump"],
                 ["doctor"],
                 ["restart-member", "0"],

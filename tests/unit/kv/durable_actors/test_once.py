@@ -143,6 +143,20 @@ def test_a_call_that_has_sent_nothing_fails_in_an_outage_and_is_undone(rig: Dura
     assert (counter.peek(), call("a", counter.add)) == (0, 1)
 
 
+def test_a_store_that_another_cluster_has_taken_over_ends_each_wait_by_name(rig: DurableRig) -> None:
+    def deposed(_: object) -> None:
+        raise kv.Deposed("another cluster has the path")
+
+    counter = Counter()
+    for writes, outcome in (([deposed], "not_done"), ([request_lost, deposed], "unknown")):
+        rig.writes.extend(writes)
+        rig.reads.extend(writes[1:])
+        with pytest.raises(kv.Deposed) as raised:
+            call("a", counter.add)
+        assert raised.value.outcome == outcome
+    assert call("a", counter.add) == 1
+
+
 def test_ctrl_c_in_a_commit_leaves_memory_and_store_alike(rig: DurableRig) -> None:
     def interrupted(send: Callable[[], Any]) -> None:
         send()

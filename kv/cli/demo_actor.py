@@ -1,0 +1,81 @@
+"""A step of the demo: a durable actor is killed in the middle of its calls, and each call counts once.
+
+Never:  a recorded store: a killed client takes the newest rows of its history with it, and the run could not be judged.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+import ray
+import ray.util
+
+from raft_actors import kv
+from raft_actors.kv.cli.demo_kills import kill_process
+from raft_actors.kv.cli.options import say
+from raft_actors.network.actors import IN_NO_GROUP, head_timeout
+from raft_actors.network.head import ask_head
+
+CALL_COUNT: Final = 200
+KEY: Final = "demo/tickets"
+TIMEOUT_S: Final = 60.0
+"""For the actor's start, and again for its calls: long, so that a busy machine loses none."""
+
+
+class Tickets:
+    """Hands out the numbers from 1. `run_tickets` makes it durable, in a store whose name only it knows."""
+
+    issued: int = kv.persisted(0)
+
+    def take(self) -> int:
+        self.issued += 1
+        return self.issued
+
+    def process(self) -> tuple[int, str]:
+        return os.getpid(), ray.util.get_node_ip_address()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TicketsOutcome:
+    """What the calls have returned, and what the store holds afterwards."""
+
+    tickets: list[int]
+    stored: int
+    killed_after: int
+    """The calls that were answered at the kill."""
+
+    def faults(self) -> Iterator[str]:
+        count = len(self.tickets)
+        if missing := set(range(1, count + 1)) - set(self.tickets):
+            yield f"the durable actor has answered {count} calls, and none with {min(missing)}"
+        if self.stored != count:
+            yield f"the durable actor has counted {self.stored} of {count} calls"
+
+    def __str__(self) -> str:
+        count = len(self.tickets)
+        if any(self.faults()):
+            return f"CALLS MISCOUNTED: the durable actor has counted {self.stored} of {count} calls"
+        return f"each call counted once: the durable actor, killed after {self.killed_after} of {count} calls, is at {count}"
+
+
+def run_tickets(store: kv.Client) -> TicketsOutcome:
+    """Sends all calls at once, and kills the actor when a third is answered. Raises `KVError` and `RayError`."""
+    say(f"a durable actor is sent {CALL_COUNT} calls, each of which adds 1 to a field")
+    durable = kv.durable(store.group, key=KEY)(type(Tickets.__name__, (Tickets,), {}))
+    actor_class: Any = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1, **IN_NO_GROUP)(durable)
+    with head_timeout(TIMEOUT_S):
+        actor = ask_head(actor_class.remote, once=True)
+    try:
+        pid, node = ray.get(actor.process.remote(), timeout=TIMEOUT_S)
+        calls = [actor.take.remote() for _ in range(CALL_COUNT)]
+        ray.get(calls[CALL_COUNT // 3], timeout=TIMEOUT_S)
+        kill_process(pid, node)
+        answered = len(ray.wait(calls, num_returns=CALL_COUNT, timeout=0)[0])
+        say(f"SIGKILL for the actor, process {pid}, with {CALL_COUNT - answered} calls open: Ray restarts it")
+        tickets = ray.get(calls, timeout=TIMEOUT_S)
+    finally:
+        ray.kill(actor)
+    return TicketsOutcome(tickets=tickets, stored=kv.read_durable(store, KEY)["issued"], killed_after=answered)

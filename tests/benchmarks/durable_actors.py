@@ -1,0 +1,147 @@
+"""What a durable actor costs beside a plain one. All actors are up together, and take short turns."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import Callable
+from statistics import median
+from typing import Any, Final
+
+import ray
+
+from raft_actors import kv
+from raft_actors.network.actors import IN_NO_GROUP
+from tests.benchmarks.figures import Figure, median_ratio, timed_ms
+
+CALLS: Final = 40
+"""Of one turn."""
+CALLERS: Final = 64
+LOAD_S: Final = 0.7
+ENTRIES: Final = 100_000
+FILLED_AT_ONCE: Final = 5_000
+
+
+class Plain:
+    """Survives nothing."""
+
+    def __init__(self, name: str) -> None:
+        self.count = 0
+        self._store = kv.connect(name, timeout_s=30)
+
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    def add_and_put(self) -> int:
+        self._store.put("count", self.add())
+        return self.count
+
+    def get_from_store(self) -> Any:
+        return self._store.get("count")
+
+    def store_ms(self) -> tuple[float, float]:
+        """The p50 of a put and of a get in an actor's process."""
+        return p50_ms(self.add_and_put), p50_ms(self.get_from_store)
+
+
+class PlainAsync:
+    count = 0
+
+    async def add(self) -> int:
+        self.count += 1
+        return self.count
+
+
+class Fields:
+    count: int = kv.persisted(0)
+    entries: dict[str, int] = kv.persisted(dict)
+
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    def get(self) -> int:
+        return self.count
+
+    def fill(self, first: int, end: int) -> None:
+        self.entries.update(dict.fromkeys(map(str, range(first, end)), 0))
+
+    def change(self, number: int) -> None:
+        self.entries[str(number)] += 1
+
+
+class FieldsAsync(PlainAsync):
+    count: int = kv.persisted(0)
+
+
+def p50_ms(call: Callable[[], object]) -> float:
+    return median(timed_ms(call) for _ in range(CALLS))
+
+
+async def calls_per_s(actor: Any) -> float:
+    began_s, count = time.monotonic(), 0
+
+    async def caller() -> None:
+        nonlocal count
+        while time.monotonic() < began_s + LOAD_S:
+            await actor.add.remote()
+            count += 1
+
+    await asyncio.gather(*(caller() for _ in range(CALLERS)))
+    return count / (time.monotonic() - began_s)
+
+
+def run_durable_actors(store: kv.Client, turns: int, say: Callable[[str], None]) -> list[Figure]:
+    """The four ratios, and the times that they are made of."""
+    remote: Any = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1, **IN_NO_GROUP)
+
+    def durable(cls: type, key: str) -> Any:
+        return remote(kv.durable(store.group, key=key)(type(cls.__name__, (cls,), {}))).remote()
+
+    plain, plain_async = remote(Plain).remote(store.group), remote(PlainAsync).remote()
+    small, large, shared = durable(Fields, "small"), durable(Fields, "large"), durable(FieldsAsync, "async")
+    say(f"filling a dict with {ENTRIES:,} entries")
+    ray.get([large.fill.remote(first, first + FILLED_AT_ONCE) for first in range(0, ENTRIES, FILLED_AT_ONCE)])
+    ray.get(small.fill.remote(0, 10))
+    numbers = itertools.count(step=7919)
+
+    def turn() -> dict[str, float]:
+        put_ms, get_ms = ray.get(plain.store_ms.remote())
+        return {
+            "put": put_ms,
+            "get": get_ms,
+            "plain call": p50_ms(lambda: ray.get(plain.add.remote())),
+            "plain call that puts": p50_ms(lambda: ray.get(plain.add_and_put.remote())),
+            "changing call": p50_ms(lambda: ray.get(small.add.remote())),
+            "plain call that gets": p50_ms(lambda: ray.get(plain.get_from_store.remote())),
+            "reading call": p50_ms(lambda: ray.get(small.get.remote())),
+            "one entry of 10": p50_ms(lambda: ray.get(small.change.remote(next(numbers) % 10))),
+            "one entry of 100,000": p50_ms(lambda: ray.get(large.change.remote(next(numbers) % ENTRIES))),
+            "plain async": asyncio.run(calls_per_s(plain_async)),
+            "durable async": asyncio.run(calls_per_s(shared)),
+        }
+
+    turn()  # warms up
+    rows = [turn() for _ in range(turns)]
+
+    def ratio(ours: str, *theirs: str) -> float:
+        return median_ratio((row[ours] for row in rows), (sum(row[name] for name in theirs) for row in rows))
+
+    return [
+        *(
+            Figure(name=name, value=median(row[name] for row in rows), unit="calls/s" if "async" in name else "ms")
+            for name in rows[0]
+        ),
+        Figure(name="changing / plain call that puts", value=ratio("changing call", "plain call that puts")),
+        Figure(name="reading / plain call that gets", value=ratio("reading call", "plain call that gets")),
+        Figure(name="changing / (plain call + put)", value=ratio("changing call", "plain call", "put"), at_most=1.25),
+        Figure(name="reading / (plain call + get)", value=ratio("reading call", "plain call", "get"), at_most=1.25),
+        Figure(
+            name=f"durable / plain async, {CALLERS} callers", value=ratio("durable async", "plain async"), at_least=0.4
+        ),
+        Figure(
+            name="one entry of 100,000 / of 10", value=ratio("one entry of 100,000", "one entry of 10"), at_most=1.2
+        ),
+    ]

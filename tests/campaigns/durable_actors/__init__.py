@@ -1,0 +1,1 @@
+"""Durable actors on a real Ray, under kills and pauses: each call has to count once."""

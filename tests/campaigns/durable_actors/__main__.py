@@ -1,0 +1,214 @@
+"""`python -m tests.campaigns.durable_actors`: a counter and a ledger, four callers, and a fault in each round of calls.
+
+The store and the callers are on the head node. The two actors are on another node, which is killed and replaced.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import random
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+import ray
+
+from raft_actors import kv
+from tests.campaigns.durable_actors.subjects import STORE, TIMEOUT_S, Answers, Caller, classes, make_calls
+from tests.support.cluster.three_nodes import Nodes
+from tests.support.cluster.world import all_running, eventually, kill_process
+
+CALLERS: Final = 4
+ROUND_CALLS: Final = 240
+PAUSE_S: Final = (0.5, 4.0)
+"""The longer ones depose a leader."""
+CASES: Final[dict[str, dict[str, Any] | None]] = {
+    "durable": {},
+    "100-records": {"keep_calls": 100, "keep_s": 0},
+    "undecorated": None,
+    "each-line": {},
+}
+"""The settings of `kv.durable` in each case."""
+
+
+@contextlib.contextmanager
+def paused(*pids: int) -> Iterator[None]:
+    processes = [psutil.Process(pid) for pid in pids]
+    for process in processes:
+        process.suspend()
+    try:
+        yield
+    finally:
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.resume()
+
+
+class Stage:
+    """The cluster, and the faults. Each is given the processes of the two actors, and returns when it is over."""
+
+    def __init__(self, nodes: Nodes, rng: random.Random) -> None:
+        self._nodes, self._rng = nodes, rng
+        self._racks = (f"actors-{number}" for number in itertools.count())
+        self._rack = next(self._racks)
+        nodes.add(self._rack)
+        self.actors: list[Any] = []
+        self.faults: list[Callable[[list[int]], None]] = [
+            self.kill_actors,
+            self.kill_node,
+            self.kill_leader,
+            self.pause_actors,
+            self.pause_node,
+            self.pause_leader,
+            self.kill_actors_while_the_leader_is_paused,
+            self.wake_actors_beside_their_successors,
+        ]
+
+    def pids(self) -> list[int]:
+        return list(ray.get([actor.pid.remote() for actor in self.actors], timeout=TIMEOUT_S))
+
+    def kill_actors(self, pids: list[int]) -> None:
+        kill_process(*pids)
+
+    def kill_node(self, pids: list[int]) -> None:
+        kill_process(*pids)
+        self._replace_node()
+
+    def kill_leader(self, _: list[int]) -> None:
+        kill_process(*self._rng.sample(self._leader, self._rng.randint(1, 2)))
+
+    def pause_actors(self, pids: list[int]) -> None:
+        with paused(*pids):
+            self._hold()
+
+    def pause_node(self, pids: list[int]) -> None:
+        with self._nodes.silent(self._rack), paused(*pids):
+            self._hold()
+
+    def pause_leader(self, _: list[int]) -> None:
+        with paused(*self._leader):
+            self._hold()
+
+    def kill_actors_while_the_leader_is_paused(self, pids: list[int]) -> None:
+        """Their last commits are applied, or not, after their death."""
+        with paused(*self._leader):
+            self._hold()
+            kill_process(*pids)
+            self._hold()
+
+    def wake_actors_beside_their_successors(self, pids: list[int]) -> None:
+        with paused(*pids):
+            self._replace_node()
+            self.pids()
+
+    def find_leader(self) -> None:
+        leader = next(member for member in eventually(lambda: all_running(STORE)) if member.role == "leader")
+        self._leader = [pid for pid in (leader.pid, leader.server_pid) if pid is not None]
+
+    def _replace_node(self) -> None:
+        self._nodes.kill(self._rack)
+        self._rack = next(self._racks)
+        self._nodes.add(self._rack)
+
+    def _hold(self) -> None:
+        time.sleep(self._rng.uniform(*PAUSE_S))  # the fault's duration
+
+
+def create_actors(case: str, lines: list[Any]) -> list[Any]:
+    remote: Any = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1, label_selector={"rack": "!head"})
+    return [
+        remote(cls).options(name=f"{case}-{cls.__name__}").remote(each)
+        for cls, each in zip(classes(case, CASES[case]), lines, strict=True)
+    ]
+
+
+def under_faults(stage: Stage, calls: int, rng: random.Random, *, only_kills: bool) -> Answers:
+    """All kinds of faults come up before one comes up again. One counts only if it has met open calls."""
+    remote: Any = ray.remote(num_cpus=0, label_selector={"rack": "head"})
+    callers = [remote(Caller).remote() for _ in range(CALLERS)]
+    ray.get([caller.make_calls.remote(*stage.actors, 0, 0) for caller in callers], timeout=TIMEOUT_S)
+    answers, met, faults = Answers(), Counter[str](), list[Callable[[list[int]], None]]()
+    for _ in range(0, calls, ROUND_CALLS):
+        faults = faults or ([stage.kill_actors] if only_kills else rng.sample(stage.faults, len(stage.faults)))
+        stage.find_leader()
+        pids, count = stage.pids(), ROUND_CALLS // CALLERS
+        working = [caller.make_calls.remote(*stage.actors, count, rng.getrandbits(32)) for caller in callers]
+        if len(ray.wait(working, num_returns=CALLERS, timeout=rng.uniform(0.02, 0.25))[0]) < CALLERS:
+            fault = faults.pop()
+            fault(pids)
+            met[fault.__name__] += 1
+        for each in ray.get(working, timeout=TIMEOUT_S):
+            answers.add(each)
+    assert met, "no fault has met an open call"
+    print(f"  faults: {', '.join(f'{name} {count}' for name, count in sorted(met.items()))}", flush=True)
+    return answers
+
+
+def at_each_line(stage: Stage, files: list[Path]) -> Answers:
+    """Calls until a call of each actor has passed all its lines."""
+    answers, before = Answers(), None
+    while before != (before := [len(file.read_text().split()) for file in files]):
+        answers.add(make_calls(*stage.actors, 2, len(answers.counts)))  # type: ignore[call-arg]
+    assert all(before), "an actor was never killed"
+    print(f"  killed at {before[0]} lines of the counter's path, and at {before[1]} of the ledger's", flush=True)
+    return answers
+
+
+def run_case(case: str, stage: Stage, root: Path, options: argparse.Namespace, rng: random.Random) -> bool:
+    """Returns whether the case has ended as it should."""
+    print(f"{case}:", flush=True)
+    began_s, is_plain = time.monotonic(), CASES[case] is None
+    if case == "each-line":
+        files = [root / "counter.lines", root / "ledger.lines"]
+        for file in files:
+            file.touch()
+        stage.actors = create_actors(case, [(str(file), options.every) for file in files])
+        answers = at_each_line(stage, files)
+    else:
+        stage.actors = create_actors(case, [None, None])
+        calls = min(options.calls, 3 * ROUND_CALLS) if is_plain else options.calls
+        answers = under_faults(stage, calls, rng, only_kills=is_plain)
+    count, ledger = ray.get([actor.state.remote() for actor in stage.actors], timeout=TIMEOUT_S)
+    for actor in stage.actors:
+        ray.kill(actor)
+    with kv.connect(STORE, timeout_s=TIMEOUT_S) as store:
+        queue, jobs = store.queue(case), list[int]()
+        while size := queue.qsize():
+            jobs += queue.get_nowait_batch(min(size, 1000))
+    faults = list(answers.faults(count, ledger, jobs))
+    for fault in faults:
+        print(f"  {'as expected' if is_plain else 'WRONG'}: {fault}")
+    verdict = "miscounted" if faults else "each counted once"
+    calls = len(answers.counts) + len(answers.transfers)
+    print(f"  {calls:,} calls, {verdict} ({time.monotonic() - began_s:.0f} s)", flush=True)
+    return bool(faults) == is_plain
+
+
+def main() -> int:
+    """Returns 0 if the durable actors count each call once, and the undecorated ones do not."""
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.durable_actors", description=__doc__)
+    parser.add_argument("--case", action="append", choices=CASES, help="only this one; may be repeated")
+    parser.add_argument("--calls", type=int, default=10_000, help="of each case with random faults")
+    parser.add_argument("--every", type=int, default=1, help="each-line kills at only one of so many lines")
+    parser.add_argument("--seed", type=int, default=1)
+    options = parser.parse_args()
+    rng = random.Random(options.seed)
+    with contextlib.ExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="durable-actors-", dir="/var/tmp")))
+        nodes = stack.enter_context(contextlib.closing(Nodes(root, ("head",), forks=True)))
+        kv.start(STORE, data_dir=str(root / "data"), start_timeout_s=TIMEOUT_S).close()
+        stack.callback(kv.shutdown, STORE)
+        stage = Stage(nodes, rng)
+        held = [run_case(case, stage, root, options, rng) for case in options.case or CASES]
+    return int(not all(held))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

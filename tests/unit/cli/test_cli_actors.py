@@ -1,0 +1,45 @@
+"""`raft-kv actors` and `raft-kv actor`, on a store in memory."""
+
+from __future__ import annotations
+
+import json
+from contextlib import nullcontext
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from raft_actors import kv
+from raft_actors.kv.cli.demo_actor import TicketsOutcome
+from raft_actors.kv.cli.main import cli
+from raft_actors.kv.cli.options import Common
+
+
+@kv.durable(key="app/tracker", version=3)
+class Tracker:
+    tasks: dict[str, Any] = kv.persisted({"a": {1}})
+    finished: int = kv.persisted(1)
+
+
+@pytest.mark.usefixtures("kv_store")
+def test_a_state_is_listed_printed_without_opening_its_pickles_and_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Common, "connected", lambda _: nullcontext())
+    Tracker()
+
+    def invoke(*words: str) -> tuple[int, str]:
+        result = CliRunner().invoke(cli, words)
+        return result.exit_code, result.stdout
+
+    assert invoke("actors", "app/")[1].split()[4:] == ["app/tracker", "Tracker", "3", "finished", "tasks"]
+    assert json.loads(invoke("actors", "--format=json")[1])[0]["fields"] == ["finished", "tasks"]
+    fields = json.loads(invoke("actor", "app/tracker")[1])
+    assert (fields["finished"], list(fields["tasks"]["a"])) == (1, ["$pickle"])
+    assert "{1}" in invoke("actor", "app/tracker", "--allow-pickle")[1]
+    codes = [invoke("actor", "app/tracker", *more)[0] for more in (["--delete"], ["--delete"], [])]
+    assert codes == [0, 1, 1]
+
+
+@pytest.mark.parametrize(("tickets", "stored"), [([1, 2, 2], 3), ([1, 2, 4], 4), ([1, 2, 3], 4)])
+def test_the_demo_takes_a_ticket_that_is_missing_or_given_twice_for_a_fault(tickets: list[int], stored: int) -> None:
+    assert list(TicketsOutcome(tickets=tickets, stored=stored, killed_after=1).faults())
+    assert not list(TicketsOutcome(tickets=[2, 1, 3], stored=3, killed_after=1).faults())
