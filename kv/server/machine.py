@@ -55,7 +55,7 @@ from raft_actors.kv.server.names import NamedTable, NameTable
 from raft_actors.kv.server.past import KeyView
 from raft_actors.kv.server.queue_entries import QueueEntry
 from raft_actors.kv.server.queues import CONSUMERS, PRODUCERS, QueuePlan, QueueTable
-from raft_actors.kv.server.rate_limits import Bucket, RateTable
+from raft_actors.kv.server.rate_limits import RateTable, TokenBucket
 from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, bucket_fields, pack_keys, read_snapshot
 from raft_actors.kv.server.wait_queues import WaitQueues
 from raft_actors.protocol.codec import Malformed, pack_fields
@@ -101,7 +101,7 @@ class KVMachine:
         keys: Keyspace,
         leases: LeaseTable,
         lease_rows: list[LeaseRow],
-        buckets: list[tuple[bytes, Bucket]],
+        buckets: list[tuple[bytes, TokenBucket]],
     ) -> None:
         self._limits, self._keys, self._leases = limits, keys, leases
         self._keys.size_bytes_max = limits.state_bytes_max

@@ -23,7 +23,7 @@ TOKEN: Final = 10**12
 """A bucket counts in trillionths of a token, so that its state is whole numbers at any rate."""
 
 
-class Bucket(NamedTuple):
+class TokenBucket(NamedTuple):
     """A limiter that is refilling. A full one equals an unused one, and is forgotten."""
 
     settings: Settings
@@ -44,22 +44,22 @@ class Bucket(NamedTuple):
         """Returns the log time at which it holds `count` tokens."""
         return self.at_ms - (self.level - count * TOKEN) // self.gain_per_ms
 
-    def settled(self, now_ms: int, settings: Settings) -> Bucket:
+    def settled(self, now_ms: int, settings: Settings) -> TokenBucket:
         """Returns the bucket at `now_ms` under new settings: refilled at the old rate, then capped at the new burst."""
         level = min(self.level + (now_ms - self.at_ms) * self.gain_per_ms, self.burst * TOKEN)
-        changed = Bucket(settings, level, now_ms)
+        changed = TokenBucket(settings, level, now_ms)
         return changed._replace(level=min(level, changed.burst * TOKEN))
 
 
 class RateTable:
     """All rate limiters of a store. Used by one thread at a time."""
 
-    def __init__(self, keys: Keyspace, buckets: Iterable[tuple[bytes, Bucket]] = ()) -> None:
+    def __init__(self, keys: Keyspace, buckets: Iterable[tuple[bytes, TokenBucket]] = ()) -> None:
         self._lasting = NameTable(keys, NameKind.RATE_LIMITER)
         self._buckets = dict(buckets)
         self._full_at = Deadlines((name, bucket.due_ms(bucket.burst)) for name, bucket in self._buckets.items())
 
-    def rows(self) -> list[tuple[bytes, Bucket]]:
+    def rows(self) -> list[tuple[bytes, TokenBucket]]:
         """Returns the buckets, sorted by name, so that equal states give equal rows."""
         return sorted(self._buckets.items())
 
@@ -86,11 +86,11 @@ class RateTable:
         self._keep(name, bucket._replace(level=bucket.level - count * TOKEN))
         return bucket.level // TOKEN - count
 
-    def _bucket(self, name: bytes, settings: Settings) -> Bucket:
+    def _bucket(self, name: bytes, settings: Settings) -> TokenBucket:
         """Returns the limiter's bucket, or else a full one with these settings."""
-        return self._buckets.get(name) or Bucket(settings, COUNT_MAX * TOKEN, 0)
+        return self._buckets.get(name) or TokenBucket(settings, COUNT_MAX * TOKEN, 0)
 
-    def _keep(self, name: bytes, bucket: Bucket) -> None:
+    def _keep(self, name: bytes, bucket: TokenBucket) -> None:
         if name not in self._buckets and len(self._buckets) >= LIMITERS_MAX:
             raise TooManyLimiters.of(limiters_max=LIMITERS_MAX)
         self._buckets[name] = bucket

@@ -21,7 +21,7 @@ from raft_actors.kv.protocol.encoded import INT64_MAX, INTERNAL, ITEM, KIND_BYTE
 from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
 from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queue_entries import is_well_formed
-from raft_actors.kv.server.rate_limits import LIMITERS_MAX, Bucket
+from raft_actors.kv.server.rate_limits import LIMITERS_MAX, TokenBucket
 from raft_actors.kv.server.records import BODY_AT, HEAD, Block, Record, record_parts
 from raft_actors.protocol.codec import FieldReader, Malformed, bytes_head, pack_byte_fields
 
@@ -39,7 +39,7 @@ class SnapshotContent:
     now_ms: int
     paused_until_ms: int
     leases: list[LeaseRow]
-    rates: list[tuple[bytes, Bucket]]
+    rates: list[tuple[bytes, TokenBucket]]
     """Rows of `RateTable`."""
     blocks: Iterator[Block]
     """Keys and records, ascending, read lazily; iteration may raise `Malformed`."""
@@ -92,18 +92,18 @@ def _read_lease(reader: FieldReader, write_count: int) -> LeaseRow:
     return lease
 
 
-def bucket_fields(row: tuple[bytes, Bucket]) -> tuple[bytes, bytes]:
+def bucket_fields(row: tuple[bytes, TokenBucket]) -> tuple[bytes, bytes]:
     name, bucket = row
     return name, pack(names.encode_settings(bucket.settings), bucket.level, bucket.at_ms)
 
 
-def _read_bucket(reader: FieldReader) -> tuple[bytes, Bucket]:
+def _read_bucket(reader: FieldReader) -> tuple[bytes, TokenBucket]:
     name, row = reader.read(bytes), reader.read(bytes)
     with suppress(ValueError):
         data, level, at_ms = unpack(row)
         settings = names.decode_settings(names.NameKind.RATE_LIMITER, data)
         if "per_s" in settings and is_count(level) and is_count(at_ms):
-            return names.decode_name(name), Bucket(settings, level, at_ms)
+            return names.decode_name(name), TokenBucket(settings, level, at_ms)
     raise Malformed("a rate limiter is invalid")
 
 

@@ -13,8 +13,17 @@ from random import Random
 from raft_actors.copy.bucket import Bucket
 from raft_actors.copy.formats import Owner
 from raft_actors.copy.layout import OWNERS, Life, Listing, random_id
-from raft_actors.copy.limits import LIMITS, Limits
-from raft_actors.copy.owners import Claim, OwnerWatch, Waiting, create_claim, next_floor_us, path_owned, read_owner
+from raft_actors.copy.limits import LIMITS, CopyLimits
+from raft_actors.copy.owners import (
+    Ownership,
+    OwnerWatch,
+    Waiting,
+    create_claim,
+    next_floor_us,
+    path_owned,
+    read_owner,
+    renew_sign,
+)
 from raft_actors.copy.survey import Point, Survey, survey
 from raft_actors.errors import BucketError, CopyDamaged, CopyForeign, CopyRefused
 
@@ -40,7 +49,7 @@ class Action(Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class StartPlan:
     """What a start has to do."""
 
     action: Action
@@ -51,7 +60,7 @@ class Plan:
     point: Point | None = None
     """What is restored."""
     warnings: tuple[str, ...] = ()
-    claim: Claim | None = None
+    claim: Ownership | None = None
     """None in a preview, and for RESUME."""
 
     @property
@@ -84,7 +93,7 @@ def decide(
     take_over: bool = False,
     point: str | None = None,
     replaces: bool = False,
-) -> Plan:
+) -> StartPlan:
     """Decides between local data and the copy. The arguments are those of `Starter`. Raises `CopyRefused`."""
     found.refuse_foreign()
     if found.owner is not None and found.owner.deleting:
@@ -92,11 +101,11 @@ def decide(
             f"the deletion of the copy at {found.uri} has begun and not ended: delete it again", name=None, point=None
         )
     if replaces:
-        return Plan(action=Action.ADOPT, survey=found)
+        return StartPlan(action=Action.ADOPT, survey=found)
     if point is not None:
         return _restore(found, point, "the point was chosen" if local else None)
     if not local:
-        return Plan(action=Action.CREATE, survey=found) if found.life is None else _restore(found, None, None)
+        return StartPlan(action=Action.CREATE, survey=found) if found.life is None else _restore(found, None, None)
 
     def number_of(data: LocalData) -> int:
         record = found.listing.life_of(data.cluster_id)
@@ -113,7 +122,7 @@ def decide(
     if found.life is not None and number > 0 and (why := _outdated(found, found.life, data, number)):
         return _restore(found, None, why)
     resumes = not data.has_majority or 0 < number == found.listing.highest_owner
-    return Plan(action=Action.RESUME if resumes else Action.ADOPT, survey=found, cluster_id=data.cluster_id)
+    return StartPlan(action=Action.RESUME if resumes else Action.ADOPT, survey=found, cluster_id=data.cluster_id)
 
 
 def _outdated(found: Survey, life: Life, data: LocalData, number: int) -> str | None:
@@ -127,12 +136,12 @@ def _outdated(found: Survey, life: Life, data: LocalData, number: int) -> str | 
     return None
 
 
-def _restore(found: Survey, name: str | None, why_not_local: str | None) -> Plan:
+def _restore(found: Survey, name: str | None, why_not_local: str | None) -> StartPlan:
     point = found.choose(name)
     warnings = [f"in the copy at {found.uri}, {flaw}; the point {point.name} does not need it" for flaw in found.flaws]
     if why_not_local is not None:
         warnings.append(f"the local data is set aside and {found.uri} is restored, because {why_not_local}")
-    return Plan(action=Action.RESTORE, survey=found, point=point, warnings=tuple(warnings))
+    return StartPlan(action=Action.RESTORE, survey=found, point=point, warnings=tuple(warnings))
 
 
 class Starter:
@@ -150,7 +159,7 @@ class Starter:
         replaces: bool = False,
         maker: str = "",
         about: Mapping[str, str] | None = None,
-        limits: Limits = LIMITS,
+        limits: CopyLimits = LIMITS,
     ) -> None:
         """`clock` is monotonic, in seconds. `maker` and `about` go into the claim (`Owner`).
 
@@ -161,9 +170,9 @@ class Starter:
         self._local, self._take_over, self._point, self._replaces = local, take_over, point, replaces
         self._owner = Owner(life=Life(0, random_id(rng)), maker=maker, about=about or {})
         self._watch = OwnerWatch(bucket, clock, limits)
-        self._preview: Plan | None = None
+        self._preview: StartPlan | None = None
 
-    async def preview(self) -> Plan:
+    async def preview(self) -> StartPlan:
         """Decides without changing anything. Raises `CopyRefused`, `BucketError`."""
         try:
             found = await survey(self._bucket)
@@ -172,17 +181,20 @@ class Starter:
             if len(majorities) != 1 or self._replaces or self._point is not None:
                 raise
             warning = f"the local data resumes, and its owner is checked once the path can be read: {trouble}"
-            return Plan(action=Action.RESUME, survey=None, cluster_id=majorities[0].cluster_id, warnings=(warning,))
+            return StartPlan(
+                action=Action.RESUME, survey=None, cluster_id=majorities[0].cluster_id, warnings=(warning,)
+            )
         self._preview = self._decide(found)
         return self._preview
 
-    async def poll(self, now_us: int) -> Plan | Waiting:
+    async def poll(self, now_us: int) -> StartPlan | Waiting:
         """Returns the final plan, with its claim; or says whom it waits for, and wants to be called again in a second.
 
         `now_us` is the wall clock, for the life's floor. Raises `CopyRefused`, `BucketError`.
         """
         preview = self._preview or await self.preview()
         if preview.action is Action.RESUME:
+            await self._show_life(preview)
             return preview
         assert preview.survey is not None, "only local data goes on without a survey"
         owners = Listing(await self._bucket.list(OWNERS))
@@ -201,12 +213,19 @@ class Starter:
             return Waiting(await read_owner(self._bucket, number), self._limits.dead_after_s)
         return await self._decide_as(owner)
 
+    async def _show_life(self, plan: StartPlan) -> None:
+        """Replaces the old sign of a life that resumes: by that one, the next start would take the path at once."""
+        found = plan.survey
+        record = None if found is None or plan.cluster_id is None else found.listing.life_of(plan.cluster_id)
+        if found is not None and record is not None:
+            await renew_sign(self._bucket, record.life, found.sign if found.life == record.life else None, self._rng)
+
     def _waits_for(self, present: Owner) -> bool:
         return not self._take_over and not (present.maker and present.maker == self._owner.maker)
 
-    async def _decide_as(self, owner: Owner) -> Plan:
+    async def _decide_as(self, owner: Owner) -> StartPlan:
         """Decides by a listing that began after the claim: only that one has all that was flushed."""
-        claim = Claim(self._bucket, owner, self._clock, self._rng, self._limits)
+        claim = Ownership(self._bucket, owner, self._clock, self._rng, self._limits)
         try:
             found = await survey(self._bucket)
             if found.listing.highest_owner > owner.life.number:
@@ -216,5 +235,5 @@ class Starter:
             await claim.release()
             raise
 
-    def _decide(self, found: Survey) -> Plan:
+    def _decide(self, found: Survey) -> StartPlan:
         return decide(found, self._local, take_over=self._take_over, point=self._point, replaces=self._replaces)

@@ -8,7 +8,7 @@ from random import Random
 from raft_actors.copy.bucket import Bucket
 from raft_actors.copy.formats import Owner
 from raft_actors.copy.layout import LIVES, OWNERS, ClaimName, Life, Listing, random_id
-from raft_actors.copy.limits import LIMITS, Limits
+from raft_actors.copy.limits import LIMITS, CopyLimits
 from raft_actors.copy.owners import OwnerWatch, Waiting, create_claim, path_owned, read_owner
 from raft_actors.copy.survey import survey
 
@@ -19,7 +19,7 @@ async def delete_copy(
     wait: Callable[[Waiting], Awaitable[None]],
     clock: Callable[[], float],
     rng: Random,
-    limits: Limits = LIMITS,
+    limits: CopyLimits = LIMITS,
 ) -> int:
     """Deletes the copy once its owner has ended or is dead, and returns the number of objects. Other files stay.
 
@@ -47,6 +47,6 @@ async def delete_copy(
     return len(names)
 
 
-async def _delete_all(bucket: Bucket, names: Sequence[str], limits: Limits) -> None:
+async def _delete_all(bucket: Bucket, names: Sequence[str], limits: CopyLimits) -> None:
     for at in range(0, len(names), limits.deletes_max):
         await bucket.delete(names[at : at + limits.deletes_max])

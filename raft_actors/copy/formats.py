@@ -3,7 +3,7 @@
     object = magic 8, format 4, length of the fields 4, fields (a JSON object), body, checksum 8
 
 The checksum covers all before it. The fields hold the object's own name, so one that was moved is damaged. A reader
-skips fields that it does not know, and refuses a higher format. Decoders raise only `Unreadable` and `CopyNewer`.
+skips fields that it does not know, and refuses a higher format. Decoders raise only `BadObject` and `CopyNewer`.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _HEAD: Final = Struct("<8sII")  # magic, format, length of the fields
 _CHECKSUM_BYTES: Final = 8
 
 
-class Unreadable(ValueError):
+class BadObject(ValueError):
     """An object is missing or damaged. The message says how, and completes a sentence that begins with its name."""
 
 
@@ -250,13 +250,13 @@ def _seal(name: Name, fields: Mapping[str, object], body: Iterable[bytes] = ()) 
 
 @contextmanager
 def _opened(name: Name, data: bytes | None) -> Iterator[tuple[dict[str, Any], bytes]]:
-    """Yields the fields and the body. Whatever the block cannot decode becomes `Unreadable`."""
+    """Yields the fields and the body. Whatever the block cannot decode becomes `BadObject`."""
     if data is None:
-        raise Unreadable("is missing")
+        raise BadObject("is missing")
     if len(data) < _HEAD.size + _CHECKSUM_BYTES or not data.startswith(MAGIC):
-        raise Unreadable("is damaged: it is cut off, or no object of a copy")
+        raise BadObject("is damaged: it is cut off, or no object of a copy")
     if xxh3_64_digest(memoryview(data)[:-_CHECKSUM_BYTES]) != data[-_CHECKSUM_BYTES:]:
-        raise Unreadable("is damaged: its checksum does not fit")
+        raise BadObject("is damaged: its checksum does not fit")
     _, version, length = _HEAD.unpack_from(data)
     try:
         fields = _typed(json.loads(data[_HEAD.size : _HEAD.size + length]), dict)
@@ -270,9 +270,9 @@ def _opened(name: Name, data: bytes | None) -> Iterator[tuple[dict[str, Any], by
             raise ValueError(f"the content of {fields['name']}")
         yield fields, data[_HEAD.size + length : -_CHECKSUM_BYTES]
     except KeyError as missing:
-        raise Unreadable(f"is damaged: it lacks the field {missing}") from missing
+        raise BadObject(f"is damaged: it lacks the field {missing}") from missing
     except (ValueError, TypeError, RecursionError) as refusal:
-        raise Unreadable(f"is damaged: it holds {refusal}") from refusal
+        raise BadObject(f"is damaged: it holds {refusal}") from refusal
 
 
 def _typed(value: object, kind: type[T]) -> T:

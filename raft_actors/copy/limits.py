@@ -9,7 +9,7 @@ _MIB: Final = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
+class CopyLimits:
     """The defaults are the product's."""
 
     piece_bytes_max: int = 4 * _MIB
@@ -50,4 +50,4 @@ class Limits:
     read_bytes_max: int = 32 * _MIB
 
 
-LIMITS: Final = Limits()
+LIMITS: Final = CopyLimits()

@@ -1,4 +1,4 @@
-"""Who owns a path: waiting for the present owner, claiming the next number, and the check for a successor.
+"""A path's ownership: waiting for the present owner, claiming the next number, and the check for a successor.
 
 Safety rests on the order of two pairs of calls, and on no clock (hazards.md#flush-and-successor):
 
@@ -9,17 +9,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from random import Random
 from typing import Final
 
 from raft_actors.copy.bucket import Bucket
 from raft_actors.copy.formats import (
+    BadObject,
     Owner,
     Record,
     Sign,
-    Unreadable,
     decode_owner,
     decode_sign,
     encode_owner,
@@ -27,7 +27,7 @@ from raft_actors.copy.formats import (
     encode_sign,
 )
 from raft_actors.copy.layout import OWNERS, PROBES, ClaimName, Life, Listing, RecordName, SignName, random_id
-from raft_actors.copy.limits import Limits
+from raft_actors.copy.limits import CopyLimits
 from raft_actors.copy.survey import survey
 from raft_actors.errors import BucketError, CopyDamaged, CopyForeign, PathOwned
 
@@ -40,7 +40,7 @@ async def read_owner(bucket: Bucket, number: int) -> Owner:
     name = ClaimName(number)
     try:
         return decode_owner(name, await bucket.get(str(name)))
-    except Unreadable:
+    except BadObject:
         return Owner(life=Life(number, ""))
 
 
@@ -117,17 +117,26 @@ def path_owned(uri: str, owner: Owner) -> PathOwned:
     )
 
 
-class Claim:
+async def renew_sign(bucket: Bucket, life: Life, before: Sign | None, rng: Random, *, ended: bool = False) -> None:
+    """Writes a sign with the indexes of the one before. A failure only changes how long starts wait."""
+    name, nonce = SignName(life), random_id(rng)
+    with suppress(BucketError):
+        await bucket.put(str(name), encode_sign(name, replace(before or Sign(nonce=nonce), nonce=nonce, ended=ended)))
+
+
+class Ownership:
     """A start's hold on a path, until the members' leader takes over the signs of life."""
 
-    def __init__(self, bucket: Bucket, owner: Owner, clock: Callable[[], float], rng: Random, limits: Limits) -> None:
+    def __init__(
+        self, bucket: Bucket, owner: Owner, clock: Callable[[], float], rng: Random, limits: CopyLimits
+    ) -> None:
         self.owner: Final = owner
         self._bucket, self._clock, self._rng, self._limits = bucket, clock, rng, limits
         self._signed_s = clock()  # the claim is the first sign
         self._record: RecordName | None = None
 
     async def keep_alive(self) -> None:
-        """Writes a sign of life if one is due. A failure only lets another start take the path sooner."""
+        """Writes a sign of life if one is due."""
         if self._clock() - self._signed_s >= self._limits.sign_every_s:
             await self._sign(ended=False)
 
@@ -145,9 +154,7 @@ class Claim:
             raise path_owned(self._bucket.uri, await read_owner(self._bucket, successor))
 
     async def _sign(self, *, ended: bool) -> None:
-        name = SignName(self.owner.life)
-        with suppress(BucketError):
-            await self._bucket.put(str(name), encode_sign(name, Sign(nonce=random_id(self._rng), ended=ended)))
+        await renew_sign(self._bucket, self.owner.life, None, self._rng, ended=ended)
         self._signed_s = self._clock()
 
 
@@ -163,7 +170,7 @@ class Waiting:
 class OwnerWatch:
     """Finds out, poll by poll, whether a path's owner lives. It ends within twice `dead_after_s` and a poll."""
 
-    def __init__(self, bucket: Bucket, clock: Callable[[], float], limits: Limits) -> None:
+    def __init__(self, bucket: Bucket, clock: Callable[[], float], limits: CopyLimits) -> None:
         self._bucket, self._clock, self._limits = bucket, clock, limits
         self._began_s = self._seen_s = self._dead_at_s = inf
         self._seen: tuple[Life, Sign | None] | None = None
@@ -193,7 +200,7 @@ class OwnerWatch:
             life = signs[0].life if signs else life
         try:
             return decode_sign(SignName(life), await self._bucket.get(str(SignName(life))))
-        except Unreadable:
+        except BadObject:
             return None
 
     async def _age_s(self, life: Life) -> float:

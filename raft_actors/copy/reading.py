@@ -7,9 +7,9 @@ from typing import Final, TypeAlias, TypeVar
 
 from raft_actors.copy.bucket import Bucket
 from raft_actors.copy.formats import (
+    BadObject,
     Manifest,
     Piece,
-    Unreadable,
     decode_manifest,
     decode_owner,
     decode_part,
@@ -28,7 +28,7 @@ from raft_actors.copy.layout import (
     SignName,
     end_of,
 )
-from raft_actors.copy.limits import LIMITS, Limits
+from raft_actors.copy.limits import LIMITS, CopyLimits
 from raft_actors.copy.survey import Flaw, Point, Survey
 from raft_actors.core.entries import Entry
 from raft_actors.core.types import EntryId
@@ -44,7 +44,12 @@ class _Fetcher:
     """Reads objects in batches of bounded count and size, and reports the progress."""
 
     def __init__(
-        self, bucket: Bucket, listing: Listing, names: Sequence[Name], on_progress: OnProgress | None, limits: Limits
+        self,
+        bucket: Bucket,
+        listing: Listing,
+        names: Sequence[Name],
+        on_progress: OnProgress | None,
+        limits: CopyLimits,
     ) -> None:
         self._bucket, self._listing, self._on_progress, self._limits = bucket, listing, on_progress, limits
         self._read_bytes, self._total_bytes = 0, listing.size_bytes(names)
@@ -82,13 +87,13 @@ class _Log:
         self._recent: Sequence[Entry] = ()
 
     def extend(self, name: PieceName, piece: Piece) -> Sequence[Entry]:
-        """Returns the entries that are new. Raises `Unreadable`."""
+        """Returns the entries that are new. Raises `BadObject`."""
         known = self._last.index + 1 - name.first
         assert 0 <= known < len(piece.entries), f"{name} does not lead on from {self._last}"
         term = piece.entries[known - 1].term if known else piece.previous_term
         shared = zip(reversed(self._recent), reversed(piece.entries[:known]), strict=False)
         if term != self._last.term or any(ours != theirs for ours, theirs in shared):
-            raise Unreadable(f"is of another history than the log up to index {self._last.index}")
+            raise BadObject(f"is of another history than the log up to index {self._last.index}")
         self._last, self._recent = end_of(name), piece.entries
         return piece.entries[known:]
 
@@ -102,7 +107,7 @@ class PointReader:
         found: Survey,
         point: Point,
         on_progress: OnProgress | None = None,
-        limits: Limits = LIMITS,
+        limits: CopyLimits = LIMITS,
     ) -> None:
         self._bucket, self._survey, self._point = bucket, found, point
         self._fetcher: Final = _Fetcher(bucket, found.listing, point.objects()[1:], on_progress, limits)
@@ -126,12 +131,12 @@ class PointReader:
     def _decoded(self, decode: Callable[[N, bytes | None], T], name: N, data: bytes | None) -> T:
         try:
             return decode(name, data)
-        except Unreadable as why:
+        except BadObject as why:
             raise self._survey.damaged(Flaw(str(name), str(why))) from why
 
 
 async def verify(
-    bucket: Bucket, found: Survey, on_progress: OnProgress | None = None, limits: Limits = LIMITS
+    bucket: Bucket, found: Survey, on_progress: OnProgress | None = None, limits: CopyLimits = LIMITS
 ) -> list[Flaw]:
     """Reads every object that a point of return can need, and returns all flaws. Raises `CopyNewer`, `BucketError`.
 
@@ -150,7 +155,7 @@ async def verify(
                 log.extend(name, decode_piece(name, data))
             else:
                 _decode(name, data)
-        except Unreadable as why:
+        except BadObject as why:
             (vanished if data is None else flaws).append(Flaw(str(name), str(why)))
             log = None if name in chain else log
     if vanished:  # the owner's clean-up may have removed them since the survey

@@ -8,11 +8,11 @@ goes only when a newer one is complete (hazards.md#late-delete).
 from __future__ import annotations
 
 from raft_actors.copy.layout import Listing, ManifestName, Name, SignName, Upload
-from raft_actors.copy.limits import Limits
+from raft_actors.copy.limits import CopyLimits
 from raft_actors.copy.survey import Survey
 
 
-def garbage(found: Survey, limits: Limits) -> list[list[Name]]:
+def garbage(found: Survey, limits: CopyLimits) -> list[list[Name]]:
     """Returns what to delete, in batches. Manifests go first, so that no listed snapshot lacks a part."""
     listing, life, record = found.listing, found.life, found.record
     own = [snapshot for snapshot in found.own_snapshots() if listing.is_complete(snapshot)]
@@ -38,7 +38,7 @@ def garbage(found: Survey, limits: Limits) -> list[list[Name]]:
     return [names[at : at + step] for names in (manifests, others) for at in range(0, len(names), step)]
 
 
-def _kept(snapshots: list[ManifestName], listing: Listing, now_s: float, limits: Limits) -> set[ManifestName]:
+def _kept(snapshots: list[ManifestName], listing: Listing, now_s: float, limits: CopyLimits) -> set[ManifestName]:
     """Returns the newest snapshots, and the newest of each recent hour. All times are the bucket's."""
     hour_now = now_s // limits.hour_s
     newest_by_hour = {listing.objects[snapshot].modified_s // limits.hour_s: snapshot for snapshot in snapshots}

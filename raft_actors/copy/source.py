@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 from raft_actors.copy.bucket import Bucket
-from raft_actors.copy.formats import Unreadable, decode_manifest, decode_piece
+from raft_actors.copy.formats import BadObject, decode_manifest, decode_piece
 from raft_actors.copy.survey import Point, Survey
 from raft_actors.core.entries import Configuration, Entry, SnapshotMeta
 from raft_actors.core.types import EntryId, LogIndex, Term
@@ -63,7 +63,7 @@ async def joins(bucket: Bucket, found: Survey, source: Source, cluster_id: bytes
             is_proven = point.last.index <= proven_index
             if log[0] == point.last.term and (is_proven or await _ends_alike(bucket, point, source)):
                 return True
-        except Unreadable:
+        except BadObject:
             return False
     raise CopyDamaged(
         f"the copy at {found.uri} has entries that this leader lacks: if that lasts, the members' directories are "
@@ -74,7 +74,7 @@ async def joins(bucket: Bucket, found: Survey, source: Source, cluster_id: bytes
 
 
 async def _ends_alike(bucket: Bucket, point: Point, source: Source) -> bool:
-    """Compares the last entry itself, since two forks of one log may use the same terms. Raises `Unreadable`."""
+    """Compares the last entry itself, since two forks of one log may use the same terms. Raises `BadObject`."""
     log = source.read_log(LogIndex(point.last.index - 1), 0)
     if log is None:
         return True

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from raft_actors.copy.bucket import Bucket
-from raft_actors.copy.formats import Owner, Record, Sign, Unreadable, decode_owner, decode_record, decode_sign
+from raft_actors.copy.formats import BadObject, Owner, Record, Sign, decode_owner, decode_record, decode_sign
 from raft_actors.copy.layout import (
     LIVES,
     OWNERS,
@@ -272,7 +272,7 @@ async def _survey_once(bucket: Bucket, of: Life | None) -> Survey:
         claim = ClaimName(listing.highest_owner)
         try:
             found = replace(found, owner=decode_owner(claim, await bucket.get(str(claim))))
-        except Unreadable as why:
+        except BadObject as why:
             found = replace(found, unreadable=(Flaw(str(claim), str(why)),))
     if of is not None:
         return await _survey_life(bucket, found, of)
@@ -298,14 +298,14 @@ async def _survey_life(bucket: Bucket, found: Survey, life: Life) -> Survey:
     name = next((name for name in found.listing.records if name.life == life), None)
     try:
         if name is None:
-            raise Unreadable("is missing")
+            raise BadObject("is missing")
         found = replace(found, record=decode_record(name, await bucket.get(str(name))))
-    except Unreadable as why:
+    except BadObject as why:
         flaws.append(Flaw(str(name or f"{OWNERS}/{life}-*.life"), str(why)))
     if (sign := SignName(life)) in found.listing:
         try:
             found = replace(found, sign=decode_sign(sign, await bucket.get(str(sign))))
-        except Unreadable as why:
+        except BadObject as why:
             flaws.append(Flaw(str(sign), str(why)))
 
     record = found.record

@@ -41,7 +41,7 @@ from raft_actors.copy.layout import (
     Upload,
     random_id,
 )
-from raft_actors.copy.limits import LIMITS, Limits
+from raft_actors.copy.limits import LIMITS, CopyLimits
 from raft_actors.copy.owners import check_owner, find_life, read_owner
 from raft_actors.copy.retention import garbage
 from raft_actors.copy.source import OpenSnapshot, Source, joins
@@ -129,9 +129,9 @@ class Uploader:
         upload_every_s: float,
         clock: Callable[[], float],
         rng: Random,
-        limits: Limits = LIMITS,
+        limits: CopyLimits = LIMITS,
     ) -> None:
-        """`term` is the one in which the member leads. `clock` is monotonic, in seconds."""
+        """`term` is that of the leader's last entry after its election. `clock` is monotonic, in seconds."""
         self._bucket, self._source, self._genesis, self._term = bucket, source, genesis, term
         self._upload_every_s, self._clock, self._rng, self._limits = upload_every_s, clock, rng, limits
         self.status = UploadStatus(current_at_s=clock())
@@ -270,7 +270,7 @@ class Uploader:
     # -- sign -----------------------------------------------------------------------------------------------------
 
     def _next_sign(self) -> Sign:
-        return replace(self._reached, ended=self._ending and self.status.flushed_index >= max(1, self._flush_index))
+        return replace(self._reached, ended=self._ending and self.status.flushed_index >= self._flush_index)
 
     def _sign_due_s(self) -> float:
         sign, signed = self._next_sign(), self._signed
@@ -355,7 +355,7 @@ class Uploader:
 
     def _snapshot_due_s(self) -> float:
         tail, limits = self._tail, self._limits
-        if not self._is_surveyed:
+        if not self._is_surveyed or not self._committed.index:
             return inf
         if self._snapshot is not None:
             return -inf

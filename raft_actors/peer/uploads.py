@@ -12,7 +12,7 @@ from random import Random
 from typing import Final, Protocol, TypeVar
 
 from raft_actors.copy.bucket import Bucket
-from raft_actors.copy.limits import LIMITS, Limits
+from raft_actors.copy.limits import LIMITS, CopyLimits
 from raft_actors.copy.uploader import Uploader
 from raft_actors.core.entries import Entry
 from raft_actors.core.types import EntryId, LogIndex, Term
@@ -92,7 +92,7 @@ class Uploads:
         depose: Callable[[str], None],
         upload_every_s: float,
         rng: Random,
-        limits: Limits = LIMITS,
+        limits: CopyLimits = LIMITS,
     ) -> None:
         """`depose` gets the reason once a successor is found; it must lead to `CopyControl.depose`."""
         assert engine.copy is not None, "a peer without a copy uploads nothing"

@@ -27,7 +27,7 @@ COPY: Final[tuple[Decoder, ...]] = (
             name=f"copy: {kind}",
             decode=partial(_DECODE[kind], sample.name),
             samples=(sample.data,),
-            errors=(formats.Unreadable, CopyNewer),
+            errors=(formats.BadObject, CopyNewer),
             encode=partial(sample.encode, sample.name),
             seal=resealed,
         )

@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 
-from raft_actors.copy.beginning import LocalData, Plan, Starter
+from raft_actors.copy.beginning import LocalData, Starter, StartPlan
 from raft_actors.copy.bucket import complete
-from raft_actors.copy.limits import Limits
+from raft_actors.copy.limits import CopyLimits
 from raft_actors.copy.reading import PointReader
 from raft_actors.copy.survey import Point, Survey, survey
 from raft_actors.copy.uploader import Uploader
@@ -131,16 +131,16 @@ class Path:
     def __init__(self, **limits: Any) -> None:
         self.now_s = 0.0
         self.bucket = MemoryBucket(lambda: 1e9 + self.now_s)
-        self.rng, self.limits = Random(1), replace(Limits(), **limits)
+        self.rng, self.limits = Random(1), replace(CopyLimits(), **limits)
         self.environment: dict[str, Any] = {"clock": lambda: self.now_s, "rng": self.rng, "limits": self.limits}
 
     def starter(self, **options: Any) -> Starter:
         return Starter(self.bucket, **self.environment, **options)
 
-    def plan(self, **options: Any) -> Plan:
+    def plan(self, **options: Any) -> StartPlan:
         """Polls a start once a second, until it has its plan."""
         starter = self.starter(**options)
-        while not isinstance(plan := complete(starter.poll(NOW_US)), Plan):
+        while not isinstance(plan := complete(starter.poll(NOW_US)), StartPlan):
             self.now_s += 1
         return plan
 

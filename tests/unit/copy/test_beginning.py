@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from raft_actors.copy import formats
-from raft_actors.copy.beginning import Action, LocalData, Plan
+from raft_actors.copy.beginning import Action, LocalData, StartPlan
 from raft_actors.copy.bucket import complete
 from raft_actors.copy.deleting import delete_copy
 from raft_actors.copy.owners import FLOOR_GAP_US, Waiting
@@ -31,13 +31,14 @@ class TestTheDecision:
         plan = Path().plan(local=STRANGER)
         assert (plan.action, plan.cluster_id, plan.needs_flush) == (Action.ADOPT, b"s" * 16, False)
 
-    def test_local_data_of_the_highest_owner_resumes_without_a_write(self) -> None:
+    def test_local_data_of_the_highest_owner_resumes_and_shows_that_it_lives(self) -> None:
         path = Path()
-        leader = path.running()
-        before = dict(path.bucket.objects)
+        leader = ended(path)
+        names = path.names()
         plan = path.plan(local=leader.local)
         assert (plan.action, plan.claim, plan.needs_flush) == (Action.RESUME, None, False)
-        assert path.bucket.objects == before
+        assert (path.names(), path.survey().sign.index) == (names, 7)  # type: ignore[union-attr]
+        assert isinstance(complete(path.starter().poll(NOW_US)), Waiting)
 
     def test_local_data_of_a_lower_owner_is_set_aside(self) -> None:
         path = Path()
@@ -152,7 +153,7 @@ class TestLives:
         path.plan()
         path.bucket.objects["owners/00000002"] = b"damaged"
         plan = complete(path.starter(take_over=True).poll(0))
-        assert isinstance(plan, Plan)
+        assert isinstance(plan, StartPlan)
         assert plan.claim is not None
         assert plan.claim.owner.floor_us == NOW_US + 2 * FLOOR_GAP_US
 
@@ -221,7 +222,7 @@ class TestWaiting:
         with pytest.raises(BucketError):
             complete(starter.poll(NOW_US))
         path.bucket.after = None
-        assert isinstance(complete(starter.poll(NOW_US)), Plan)
+        assert isinstance(complete(starter.poll(NOW_US)), StartPlan)
         assert path.names() == ["owners/00000001"]
 
     @pytest.mark.parametrize("is_own", [False, True])
@@ -235,7 +236,7 @@ class TestWaiting:
                 complete((starter if is_own else path.starter()).poll(NOW_US))
 
         path.bucket.before = claim_first
-        assert isinstance(complete(starter.poll(NOW_US)), Plan if is_own else Waiting)
+        assert isinstance(complete(starter.poll(NOW_US)), StartPlan if is_own else Waiting)
         assert path.names() == ["owners/00000001"]
 
 

@@ -41,7 +41,7 @@ def test_each_changed_byte_and_another_name_are_damage(kind: str) -> None:
     data = sample.data
     flipped = [data[:at] + bytes([data[at] ^ 2]) + data[at + 1 :] for at in range(len(data))]
     for harmed in [*flipped, changed(data, name="other")]:
-        with pytest.raises(formats.Unreadable):
+        with pytest.raises(formats.BadObject):
             sample.decode(sample.name, harmed)
 
 

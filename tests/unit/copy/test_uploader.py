@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from raft_actors.copy.bucket import complete
+from raft_actors.core.types import Term
 from raft_actors.errors import BucketError, CopyDamaged, CopyForeign
 from tests.support.copy.memory_bucket import failing
 from tests.support.copy.rig import FakeSnapshot, History, Leader, Path
@@ -132,6 +133,16 @@ def test_a_leader_uploads_nothing_before_it_has_committed_in_its_term() -> None:
     leader = Leader(path, first.cluster_id, first.history, commits=False)
     leader.run(1)
     assert not path.names("lives")
+
+
+def test_a_group_without_any_entry_rests_and_ends_in_order() -> None:
+    path = Path()
+    empty = History()
+    empty.term = Term(-1)  # its leader's last entry is then of term 0
+    leader = Leader(path, path.start().cluster_id, empty, commits=False)
+    leader.run(1, ending=True)
+    status = leader.uploader.status
+    assert (status.ended, status.snapshot_pending, status.trouble) == (True, False, None)
 
 
 def test_a_flush_fails_if_a_successor_claims_and_lists_just_before_the_upload() -> None:
@@ -272,7 +283,7 @@ def test_directories_that_were_put_back_flush_nothing(terms_ahead: int, written:
     backup = History(first.history.entries)
     second = first.successor()
     assert second.flush(5)
-    backup.term += terms_ahead  # type: ignore[assignment]
+    backup.term = Term(backup.term + terms_ahead)
     fork = Leader(path, first.cluster_id, backup)
     fork.history.write(written, b"y")
     assert not fork.flush()
