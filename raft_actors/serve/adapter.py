@@ -1,0 +1,179 @@
+"""Serve's `TaskProcessorAdapter`. This is the only file that imports Serve, and it decides nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from ray.serve import get_replica_context
+from ray.serve.exceptions import RayServeException
+from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
+
+from raft_actors.serve import replica
+from raft_actors.serve.blocking import run_blocking
+from raft_actors.serve.config import QueueConfig
+from raft_actors.serve.consumer import Consumer
+from raft_actors.serve.handlers import Handler, Handlers
+from raft_actors.serve.processing import LOG
+from raft_actors.serve.records import Record
+from raft_actors.serve.tasks import Tasks
+
+
+class Adapter(TaskProcessorAdapter):  # type: ignore[misc]  # Ray has no types
+    """The adapter for `@task_consumer` that keeps tasks and results in a store.
+
+    Name it in a `TaskProcessorConfig`, as `adapter="raft_actors.serve.Adapter"`. A producer gets one from Serve's
+    `instantiate_adapter_from_config`. It is thread-safe, and connects on first use. The `_sync` calls work on an event
+    loop too, and block it. Every call that asks the store may raise `UnknownGroup` or a `KVError`.
+    """
+
+    def __init__(self, config: TaskProcessorConfig) -> None:
+        """Checks the settings.
+
+        Args:
+            config: Its `adapter_config` is an `AdapterConfig`, or a dict of the same settings.
+
+        Raises:
+            ConfigError: A setting is unknown or out of its range.
+        """
+        super().__init__()
+        self._tasks = Tasks(QueueConfig.of(config))
+        self._handlers: dict[str, Handler] = {}
+        self._concurrency = 1
+        self._consumer: Consumer | None = None
+
+    # -- in any process -----------------------------------------------------------------------------------------------
+
+    def enqueue_task_sync(
+        self, task_name: str, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> TaskResult:
+        """Enqueues a task. When the call returns, the task is on the disks of a majority of the store's members.
+
+        Args:
+            task_name: The name of its handler.
+            args: The handler's positional arguments, a list or a tuple.
+            kwargs: The handler's keyword arguments.
+            **options: `countdown`: seconds until it may run. `task_id`: its id; if the store has a task with this id,
+                nothing is enqueued, and that task is returned.
+
+        Raises:
+            ValueTooLarge: The arguments are beyond the store's limit, by default 1 MiB.
+            ValueNotNative: They cannot be pickled.
+            StoreFull: The store has reached its quota.
+            Timeout: The task may have been enqueued. Repeat the call with the error's `task_id`.
+        """
+        return self._result(*run_blocking(self._tasks.enqueue(task_name, args, kwargs, **options)))
+
+    async def enqueue_task_async(
+        self, task_name: str, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> TaskResult:
+        """Like `enqueue_task_sync`."""
+        return self._result(*await self._tasks.enqueue(task_name, args, kwargs, **options))
+
+    def get_task_status_sync(self, task_id: str) -> TaskResult:
+        """Returns the task with its `status`: "PENDING" until it ends, then "SUCCESS", "FAILURE" or "REVOKED". Its
+        `result` is what the handler has returned, or the exception.
+
+        Args:
+            task_id: The `id` of a task of any queue of the store.
+
+        Raises:
+            UnknownTask: No such task was enqueued, or its result has expired.
+            ValueUnreadable: The result's class is not installed here.
+        """
+        return self._result(task_id, run_blocking(self._tasks.status(task_id)))
+
+    async def get_task_status_async(self, task_id: str) -> TaskResult:
+        """Like `get_task_status_sync`."""
+        return self._result(task_id, await self._tasks.status(task_id))
+
+    def cancel_task_sync(self, task_id: str) -> bool:
+        """Revokes a pending task, for good. If it runs, an async handler is cancelled within about a second; a plain
+        one runs to its end, and its result is dropped.
+
+        Args:
+            task_id: The `id` of the task.
+
+        Returns:
+            Whether this call has revoked it; False: it has ended, or is unknown.
+        """
+        return run_blocking(self._tasks.cancel(task_id))
+
+    async def cancel_task_async(self, task_id: str) -> bool:
+        """Like `cancel_task_sync`."""
+        return await self._tasks.cancel(task_id)
+
+    def get_metrics_sync(self) -> dict[str, Any]:
+        """Returns how many tasks are `waiting`, `delayed` and `running`, and under `consumers` each replica's report of
+        about a second ago: its `concurrency`, its `running` tasks, and its counts of SUCCESS, FAILURE, REVOKED and
+        RETRY."""
+        return run_blocking(self._tasks.metrics())
+
+    async def get_metrics_async(self) -> dict[str, Any]:
+        """Like `get_metrics_sync`."""
+        return await self._tasks.metrics()
+
+    def health_check_sync(self) -> list[dict[str, Any]]:
+        """Returns `{name: {"ok": "pong"}}` for each consumer of the queue that has reported within `ttl_s`."""
+        return run_blocking(self.health_check_async())
+
+    async def health_check_async(self) -> list[dict[str, Any]]:
+        """Like `health_check_sync`."""
+        return [{name: {"ok": "pong"}} for name in await self._tasks.consumers()]
+
+    def _result(self, task_id: str, record: Record) -> TaskResult:
+        result = record.decoded_result(self._tasks.config.adapter_config.allow_pickle)
+        return TaskResult(id=task_id, status=record.status, created_at=record.created_at, result=result)
+
+    # -- in a replica: `@task_consumer` calls these -------------------------------------------------------------------
+
+    def initialize(self, consumer_concurrency: int = 1) -> None:
+        """Starts nothing: Serve calls it in producers too.
+
+        Args:
+            consumer_concurrency: How many tasks run at a time; Serve passes `max_ongoing_requests`.
+        """
+        self._concurrency = consumer_concurrency
+
+    def register_task_handle(self, func: Callable[..., Any], name: str | None = None) -> None:
+        """Adds a handler.
+
+        Args:
+            func: A function, which runs in a thread, or a coroutine function, which runs on the replica's event loop.
+            name: The name of its tasks; by default the function's.
+        """
+        self._handlers[name or func.__name__] = func
+
+    def start_consumer(self, **kwargs: Any) -> None:
+        """Begins to run tasks; in a replica, once `reconfigure` has run. Does not wait for the store.
+
+        Args:
+            **kwargs: Ignored; Serve's interface has them.
+        """
+        if self._consumer is not None and not self._consumer.is_stopping():
+            return
+        loop = context = None
+        with contextlib.suppress(RuntimeError):
+            loop = asyncio.get_running_loop()
+        with contextlib.suppress(RayServeException):
+            context = get_replica_context()
+        handlers = Handlers(self._handlers, self._concurrency, loop)
+        self._consumer = Consumer(self._tasks, handlers, None if context is None else context.replica_tag)
+        is_starting = context is not None and context.servable_object is None
+        if is_starting and (instance := replica.instance_of(self._handlers.values())) is not None:
+            replica.attach(instance, self._consumer)
+        else:  # no health check will come, as in Serve's local testing mode
+            self._consumer.start()
+
+    def stop_consumer(self, timeout: float = 10.0) -> None:
+        """Takes no further task, and waits for those that run. After the timeout they go on while the process lives.
+
+        Args:
+            timeout: Seconds to wait.
+        """
+        if self._consumer is not None:
+            self._consumer.stop()
+            if not self._consumer.join(timeout):
+                LOG.warning("tasks still run %g s after their consumer was stopped", timeout)

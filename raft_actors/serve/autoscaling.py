@@ -1,0 +1,76 @@
+"""The number of replicas for a queue of tasks. It runs in Serve's controller, whose loop must never wait."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from typing import Any, Final
+
+from raft_actors import kv
+from raft_actors.failures import Failures
+from raft_actors.serve.config import DAY_S, require_seconds
+from raft_actors.serve.records import store_queue_name
+
+STALE_S: Final = 10.0
+"""Seconds after which a poll that is overdue makes the queue's length unknown."""
+
+
+class QueueLengthPolicy:
+    """An autoscaling policy: one replica for every `target_ongoing_requests` tasks that wait or run, and requests.
+
+    It scales from and to zero. A delayed task counts once it is due. While the store does not answer, the number of
+    replicas does not fall.
+
+    Example:
+        policy = AutoscalingPolicy(
+            policy_function="raft_actors.serve.QueueLengthPolicy", policy_kwargs={"store": "jobs", "queue_name": "q"}
+        )
+        Worker.options(autoscaling_config=AutoscalingConfig(min_replicas=0, max_replicas=8, policy=policy))
+    """
+
+    def __init__(self, *, queue_name: str, store: str = "default", poll_interval_s: float = 1.0) -> None:
+        """Serve's controller makes one from `policy_kwargs`.
+
+        Args:
+            queue_name: As in the `TaskProcessorConfig`.
+            store: The name of the store.
+            poll_interval_s: Seconds between two reads of the queue's length.
+
+        Raises:
+            ConfigError: `poll_interval_s` is out of its range.
+        """
+        require_seconds("poll_interval_s", poll_interval_s, 0.001, DAY_S)
+        self._queue_name = queue_name
+        self._store_name = store
+        self._interval_s = poll_interval_s
+        self._failures = Failures(f"queue={queue_name}")
+        self._queue: kv.Queue | None = None
+        self._polling: threading.Thread | None = None
+        self._poll_at_s = -math.inf
+        self._reading = 0, -math.inf
+        """The latest length, and until when it counts."""
+
+    def __call__(self, context: Any) -> tuple[float, dict[str, Any]]:
+        """Returns the number of replicas by the latest poll, and begins the next poll if it is due. Never waits.
+
+        Args:
+            context: Serve's `AutoscalingContext`.
+        """
+        now_s = time.monotonic()
+        # A thread for each poll: Serve drops a policy without notice, and nothing of it must go on.
+        if now_s >= self._poll_at_s and not (self._polling is not None and self._polling.is_alive()):
+            self._poll_at_s = now_s + self._interval_s
+            self._polling = threading.Thread(target=self._poll, name="raft-queue-length", daemon=True)
+            self._polling.start()
+        per_replica, (length, valid_until_s) = context.config.get_target_ongoing_requests(), self._reading
+        if now_s >= valid_until_s:
+            return max(context.target_num_replicas, context.total_num_requests / per_replica), {"queue_length": None}
+        return (length + context.total_num_requests) / per_replica, {"queue_length": length}
+
+    def _poll(self) -> None:
+        with self._failures.attempt("the autoscaling policy cannot read the queue's length"):
+            if self._queue is None:
+                self._queue = kv.connect(self._store_name).queue(store_queue_name(self._queue_name))
+            state = self._queue.state(limit=0)
+            self._reading = state.waiting + state.claimed, time.monotonic() + self._interval_s + STALE_S

@@ -1,0 +1,33 @@
+"""Runs a coroutine for a caller that blocks.
+
+Serve runs a deployment's plain methods on its event loop, where the store's blocking calls raise `UseAio`. The
+adapter's `_sync` calls must work there, so they wait for the loop of another thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import threading
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def run_blocking(call: Coroutine[Any, Any, T]) -> T:
+    """Returns the coroutine's result. Ctrl-C cancels it."""
+    future = asyncio.run_coroutine_threadsafe(call, _loop(os.getpid()))
+    try:
+        return future.result()
+    finally:
+        future.cancel()
+
+
+@functools.cache
+def _loop(pid: int) -> asyncio.AbstractEventLoop:
+    """Returns this process's loop. A forked child has not inherited its parent's thread, and gets its own."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="raft-task-calls", daemon=True).start()
+    return loop

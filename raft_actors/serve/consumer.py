@@ -1,0 +1,145 @@
+"""The thread of a replica that claims tasks and reports on itself.
+
+See also: what becomes of a claimed task (processing.py), when a replica starts and stops this (replica.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import threading
+from concurrent.futures import Future, InvalidStateError
+from typing import Final, NoReturn
+
+from raft_actors import kv
+from raft_actors.errors import DaemonFailed, RaftActorsError
+from raft_actors.failures import Failures
+from raft_actors.serve.handlers import Handlers
+from raft_actors.serve.processing import LOG, ClaimedTask, Context, with_retries
+from raft_actors.serve.records import consumers_prefix, describe
+from raft_actors.serve.tasks import Tasks, queue_of
+
+WAIT_S: Final = 30.0
+"""Seconds that one claim waits for a task."""
+REPORT_S: Final = 1.0
+"""Seconds between two reports."""
+FAREWELL_S: Final = 1.0
+"""Seconds that a stopping consumer tries to delete its report, which expires anyway."""
+
+
+class Consumer:
+    """Runs up to `handlers.concurrency` tasks at a time, from `start` until `stop`. Thread-safe.
+
+    It has an event loop of its own, so that it goes on while the replica's loop is blocked.
+    """
+
+    def __init__(self, tasks: Tasks, handlers: Handlers, name: str | None = None) -> None:
+        self._tasks = tasks
+        self._config = tasks.config
+        self._handlers = handlers
+        name = name or f"{socket.gethostname()}-{os.getpid()}-{os.urandom(2).hex()}"
+        self._report_key = consumers_prefix(self._config.queue_name) + name
+        self._failures = Failures(f"queue={self._config.queue_name}")
+        self._running: set[asyncio.Task[None]] = set()
+        self._stop: Future[None] = Future()
+        self._failure: BaseException | None = None
+        self._thread = threading.Thread(target=self._run, name="raft-consumer", daemon=True)
+
+    def start(self) -> None:
+        """Starts the thread, unless it was started or stopped before. A missing store is waited for."""
+        if self._thread.ident is None and not self.is_stopping():
+            self._thread.start()
+
+    def stop(self) -> None:
+        """Takes no further task. Does not wait."""
+        with contextlib.suppress(InvalidStateError):
+            self._stop.set_result(None)
+
+    def is_stopping(self) -> bool:
+        return self._stop.done()
+
+    def join(self, timeout_s: float | None) -> bool:
+        """Waits for the tasks that run after `stop`. Returns whether all have ended."""
+        if self._thread.is_alive():
+            self._thread.join(timeout_s)
+        return not self._thread.is_alive()
+
+    def require_healthy(self) -> None:
+        """Raises `DaemonFailed` if the consumer has died. A store that is down is no fault of the replica."""
+        if self._failure is not None:
+            raise DaemonFailed(
+                f"the consumer of the queue {self._config.queue_name!r} has died, so its replica must be replaced: "
+                f"{describe(self._failure)}"
+            ) from self._failure
+
+    def _run(self) -> None:
+        try:
+            asyncio.run(self._consume_until_stopped())
+        except BaseException as failure:
+            self._record_death(failure)
+        finally:
+            self._handlers.close()
+
+    def _record_death(self, failure: BaseException) -> None:
+        LOG.error("the consumer of the queue %r has died", self._config.queue_name, exc_info=failure)
+        self._failure = failure
+
+    async def _consume_until_stopped(self) -> None:
+        consuming = asyncio.create_task(self._consume())
+        await asyncio.wait([consuming, asyncio.wrap_future(self._stop)], return_when=asyncio.FIRST_COMPLETED)
+        consuming.cancel()
+        try:
+            await consuming
+        except asyncio.CancelledError:
+            pass
+        except Exception as failure:  # recorded before the wait, which may take hours
+            self._record_death(failure)
+        await asyncio.gather(*self._running)
+
+    async def _consume(self) -> None:
+        store = await with_retries(self._failures, "the consumer waits for its store", self._tasks.connect)
+        context = Context(
+            config=self._config,
+            store=store,
+            handlers=self._handlers,
+            failures=self._failures,
+            is_stopping=self.is_stopping,
+        )
+        queue = queue_of(store, self._config.queue_name)
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._report(context))
+                for _ in range(self._handlers.concurrency):
+                    group.create_task(self._work(context, queue))
+        except ExceptionGroup as failures:  # all workers meet the same one
+            raise failures.exceptions[0] from None
+        finally:
+            with contextlib.suppress(RaftActorsError):
+                await store.delete(self._report_key, timeout_s=FAREWELL_S)
+
+    async def _work(self, context: Context, queue: kv.AsyncQueue) -> NoReturn:
+        """Processes one task after the other. A cancellation ends the wait for a task, and not a task that runs."""
+        ttl_s = self._config.adapter_config.ttl_s
+        while True:
+            claim = await with_retries(
+                self._failures, "no task can be claimed", lambda: queue.claim(ttl_s=ttl_s, timeout_s=WAIT_S)
+            )
+            if claim is not None:
+                processing = asyncio.create_task(ClaimedTask(context, claim).process())
+                self._running.add(processing)
+                processing.add_done_callback(self._running.discard)
+                await asyncio.shield(processing)
+
+    async def _report(self, context: Context) -> NoReturn:
+        """Keeps a key that expires with this consumer. It is written when it changes, and before it expires."""
+        ttl_s, loop = self._config.adapter_config.ttl_s, asyncio.get_running_loop()
+        written, due_s = None, 0.0
+        while True:
+            report = {"concurrency": self._handlers.concurrency, "running": len(self._running), **context.counts}
+            if report != written or loop.time() >= due_s:
+                with self._failures.attempt("the consumer cannot report"):
+                    await context.store.put(self._report_key, report, ttl_s=ttl_s)
+                    written, due_s = report, loop.time() + ttl_s / 3
+            await asyncio.sleep(REPORT_S)

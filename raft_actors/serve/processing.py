@@ -1,0 +1,238 @@
+"""What becomes of one claimed task: it runs, pauses for a retry, or ends (docs/internals/adr/0042).
+
+A task ends in one commit: its result, the acknowledgement of its item, and its dead letter if it has one. Until then
+its item is in the queue, so a consumer may die at any line (hazards.md#task-that-kills).
+
+The claim is no `async with` block, which would cancel the handler by the local clock. The store decides: a claim
+outlives an outage of any length, and so does the work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+import traceback
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, NamedTuple, TypeVar
+
+from raft_actors import kv
+from raft_actors.errors import UnknownGroup
+from raft_actors.failures import Failures
+from raft_actors.retry import Backoff
+from raft_actors.serve.config import QueueConfig
+from raft_actors.serve.errors import TaskInterrupted, TaskUnprocessable
+from raft_actors.serve.handlers import Handlers, Outcome
+from raft_actors.serve.records import Record, describe, task_key, text_of
+from raft_actors.serve.tasks import add_task, new_task_id, queue_of, read_record
+
+T = TypeVar("T")
+
+LOG: Final = logging.getLogger("raft_actors.serve")
+
+POLL_S: Final = 1.0
+"""Seconds between two checks of whether a running task was cancelled."""
+COMMIT_S: Final = 3600.0
+"""Seconds that a commit waits through an outage. One that times out costs its claim, and the task runs again."""
+PAUSE_S: Final = (0.05, 5.0)
+"""The first and the longest pause before a refused call is made again."""
+TRANSIENT: Final = (
+    UnknownGroup,
+    kv.HeadUnreachable,
+    kv.NoQuorum,
+    kv.Timeout,
+    kv.SessionLost,
+    kv.Overloaded,
+    kv.Conflict,
+    kv.TooManyLeases,
+    kv.StoreFull,
+    kv.LogFull,
+    kv.Full,
+)
+"""The errors of a store that is missing, down, busy or full."""
+
+
+async def with_retries(failures: Failures, activity: str, call: Callable[[], Awaitable[T]]) -> T:
+    """Makes the call until it meets no transient error."""
+    backoff = Backoff(*PAUSE_S)
+    while True:
+        try:
+            result = await call()
+        except TRANSIENT as failure:
+            failures.record(activity, failure)
+            await asyncio.sleep(backoff.next_pause())
+        else:
+            failures.clear(activity)
+            return result
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Context:
+    """What the tasks of one consumer share."""
+
+    config: QueueConfig
+    store: kv.AsyncClient
+    handlers: Handlers
+    failures: Failures
+    is_stopping: Callable[[], bool]
+    counts: Counter[str] = field(default_factory=Counter)
+    """How many tasks have ended with each status, and under "RETRY" how many runs were followed by another."""
+
+
+class _DeadLetter(NamedTuple):
+    queue_name: str | None
+    args: list[str]
+
+
+class ClaimedTask:
+    """A task from its claim until its item is acknowledged or given back."""
+
+    def __init__(self, context: Context, claim: kv.AsyncClaim) -> None:
+        self._context = context
+        self._config = context.config
+        self._store = context.store
+        self._claim = claim
+        self._id = claim.key or new_task_id()
+        self._record = Record(name="", created_at=time.time())
+        """As it was last read. An item that the adapter did not enqueue has none, and so is unprocessable."""
+
+    async def process(self) -> None:
+        """Never raises an `Exception`: one task must not end its consumer."""
+        try:
+            await self._decide()
+        except kv.LeaseEnded as loss:
+            LOG.warning("task %s: %s", self._id, loss)
+        except Exception as failure:
+            LOG.exception("task %s could not be processed, and goes back to its queue", self._id)
+            await self._claim.release(error=describe(failure))
+
+    async def _decide(self) -> None:
+        record = await self._retrying(lambda: self._read(self._store))
+        runs = record.runs if self._claim.tries == 1 else max(record.runs, 1)
+        if record.status != "PENDING":
+            await self._abandon()
+        elif record.name not in self._context.handlers.by_name:
+            await self._reject(f"this consumer has no handler named {record.name!r}: add one with @task_handler")
+        elif runs >= self._config.runs_max:
+            await self._fail(TaskInterrupted(f"the task has had its {runs} runs, and its replica was lost in the last"))
+        else:
+            # The task may be what kills its replicas, or may have died beside that one. Running alone shows which.
+            is_suspect = runs > 0 and not record.has_raised and runs + 1 == self._config.runs_max
+            async with self._context.handlers.slot(is_alone=is_suspect):
+                await (self._claim.end() if self._context.is_stopping() else self._run(runs + 1))
+
+    # -- running ------------------------------------------------------------------------------------------------------
+
+    async def _run(self, run: int) -> None:
+        if run > 1 and not await self._update(runs=run, has_raised=False):
+            return await self._abandon()
+        try:
+            args, kwargs = self._claim.value
+        except (kv.ValueUnreadable, kv.ValueOpaque) as failure:
+            return await self._reject(f"the arguments cannot be read: {failure}")
+        outcome = await self._outcome(self._context.handlers.call(self._record.name, args, kwargs), run)
+        if outcome is None:
+            await self._abandon()
+        elif outcome.failure is None:
+            await self._succeed(outcome.result)
+        elif run >= self._config.runs_max:
+            await self._fail(outcome.failure)
+        else:
+            await self._retry(outcome.failure, run)
+
+    async def _outcome(self, call: Future[Outcome], run: int) -> Outcome | None:
+        """Waits for the handler. Returns None if it was cancelled, for the task is revoked or runs elsewhere."""
+        ended = asyncio.wrap_future(call)
+        while not (await asyncio.wait([ended], timeout=POLL_S))[0]:
+            with contextlib.suppress(*TRANSIENT):
+                record = await self._read(self._store)
+                if (record.status != "PENDING" or record.runs > run) and call.cancel():
+                    return None
+        return ended.result()
+
+    async def _retry(self, failure: BaseException, run: int) -> None:
+        if not await self._update(runs=run, has_raised=True):
+            return await self._abandon()
+        pause_s, error = self._config.pause_s(run), describe(failure)
+        LOG.warning("task %s (%s) runs again in %g s: %s", self._id, self._record.name, pause_s, error)
+        await self._claim.release(delay_s=pause_s, error=error)
+        self._context.counts["RETRY"] += 1
+
+    async def _update(self, **changes: Any) -> bool:
+        """Changes the record, and returns True, if the task is still pending. The record does not grow, so a full store
+        allows it."""
+
+        async def update(t: kv.AsyncTransaction) -> bool:
+            record = await self._read(t)
+            if record.status == "PENDING":
+                t.put(task_key(self._id), replace(record, **changes).stored())
+            return record.status == "PENDING"
+
+        return await self._retrying(lambda: self._store.transact(update, fence=self._claim, timeout_s=COMMIT_S))
+
+    # -- ending -------------------------------------------------------------------------------------------------------
+
+    async def _abandon(self) -> None:
+        """Drops the item of a revoked task. One that is still pending runs elsewhere."""
+        await (self._claim.end() if self._record.status == "PENDING" else self._finish(self._record))
+
+    async def _succeed(self, result: Any) -> None:
+        try:
+            record = self._record.succeeded(result, self._store)
+        except kv.KVError as refusal:  # another run would do the work again, and end the same way
+            return await self._fail(refusal)
+        await self._finish(record)
+
+    async def _fail(self, failure: BaseException) -> None:
+        LOG.error("task %s (%s) has failed", self._id, self._record.name, exc_info=failure)
+        trace = text_of("".join(traceback.format_exception(failure)))
+        args = [self._id, describe(failure), *self._argument_texts(), trace]
+        letter = _DeadLetter(self._config.failed_task_queue_name, args)
+        await self._finish(self._record.failed(failure, self._store), letter)
+
+    async def _reject(self, reason: str) -> None:
+        LOG.error("task %s is unprocessable: %s", self._id, reason)
+        failure, (args, kwargs) = TaskUnprocessable(text_of(reason)), self._argument_texts()
+        texts = [self._record.name, self._id, args, describe(failure), kwargs]
+        letter = _DeadLetter(self._config.unprocessable_task_queue_name, texts)
+        await self._finish(self._record.failed(failure, self._store), letter)
+
+    def _argument_texts(self) -> tuple[str, str]:
+        """After far more claims than runs the arguments stay shut: unpickling them may be what kills the replicas."""
+        if self._claim.tries <= 2 * self._config.runs_max:
+            with contextlib.suppress(kv.ValueUnreadable, kv.ValueOpaque):
+                match self._claim.value:
+                    case [args, kwargs]:
+                        return text_of(args), text_of(kwargs)
+                    case other:
+                        return text_of([other]), "{}"
+        return "<unreadable>", "<unreadable>"
+
+    async def _finish(self, ended: Record, letter: _DeadLetter | None = None) -> None:
+        """Ends the task in one commit. A task that was revoked meanwhile stays so."""
+
+        async def finish(t: kv.AsyncTransaction) -> Record:
+            t.ack(self._claim)
+            record = await self._read(t)
+            if record.status == "PENDING":
+                record = ended
+                if letter is not None and letter.queue_name:
+                    add_task(t, queue_of(self._store, letter.queue_name), new_task_id(), ended.name, letter.args, {})
+            t.put(task_key(self._id), record.stored(), ttl_s=self._config.adapter_config.result_ttl_s)
+            return record
+
+        record = await self._retrying(lambda: self._store.transact(finish, timeout_s=COMMIT_S))
+        self._context.counts[record.status] += 1
+
+    # -- the store ----------------------------------------------------------------------------------------------------
+
+    async def _read(self, reader: kv.AsyncClient | kv.AsyncTransaction) -> Record:
+        self._record = await read_record(reader, self._id) or self._record
+        return self._record
+
+    async def _retrying(self, call: Callable[[], Awaitable[T]]) -> T:
+        return await with_retries(self._context.failures, "a claimed task waits for the store", call)

@@ -1,0 +1,109 @@
+"""What tasks keep in a store, and under which names (docs/internals/formats.md).
+
+A task is an item of a queue, which holds its arguments, and a record under its id. The record is always a native value,
+so a task's status can be read whatever its arguments and its result hold. It has no expiry while the item exists.
+"""
+
+from __future__ import annotations
+
+import traceback
+from dataclasses import dataclass, fields, replace
+from typing import Any, Final, Literal, Self, TypeAlias
+from urllib.parse import quote
+
+from raft_actors import kv
+from raft_actors.errors import VersionDiffers
+from raft_actors.serve.errors import TaskFailed
+
+FORMAT: Final = 1
+TEXT_CHARACTERS_MAX: Final = 50_000
+"""Length of an error, a traceback or arguments as text. A dead letter has four such texts, which fit in 1 MiB."""
+
+Status: TypeAlias = Literal["PENDING", "SUCCESS", "FAILURE", "REVOKED"]
+
+
+def store_queue_name(queue_name: str) -> str:
+    return f"serve/{queue_name}"
+
+
+def task_key(task_id: str) -> str:
+    """An id is valid for all queues, so that the handler of a dead letter can ask for the task that has failed."""
+    return f"serve/tasks/{task_id}"
+
+
+def consumers_prefix(queue_name: str) -> str:
+    return f"serve/consumers/{quote(queue_name, safe='')}/"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Record:
+    """The state of one task."""
+
+    name: str
+    created_at: float
+    """Seconds since 1970, by the producer's clock."""
+    status: Status = "PENDING"
+    runs: int = 0
+    """How many runs have begun. The first is not written until it raises: its claim stands for it."""
+    has_raised: bool = False
+    """Whether the latest run has ended in an exception."""
+    error: str | None = None
+    """The type and message of a failed task's exception."""
+    result: bytes | None = None
+    """The encoded result or exception; None: there is none, or the exception could not be stored."""
+
+    @classmethod
+    def from_stored(cls, stored: dict[str, Any] | None) -> Self | None:
+        """Returns None for a missing key. Raises `VersionDiffers`."""
+        if stored is None:
+            return None
+        if stored["format"] > FORMAT:
+            raise VersionDiffers(
+                f"the task has format {stored['format']}, and this raft-actors reads up to {FORMAT}: upgrade it"
+            )
+        return cls(**{field.name: stored[field.name] for field in fields(cls)})
+
+    def stored(self) -> dict[str, Any]:
+        return {"format": FORMAT, **{field.name: getattr(self, field.name) for field in fields(self)}}
+
+    def succeeded(self, result: Any, store: kv.AsyncClient) -> Self:
+        """Returns the record with this result. Raises what `store.encode` does."""
+        return self._with(result, store, status="SUCCESS")
+
+    def failed(self, failure: BaseException, store: kv.AsyncClient) -> Self:
+        """Returns the record with this exception, or with its text alone if the store cannot hold it."""
+        record = replace(self, status="FAILURE", error=describe(failure))
+        try:
+            return record._with(failure, store)
+        except kv.KVError:
+            return record
+
+    def _with(self, result: Any, store: kv.AsyncClient, **changes: Any) -> Self:
+        record = replace(self, result=store.encode(result).data, **changes)
+        store.encode(record.stored())  # the result may fit alone, and not with the other fields
+        return record
+
+    def decoded_result(self, allow_pickle: bool) -> Any:
+        """Returns the result, the exception, or None. Raises `ValueUnreadable` and `ValueOpaque` for a result only."""
+        stand_in = None if self.error is None else TaskFailed(self.error)
+        try:
+            return stand_in if self.result is None else kv.decode(kv.Encoded(self.result), allow_pickle)
+        except (kv.ValueUnreadable, kv.ValueOpaque):
+            if stand_in is None:
+                raise
+            return stand_in
+
+
+def describe(failure: BaseException) -> str:
+    """Returns the type and message of an exception, as a traceback ends."""
+    return text_of("".join(traceback.format_exception_only(failure)).strip())
+
+
+def text_of(value: object) -> str:
+    """Returns `str(value)` in a form that the store can hold. The middle of a long text is left out."""
+    try:
+        text = str(value).encode(errors="backslashreplace").decode()
+    except Exception as failure:  # a user's __repr__ may raise anything
+        return f"<str() raised {type(failure).__name__}>"
+    half = TEXT_CHARACTERS_MAX // 2
+    return text if len(text) <= TEXT_CHARACTERS_MAX else f"{text[:half]} ... {text[-half:]}"

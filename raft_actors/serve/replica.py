@@ -1,0 +1,49 @@
+"""Ties a consumer to the life of its replica, through the two methods that Serve calls on it (docs/internals/adr/0042).
+
+Serve starts an adapter before `reconfigure`, never asks it for its health, and stops it by a call that blocks the loop
+on which the async handlers run. But it calls `check_health` once the replica is configured and then every few seconds,
+and it awaits a `__del__` that is a coroutine function. It reads both from the instance.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Iterable
+from typing import Any
+
+from raft_actors.serve.consumer import Consumer
+from raft_actors.serve.handlers import Handler
+
+
+def instance_of(handlers: Iterable[Handler]) -> Any:
+    """Returns the instance of a `@task_consumer` class whose methods these are, or None."""
+    owners = (getattr(handler, "__self__", None) for handler in handlers)
+    return next((owner for owner in owners if hasattr(owner, "initialize_callable")), None)
+
+
+def attach(instance: Any, consumer: Consumer) -> None:
+    """Starts the consumer with the instance's first passed health check, fails the later ones if it has died, and lets
+    its tasks end before the destructor runs. The instance's own two methods are still called."""
+    own_check, own_destructor = getattr(instance, "check_health", lambda: None), instance.__del__
+
+    def check_consumer() -> None:
+        consumer.start()
+        consumer.require_healthy()
+
+    def check_health() -> None:
+        own_check()
+        check_consumer()
+
+    async def check_health_async() -> None:
+        await own_check()
+        check_consumer()
+
+    async def destruct() -> None:
+        consumer.stop()
+        await asyncio.to_thread(consumer.join, None)  # Serve ends the process after graceful_shutdown_timeout_s
+        if inspect.isawaitable(ending := own_destructor()):
+            await ending
+
+    instance.check_health = check_health_async if inspect.iscoroutinefunction(own_check) else check_health
+    instance.__del__ = destruct
