@@ -87,7 +87,7 @@ class QueueConfig:
         return min(first_s * 2.0 ** (run - 1), longest_s)
 
 
-def require_seconds(name: str, seconds: float, least_s: float, most_s: float) -> None:
+def require_seconds(name: str, seconds: object, least_s: float, most_s: float) -> None:
     """Raises `ConfigError` unless `seconds` is a number in this range."""
     if not isinstance(seconds, int | float) or not least_s <= seconds <= most_s:
         raise ConfigError(f"{name}={seconds!r} must be seconds from {least_s:,} to {most_s:,}")

@@ -25,7 +25,8 @@ def instance_of(handlers: Iterable[Handler]) -> Any:
 def attach(instance: Any, consumer: Consumer) -> None:
     """Starts the consumer with the instance's first passed health check, fails the later ones if it has died, and lets
     its tasks end before the destructor runs. The instance's own two methods are still called."""
-    own_check, own_destructor = getattr(instance, "check_health", lambda: None), instance.__del__
+    own_check: Any = getattr(instance, "check_health", lambda: None)
+    own_destructor = instance.__del__
 
     def check_consumer() -> None:
         consumer.start()

@@ -7,7 +7,12 @@ from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 GUIDE = sorted((DOCS / "guide").glob("*.md"))
-PAGES_ON_RAY = [DOCS / "quickstart.md", *(page for page in GUIDE if page.name != "analysing-a-run.md")]
+SERVE_PAGE = DOCS / "guide" / "serve-tasks.md"
+"""It needs Ray Serve, so tests/integration/libraries runs it."""
+PAGES_ON_RAY = [
+    DOCS / "quickstart.md",
+    *(page for page in GUIDE if page.name not in ("analysing-a-run.md", SERVE_PAGE.name)),
+]
 """tests/repository/test_analysis_document.py runs the page that needs no Ray."""
 
 

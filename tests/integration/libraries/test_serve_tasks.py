@@ -1,0 +1,305 @@
+"""`@task_consumer` on real Serve, with our adapter. tests/unit/serve has the edges, which need no Serve."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import signal
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+from ray import serve
+from ray.serve.config import AutoscalingConfig, AutoscalingPolicy
+from ray.serve.schema import TaskProcessorConfig, TaskResult
+from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
+
+from raft_actors import kv
+from raft_actors.serve import Adapter, TaskInterrupted, TaskUnprocessable
+from tests.integration.libraries.guests import CONFIG, PROGRAM_S
+from tests.support.cluster.world import PATIENCE_S, eventually, kill_process, nothing_left_of
+from tests.support.repository.blocks import SERVE_PAGE, blocks
+
+pytestmark = pytest.mark.cluster
+
+STORE = "tasks"
+QUICK = {"health_check_period_s": 0.5, "graceful_shutdown_wait_loop_s": 0.1, "ray_actor_options": {"num_cpus": 0}}
+
+
+@pytest.fixture(scope="module")
+def store(whole_ray: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[kv.Client]:
+    with nothing_left_of(STORE):
+        data_dir = str(tmp_path_factory.mktemp(STORE))
+        with kv.start(STORE, data_dir=data_dir, config=CONFIG, timeout_s=PATIENCE_S) as client:
+            serve.start(proxy_location="Disabled")
+            yield client
+            serve.shutdown()
+
+
+@pytest.fixture
+def name(store: kv.Client, request: pytest.FixtureRequest) -> Iterator[str]:
+    """Names this test's queue and its application."""
+    yield request.node.name
+    for application in serve.status().applications:
+        serve.delete(application)
+
+
+def config_of(queue_name: str, store: str = STORE, **others: Any) -> TaskProcessorConfig:
+    own = {"store": store, "ttl_s": 5, "backoff_s": (0.01, 0.1), "timeout_s": 60}
+    return TaskProcessorConfig(queue_name=queue_name, adapter="raft_actors.serve.Adapter", adapter_config=own, **others)
+
+
+def deploy(consumer: type, config: TaskProcessorConfig, **options: Any) -> tuple[Adapter, Any]:
+    deployment = serve.deployment(**QUICK | options)(task_consumer(task_processor_config=config)(consumer))
+    handle = serve.run(deployment.bind(), name=config.queue_name, route_prefix=None)
+    return instantiate_adapter_from_config(config), handle
+
+
+def ended(tasks: Adapter, task: TaskResult) -> tuple[str, Any]:
+    eventually(lambda: tasks.get_task_status_sync(task.id).status != "PENDING")
+    task = tasks.get_task_status_sync(task.id)
+    return task.status, task.result
+
+
+def worker() -> type:
+    """A class of a function, so that it travels by value."""
+
+    class Worker:
+        def __init__(self) -> None:
+            self.store = kv.connect(STORE, timeout_s=60)
+            self.loop = asyncio.get_running_loop()
+            self.factor = None
+            self.calls = Counter[str]()
+
+        async def reconfigure(self, user_config: dict[str, int]) -> None:
+            await asyncio.sleep(0.5)  # a model is loaded
+            self.factor = user_config["factor"]
+
+        def calls_of(self, name: str) -> int:
+            return self.calls[name]
+
+        def __del__(self) -> None:
+            self.store.submit_put(f"destructed/{os.getpid()}", self.calls["ended"]).result()
+
+        @task_handler
+        def scale(self, number: int, offset: int = 0) -> int:
+            return self.factor * number + offset
+
+        @task_handler(name="on the loop")
+        async def is_on_the_loop(self) -> bool:
+            return asyncio.get_running_loop() is self.loop
+
+        @task_handler
+        def fail(self, reason: str) -> None:
+            self.calls["fail"] += 1
+            raise ValueError(reason)
+
+        @task_handler
+        def die(self) -> None:
+            self.store.counter("deaths").add()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+        @task_handler
+        def wait(self, key: str) -> int:
+            self.store.append(f"begun/{key}", [os.getpid()])
+            self.store.wait_for(key)
+            self.calls["ended"] += 1
+            return os.getpid()
+
+        @task_handler
+        async def wait_async(self, key: str) -> int:
+            await self.store.aio.append(f"begun/{key}", [os.getpid()])
+            await self.store.aio.wait_for(key)
+            self.calls["ended"] += 1
+            return os.getpid()
+
+        @task_handler
+        async def square(self, number: int) -> int:
+            await self.store.aio.put(f"pids/{os.getpid()}", os.getpid())
+            await asyncio.sleep(0.02)
+            return number * number
+
+    return Worker
+
+
+def test_tasks_run_after_reconfigure_and_the_async_ones_on_the_replicas_loop(name: str) -> None:
+    config = config_of(name, max_retries=0)
+    early = instantiate_adapter_from_config(config).enqueue_task_sync("scale", args=[2], kwargs={"offset": 1})
+    assert (early.status, early.result) == ("PENDING", None)
+    tasks, _ = deploy(worker(), config, user_config={"factor": 10}, max_ongoing_requests=3)
+    assert ended(tasks, early) == ("SUCCESS", 21)
+
+    in_a_task = ray.remote(lambda: instantiate_adapter_from_config(config).enqueue_task_sync("on the loop"))
+    assert ended(tasks, ray.get(in_a_task.remote())) == ("SUCCESS", True)
+
+    report = {"concurrency": 3, "running": 0, "SUCCESS": 2}
+    eventually(lambda: list(tasks.get_metrics_sync()["consumers"].values()) == [report])
+    [replica] = tasks.get_metrics_sync()["consumers"]
+    assert tasks.health_check_sync() == [{replica: {"ok": "pong"}}]
+
+    async def twins() -> None:
+        task = await tasks.enqueue_task_async("scale", [1], countdown=60)
+        assert await tasks.cancel_task_async(task.id)
+        assert await tasks.get_task_status_async(task.id) == task.model_copy(update={"status": "REVOKED"})
+        assert (await tasks.get_metrics_async())["delayed"] == 1
+        assert await tasks.health_check_async() == tasks.health_check_sync()
+
+    asyncio.run(twins())
+
+
+def test_both_dead_letter_queues_have_consumers(name: str, store: kv.Client) -> None:
+    class Letters:
+        @task_handler
+        def fail(self, task_id: str, message: str, args: str, kwargs: str, traceback: str) -> None:
+            kv.connect(STORE).put(f"letters/{task_id}", [message, args, kwargs, traceback])
+
+        @task_handler
+        def die(self, *letter: str) -> None:
+            self.fail(*letter)
+
+        @task_handler
+        def unknown(self, name: str, task_id: str, args: str, message: str, kwargs: str) -> None:
+            kv.connect(STORE).put(f"letters/{task_id}", [name, args, kwargs])
+
+    deploy(Letters, config_of("letters"))
+    config = config_of(name, max_retries=1, failed_task_queue_name="letters", unprocessable_task_queue_name="letters")
+    tasks, handle = deploy(worker(), config)
+
+    status, failure = ended(tasks, task := tasks.enqueue_task_sync("fail", ["no luck"]))
+    assert (status, repr(failure), handle.calls_of.remote("fail").result()) == ("FAILURE", "ValueError('no luck')", 2)
+    *letter, traceback = store.wait_for(f"letters/{task.id}")
+    assert letter == ["ValueError: no luck", "['no luck']", "{}"]
+    assert "in fail" in traceback
+
+    assert type(ended(tasks, task := tasks.enqueue_task_sync("unknown", [1]))[1]) is TaskUnprocessable
+    assert store.wait_for(f"letters/{task.id}") == ["unknown", "[1]", "{}"]
+
+    assert type(ended(tasks, task := tasks.enqueue_task_sync("die"))[1]) is TaskInterrupted
+    assert "TaskInterrupted" in store.wait_for(f"letters/{task.id}")[0]
+    assert store.get("deaths") == 2
+
+
+def test_a_waiting_and_a_running_task_are_cancelled(name: str, store: kv.Client) -> None:
+    tasks, handle = deploy(worker(), config_of(name), max_ongoing_requests=1)
+    running, waiting = tasks.enqueue_task_sync("wait_async", [name]), tasks.enqueue_task_sync("fail", ["begun"])
+    store.wait_for(f"begun/{name}")
+    assert tasks.cancel_task_sync(waiting.id)
+    assert tasks.cancel_task_sync(running.id)
+    assert ended(tasks, tasks.enqueue_task_sync("square", [3])) == ("SUCCESS", 9)
+    assert ended(tasks, running) == ended(tasks, waiting) == ("REVOKED", None)
+    assert handle.calls_of.remote("fail").result() == 0
+
+
+def test_a_stopped_replica_ends_its_tasks_and_leaves_the_others_to_the_next(name: str, store: kv.Client) -> None:
+    config = config_of(name, max_retries=0)
+    tasks, _ = deploy(worker(), config, max_ongoing_requests=2, graceful_shutdown_timeout_s=PATIENCE_S)
+    enqueued = [tasks.enqueue_task_sync(handler, [name]) for handler in ("wait", "wait_async") * 2]
+    first_pid, _ = store.wait_for(f"begun/{name}", lambda pids: len(pids or ()) == 2)
+    serve.delete(name, _blocking=False)
+    eventually(lambda: tasks.health_check_sync() == [])
+    store.put(name, True)
+    assert store.wait_for(f"destructed/{first_pid}") == 2
+    eventually(lambda: name not in serve.status().applications)
+    deploy(worker(), config)
+    ends = [ended(tasks, task) for task in enqueued]
+    assert [(status, pid == first_pid) for status, pid in ends] == [("SUCCESS", True)] * 2 + [("SUCCESS", False)] * 2
+
+
+def test_a_replica_whose_consumer_has_died_is_replaced(name: str, store: kv.Client) -> None:
+    class Breakable:
+        def break_consumer(self) -> int:
+            kv.AsyncQueue.claim = None
+            return os.getpid()
+
+        @task_handler
+        def pid(self) -> int:
+            return os.getpid()
+
+    tasks, handle = deploy(Breakable, config_of(name), max_ongoing_requests=1)
+    eventually(lambda: store.queue(f"serve/{name}").state().consumers == 1)
+    broken_pid = handle.break_consumer.remote().result()
+    assert ended(tasks, tasks.enqueue_task_sync("pid")) == ("SUCCESS", broken_pid)
+    assert ended(tasks, tasks.enqueue_task_sync("pid"))[1] != broken_pid
+
+
+def test_replicas_follow_the_queue_from_zero_and_back(name: str, store: kv.Client) -> None:
+    def replicas() -> dict[str, int]:
+        return serve.status().applications[name].deployments["Worker"].replica_states
+
+    arguments = {"store": STORE, "queue_name": name, "poll_interval_s": 0.1}
+    scaling = AutoscalingConfig(
+        min_replicas=0,
+        max_replicas=3,
+        target_ongoing_requests=2,
+        upscale_delay_s=0,
+        downscale_delay_s=0.5,
+        policy=AutoscalingPolicy(policy_function="raft_actors.serve.QueueLengthPolicy", policy_kwargs=arguments),
+    )
+    tasks, _ = deploy(worker(), config_of(name, max_retries=0), max_ongoing_requests=2, autoscaling_config=scaling)
+    assert replicas() == {}
+    enqueued = [tasks.enqueue_task_sync("wait_async", [name]) for _ in range(4)]
+    assert len(set(store.wait_for(f"begun/{name}", lambda pids: len(pids or ()) == 4))) == 2
+    eventually(lambda: replicas() == {"RUNNING": 2})
+    store.put(name, True)
+    assert [ended(tasks, task)[0] for task in enqueued] == ["SUCCESS"] * 4
+    eventually(lambda: replicas() == {})
+
+
+def test_no_task_is_lost_while_replicas_and_the_stores_leader_are_killed(name: str, store: kv.Client) -> None:
+    def enqueue_until_both_replicas_work() -> list[int]:
+        store.delete_prefix("pids/")
+        while True:
+            enqueued.extend(tasks.enqueue_task_sync("square", [len(enqueued)]) for _ in range(40))
+            if len(pids := set(store.scan("pids/").values()) - killed) == 2:
+                return sorted(pids)
+
+    tasks, _ = deploy(worker(), config_of(name, max_retries=10), num_replicas=2, max_ongoing_requests=8)
+    enqueued: list[TaskResult] = []
+    killed: set[int] = set()
+    for turn in range(4):
+        killed.add(pid := random.Random(turn).choice(enqueue_until_both_replicas_work()))
+        kill_process(pid)
+        if turn == 1:
+            status = kv.status(STORE)
+            kill_process(status.members[status.leader].pid)
+    queue = store.queue(f"serve/{name}")
+    queue.join(timeout_s=PATIENCE_S)
+    assert [ended(tasks, task) for task in enqueued] == [("SUCCESS", number**2) for number in range(len(enqueued))]
+    assert queue.state().dead == 0
+    assert any(store.get(f"serve/tasks/{task.id}")["runs"] > 1 for task in enqueued), "no kill has hit a task"
+
+
+def test_a_replica_waits_for_a_store_that_starts_late_and_starts_again(name: str, tmp_path: Path) -> None:
+    class Echo:
+        @task_handler
+        def echo(self, value: int) -> int:
+            return value
+
+    tasks, _ = deploy(Echo, config_of(name, store="late"))
+    with nothing_left_of("late"):
+        for life in range(2):
+            kv.start("late", members=1, data_dir=str(tmp_path / "late"), config=CONFIG).close()
+            assert ended(tasks, tasks.enqueue_task_sync("echo", [life])) == ("SUCCESS", life)
+            kv.shutdown("late")
+
+
+def test_the_guides_page_prints_what_it_shows(whole_ray: None, tmp_path: Path) -> None:
+    program = tmp_path / "page.py"
+    program.write_text(f"import ray\nray.init(log_to_driver=False)\n{blocks(SERVE_PAGE, 'python')}")
+    joins = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address, "RAY_AUTH_MODE": "token"}
+    with nothing_left_of("tutorial"):
+        done = subprocess.run(
+            [sys.executable, program],
+            env=os.environ | joins,
+            capture_output=True,
+            text=True,
+            timeout=PROGRAM_S,
+            check=False,
+        )
+    assert done.stdout == blocks(SERVE_PAGE, "text"), done.stderr

@@ -1,0 +1,32 @@
+"""Queues of tasks on `kv_store`, whose consumers poll often."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.serve import consumer, processing
+from tests.support.kv.tasks import App
+
+
+@pytest.fixture
+def apps(kv_store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., App]]:
+    monkeypatch.setattr(processing, "POLL_S", 0.005)
+    monkeypatch.setattr(processing, "PAUSE_S", (0.005, 0.005))
+    monkeypatch.setattr(consumer, "REPORT_S", 0.005)
+    with ExitStack() as opened:
+
+        def make(**config: Any) -> App:
+            letters = {"failed_task_queue_name": "failed", "unprocessable_task_queue_name": "bad"}
+            return opened.enter_context(closing(App(kv_store, **letters | config)))
+
+        yield make
+
+
+@pytest.fixture
+def app(apps: Callable[..., App]) -> App:
+    return apps()

@@ -1,0 +1,62 @@
+"""The number of replicas follows the queue, and the policy never waits."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raft_actors import UnknownGroup, kv
+from raft_actors.kv.testing import Clock
+from raft_actors.serve import QueueLengthPolicy, autoscaling
+from tests.support.kv.tasks import App, Gate
+from tests.support.kv.waiters import until
+
+
+def context(replicas: int = 3, requests: int = 0) -> Any:
+    config = SimpleNamespace(get_target_ongoing_requests=lambda: 2)
+    return SimpleNamespace(config=config, target_num_replicas=replicas, total_num_requests=requests)
+
+
+@pytest.fixture
+def policy() -> QueueLengthPolicy:
+    return QueueLengthPolicy(queue_name="q", poll_interval_s=0.001)
+
+
+def test_it_counts_requests_and_the_tasks_that_wait_or_run(
+    app: App, policy: QueueLengthPolicy, kv_clock: Clock
+) -> None:
+    app.enqueue("later", countdown=5)
+    until(lambda: policy(context()) == (0, {"queue_length": 0}))
+    for _ in range(4):
+        app.enqueue("now")
+    with app.queue.claim():
+        kv_clock.advance(5)
+        until(lambda: policy(context(replicas=0, requests=4)) == (4.5, {"queue_length": 5}))
+
+
+def test_it_keeps_the_replicas_while_the_store_is_silent(
+    app: App, policy: QueueLengthPolicy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(autoscaling, "STALE_S", 0.05)
+    until(lambda: policy(context())[0] == 0)
+    with monkeypatch.context() as patch:
+        gate, state = Gate(), kv.Queue.state
+        patch.setattr(kv.Queue, "state", lambda queue, limit: state(gate(queue), limit=limit))
+        until(lambda: policy(context()) == (3, {"queue_length": None}) and bool(gate.entered))
+        assert (policy(context(requests=10))[0], len(gate.entered)) == (5, 1)
+        gate.open()
+    until(lambda: policy(context())[0] == 0)
+
+
+def test_it_waits_for_a_missing_store(
+    app: App, policy: QueueLengthPolicy, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def refuse(name: str) -> None:
+        raise UnknownGroup.of(name)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(kv, "connect", refuse)
+        until(lambda: policy(context())[0] == 3 and "no group 'default'" in caplog.text)
+    until(lambda: policy(context())[0] == 0)

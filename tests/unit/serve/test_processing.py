@@ -1,0 +1,307 @@
+"""What becomes of a task, whatever its handler, its consumer and the store do."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raft_actors import kv, serve
+from raft_actors.kv import testing
+from raft_actors.kv.testing import Clock
+from tests.support.kv.tasks import EXPIRY_S, App, Gate
+from tests.support.kv.waiters import LONG_S, until
+
+Apps = Callable[..., App]
+
+
+class Unreadable:
+    """Can be pickled, and not unpickled."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return int, ("no number",)
+
+
+class TwoArguments(Exception):
+    """Like many exceptions of libraries, it can be pickled, and not unpickled."""
+
+    def __init__(self, code: int, reason: str) -> None:
+        super().__init__(f"{code} {reason}")
+
+
+def raising(failure: BaseException) -> Callable[..., None]:
+    def handler(*_: Any, **__: Any) -> None:
+        raise failure
+
+    return handler
+
+
+def as_coroutine(handler: Callable[..., Any]) -> Callable[..., Any]:
+    async def twin(*args: Any, **kwargs: Any) -> Any:
+        return handler(*args, **kwargs)
+
+    return twin
+
+
+@pytest.fixture(params=[lambda handler: handler, as_coroutine], ids=["plain", "async"])
+def kind(request: pytest.FixtureRequest) -> Any:
+    return request.param
+
+
+class TestResults:
+    def test_a_handler_gets_the_arguments_and_gives_the_result(self, app: App, kind: Any) -> None:
+        app.start(pair=kind(lambda a, b: {a, b}))
+        assert app.ended(app.enqueue("pair", 1, kwargs={"b": 2})) == ("SUCCESS", {1, 2})
+        assert app.queue.state().unfinished == 0
+
+    @pytest.mark.parametrize(
+        ("result", "error"),
+        [(threading.Lock(), kv.ValueNotNative), (bytes(2**20 + 1), kv.ValueTooLarge), (bytes(2**20), kv.ValueTooLarge)],
+        ids=["no pickle", "too large", "too large with its record"],
+    )
+    def test_one_that_cannot_be_stored_fails_the_task_at_once(self, app: App, result: Any, error: type) -> None:
+        app.start(make=lambda: result)
+        status, failure = app.ended(app.enqueue("make"))
+        assert (status, type(failure), len(app.letters("failed"))) == ("FAILURE", error, 1)
+
+    def test_one_that_cannot_be_unpickled_is_an_error_of_its_reader(self, app: App) -> None:
+        app.start(make=Unreadable)
+        with pytest.raises(kv.ValueUnreadable):
+            app.ended(app.enqueue("make"))
+
+    @pytest.mark.parametrize(
+        ("failure", "own", "text"),
+        [
+            (TwoArguments(404, "gone"), {}, "TwoArguments: 404 gone"),
+            (ValueError(threading.Lock()), {}, "ValueError: <unlocked"),
+            (ValueError("\udc80" + "x" * 2**21), {}, "ValueError: \\udc80xxx"),
+            (ValueError("no"), {"allow_pickle": False}, "ValueError: no"),
+        ],
+        ids=["unreadable", "no pickle", "too large", "forbidden"],
+    )
+    def test_an_exception_that_cannot_travel_keeps_its_text(
+        self, apps: Apps, failure: Exception, own: dict[str, Any], text: str
+    ) -> None:
+        app = apps(max_retries=0, own=own)
+        app.start(fail=raising(failure))
+        status, result = app.ended(app.enqueue("fail", bytes(2**19)))
+        assert (status, type(result), app.store.queue("serve/failed").qsize()) == ("FAILURE", serve.TaskFailed, 1)
+        assert text in str(result)
+
+    def test_one_waits_for_room_in_a_full_store(self, app: App, caplog: pytest.LogCaptureFixture) -> None:
+        gate = Gate()
+        task = app.enqueue("make")
+        app.store.set_quota(1)
+        app.start(make=lambda: gate(bytes(5000)))
+        gate.open()
+        until(lambda: "a claimed task waits for the store" in caplog.text)
+        assert app.status(task)[0] == "PENDING"
+        app.store.set_quota(2**20)
+        assert (app.ended(task), len(gate.entered)) == (("SUCCESS", bytes(5000)), 1)
+
+    def test_a_full_store_is_drained_of_tasks_with_small_results(self, apps: Apps) -> None:
+        app, outcomes = apps(own={"backoff_s": (0, 0)}), iter([0, 0, 1])
+        task = app.enqueue("invert")
+        app.store.set_quota(1)
+        app.start(invert=lambda: 1 / next(outcomes))
+        assert app.ended(task) == ("SUCCESS", 1)
+
+
+class TestRetries:
+    def test_the_pause_doubles_and_then_the_task_is_a_dead_letter(self, apps: Apps, kv_clock: Clock, kind: Any) -> None:
+        app, calls = apps(own={"backoff_s": (2, 5)}), []
+        app.start(invert=kind(lambda n, unit: calls.append(n) or 1 / n))
+        task = app.enqueue("invert", 0, kwargs={"unit": "m"})
+        for pause_s in (2, 4, 5):
+            until(lambda: app.queue.state().delayed == 1)
+            assert (app.queue.state().items[0].delay_s, app.status(task)) == (pause_s, ("PENDING", None))
+            kv_clock.advance(pause_s)
+        status, failure = app.ended(task)
+        assert (status, type(failure), calls, app.queue.state().items) == ("FAILURE", ZeroDivisionError, [0] * 4, [])
+        [[*letter, trace]] = app.letters("failed")
+        assert letter == [task, "ZeroDivisionError: division by zero", "[0]", "{'unit': 'm'}"]
+        assert trace.startswith("Traceback")
+
+    def test_a_dead_letter_is_a_task_of_the_same_name(self, apps: Apps) -> None:
+        app, got = apps(max_retries=0), []
+        app.start(work=raising(KeyError()))
+        apps(queue_name="failed", failed_task_queue_name=None).start(work=lambda *args: got.append(args[0]))
+        task = app.enqueue("work")
+        until(lambda: got == [task])
+
+    @pytest.mark.parametrize("failure", [SystemExit(1), asyncio.CancelledError(), StopIteration()], ids=repr)
+    def test_no_exception_of_a_handler_ends_its_consumer(self, apps: Apps, kind: Any, failure: BaseException) -> None:
+        app = apps(max_retries=0, failed_task_queue_name=None)
+        app.start(fail=kind(raising(failure)), id=abs)
+        assert app.ended(app.enqueue("fail"))[0] == "FAILURE"
+        assert app.ended(app.enqueue("id", 1)) == ("SUCCESS", 1)
+
+
+class TestUnprocessable:
+    def test_an_unknown_name(self, app: App) -> None:
+        app.start(id=abs)
+        status, failure = app.ended(task := app.enqueue("other", 1, kwargs={"a": 2}))
+        assert (status, type(failure), app.letters("failed")) == ("FAILURE", serve.TaskUnprocessable, [])
+        [[name, task_id, args, message, kwargs]] = app.letters("bad")
+        assert (name, task_id, args, kwargs) == ("other", task, "[1]", "{'a': 2}")
+        assert "no handler named 'other'" in message
+
+    def test_arguments_that_cannot_be_unpickled(self, app: App) -> None:
+        app.start(id=abs)
+        assert type(app.ended(app.enqueue("id", Unreadable()))[1]) is serve.TaskUnprocessable
+        assert len(app.letters("bad")) == 1
+
+    def test_an_item_that_is_no_task(self, app: App) -> None:
+        app.queue.put("stray")
+        app.start(id=abs)
+        until(lambda: [letter[2] for letter in app.letters("bad")] == ["['stray']"])
+
+    def test_a_task_of_a_later_format_stays_in_its_queue(self, app: App) -> None:
+        app.store.put(f"serve/tasks/{app.enqueue('id', 1)}", {"format": 2})
+        app.start(id=abs)
+        assert app.ended(app.enqueue("id", 2)) == ("SUCCESS", 2)
+        assert app.queue.state().delayed == 1
+
+
+class TestCancellation:
+    def test_a_running_coroutine_is_cancelled(self, app: App) -> None:
+        events: list[str] = []
+
+        async def wait() -> None:
+            events.append("begun")
+            try:
+                await asyncio.Event().wait()
+            finally:
+                events.append("cancelled")
+
+        app.start(wait=wait)
+        task = app.enqueue("wait")
+        until(lambda: events == ["begun"])
+        assert app.cancel(task)
+        until(lambda: events == ["begun", "cancelled"] and app.queue.state().unfinished == 0)
+        assert app.status(task) == ("REVOKED", None)
+
+    @pytest.mark.parametrize(("number", "max_retries"), [(1, 0), (0, 0), (0, 3)], ids=["result", "failure", "retry"])
+    def test_the_end_of_a_running_function_is_dropped(self, apps: Apps, number: int, max_retries: int) -> None:
+        app, gate = apps(max_retries=max_retries), Gate()
+        app.start(invert=lambda n: 1 / gate(n))
+        task = app.enqueue("invert", number)
+        until(lambda: gate.entered == [number])
+        assert app.cancel(task)
+        gate.open()
+        until(lambda: app.queue.state().unfinished == 0)
+        assert (app.status(task), app.letters("failed")) == (("REVOKED", None), [])
+
+
+class TestDeaths:
+    def test_a_long_task_keeps_its_claim(self, app: App, kv_clock: Clock) -> None:
+        gate = Gate()
+        app.start(2, wait=gate)
+        task = app.enqueue("wait", 1)
+        until(lambda: gate.entered == [1])
+        kv_clock.advance(10 * EXPIRY_S)
+        gate.open()
+        assert (app.ended(task), gate.entered) == (("SUCCESS", 1), [1])
+
+    def test_the_task_of_a_dead_consumer_goes_to_the_next(self, app: App, kv_clock: Clock) -> None:
+        gate = Gate()
+        first = app.start(wait=gate)
+        task = app.enqueue("wait", -1)
+        until(lambda: gate.entered == [-1])
+        app.crash(first)
+        gate.open()
+        app.start(wait=abs)
+        kv_clock.advance(EXPIRY_S)
+        assert app.ended(task) == ("SUCCESS", 1)
+
+    def test_a_consumer_that_has_lost_its_claim_writes_no_result(self, app: App) -> None:
+        stale, current = Gate(), Gate()
+        first = app.start(wait=lambda: stale("stale"))
+        task = app.enqueue("wait")
+        until(lambda: stale.entered == ["stale"])
+        first.stop()
+        app.store.end_lease(app.queue.state().items[0].claim.lease_id)
+        app.start(wait=lambda: current("current"))
+        until(lambda: current.entered == ["current"])
+        stale.open()
+        assert first.join(LONG_S)
+        current.open()
+        assert app.ended(task) == ("SUCCESS", "current")
+
+    def test_a_coroutine_is_cancelled_once_its_task_runs_elsewhere(self, app: App) -> None:
+        begun, gate = threading.Event(), Gate()
+
+        async def wait() -> None:
+            begun.set()
+            await asyncio.Event().wait()
+
+        first = app.start(wait=wait)
+        task = app.enqueue("wait")
+        assert begun.wait(LONG_S)
+        first.stop()
+        app.store.end_lease(app.queue.state().items[0].claim.lease_id)
+        app.start(wait=gate)
+        assert first.join(LONG_S)
+        gate.open()
+        assert app.ended(task) == ("SUCCESS", None)
+
+    @pytest.mark.parametrize("killer_at", [0, 2], ids=["first", "last"])
+    def test_a_task_that_kills_its_consumers_is_a_dead_letter_and_its_neighbours_are_not(
+        self, app: App, kv_clock: Clock, killer_at: int
+    ) -> None:
+        """The three come back together after each death, and the neighbours take long enough to die each time."""
+        names = ["neighbour"] * 2
+        names.insert(killer_at, "killer")
+        tasks = [app.enqueue(name) for name in names]
+        for _ in range(3):
+            gate = Gate()
+            consumer = app.start(3, killer=gate, neighbour=gate)
+            until(lambda gate=gate: len(gate.entered) == 3)
+            app.crash(consumer)
+            gate.open()
+            kv_clock.advance(EXPIRY_S)
+
+        killer, neighbour = Gate(), Gate()
+        consumer = app.start(3, killer=killer, neighbour=neighbour)
+        until(lambda: any(report["running"] == 3 for report in app.metrics()["consumers"].values()))
+        until(lambda: len(killer.entered + neighbour.entered) > 0)
+        app.ended(barrier := self.barrier(app))
+        assert len(killer.entered + neighbour.entered) == 1, barrier
+        neighbour.open()
+        until(lambda: len(killer.entered) == 1)
+        app.crash(consumer)
+        killer.open()
+        kv_clock.advance(EXPIRY_S)
+
+        app.start(3, killer=killer, neighbour=neighbour)
+        ends = [app.ended(task) for task in tasks]
+        status, failure = ends.pop(killer_at)
+        assert (status, type(failure), len(killer.entered)) == ("FAILURE", serve.TaskInterrupted, 1)
+        assert (ends, len(neighbour.entered)) == ([("SUCCESS", None)] * 2, 2)
+        assert [letter[0] for letter in app.letters("failed")] == [tasks[killer_at]]
+
+    @staticmethod
+    def barrier(app: App) -> str:
+        """A task through another consumer, which takes as long as a start of the first one's tasks would."""
+        other = app.start(id=abs)
+        app.ended(task := app.enqueue("id", 1))
+        other.stop()
+        assert other.join(LONG_S)
+        return task
+
+    @pytest.mark.parametrize(("deaths", "text"), [(1, "[1]"), (2, "<unreadable>")])
+    def test_arguments_that_may_be_the_killer_stay_shut(
+        self, apps: Apps, kv_clock: Clock, deaths: int, text: str
+    ) -> None:
+        app = apps(max_retries=0)
+        task = app.enqueue("exit", 1)
+        for _ in range(deaths):
+            testing.crash(app.queue.claim())
+            kv_clock.advance(EXPIRY_S)
+        app.start(exit=sys.exit)
+        assert type(app.ended(task)[1]) is serve.TaskInterrupted
+        assert app.letters("failed")[0][2] == text

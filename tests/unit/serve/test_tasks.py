@@ -1,0 +1,178 @@
+"""A producer's calls, and the settings."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raft_actors import ConfigError, VersionDiffers, kv, serve
+from raft_actors.kv.testing import Clock
+from raft_actors.serve.blocking import run_blocking
+from raft_actors.serve.config import QueueConfig
+from tests.support.kv.tasks import App
+from tests.support.kv.waiters import until
+
+DAY_S = 86_400
+
+
+def test_a_task_is_an_item_and_a_record_in_the_first_format(app: App, kv_store: kv.Client) -> None:
+    task = app.enqueue("add", 1, kwargs={"b": 2})
+    record = kv_store.get(f"serve/tasks/{task}")
+    assert isinstance(record.pop("created_at"), float)
+    assert record == {
+        "format": 1,
+        "name": "add",
+        "status": "PENDING",
+        "runs": 0,
+        "has_raised": False,
+        "error": None,
+        "result": None,
+    }
+    [item] = kv_store.queue("serve/q").state().items
+    assert (item.key, kv.decode(item.value)) == (task, [[1], {"b": 2}])
+
+
+def test_a_record_may_have_further_fields_but_no_later_format(app: App, kv_store: kv.Client) -> None:
+    key = f"serve/tasks/{app.enqueue('add', task_id='a')}"
+    kv_store.put(key, kv_store.get(key) | {"priority": 1})
+    assert app.status("a") == ("PENDING", None)
+    kv_store.put(key, {"format": 2})
+    with pytest.raises(VersionDiffers, match="format 2"):
+        app.status("a")
+
+
+@pytest.mark.parametrize("room_bytes", range(0, 800, 100))
+def test_a_full_store_takes_neither_item_nor_record(app: App, kv_store: kv.Client, room_bytes: int) -> None:
+    kv_store.set_quota(kv_store.quota().state_bytes + room_bytes + 1)
+    with pytest.raises(kv.StoreFull):
+        app.enqueue("add", bytes(500))
+    assert (kv_store.scan(), app.queue.qsize()) == ({}, 0)
+
+
+@pytest.mark.parametrize(
+    ("call", "error"),
+    [
+        (lambda tasks: tasks.enqueue(print), kv.ArgumentInvalid),
+        (lambda tasks: tasks.enqueue("add", "text"), kv.ArgumentInvalid),
+        (lambda tasks: tasks.enqueue("add", kwargs=[1]), kv.ArgumentInvalid),
+        (lambda tasks: tasks.enqueue("add", priority=1), kv.ArgumentInvalid),
+        (lambda tasks: tasks.enqueue("add", countdown=-1), kv.ArgumentInvalid),
+        (lambda tasks: tasks.enqueue("add", task_id=""), kv.ArgumentInvalid),
+        (lambda tasks: tasks.enqueue("add", task_id=7), kv.ArgumentInvalid),
+        (lambda tasks: tasks.enqueue("add", [bytes(2**20)]), kv.ValueTooLarge),
+        (lambda tasks: tasks.enqueue("add", [(each for each in ())]), kv.ValueNotNative),
+        (lambda tasks: tasks.status("other"), serve.UnknownTask),
+        (lambda tasks: tasks.cancel(None), kv.ArgumentInvalid),
+    ],
+)
+def test_bad_input_is_refused_by_name(app: App, call: Callable[..., Any], error: type[Exception]) -> None:
+    with pytest.raises(error) as caught:
+        run_blocking(call(app.tasks))
+    assert type(pickle.loads(pickle.dumps(caught.value))) is error
+    assert (app.store.scan(), app.queue.qsize()) == ({}, 0)
+
+
+def test_a_task_with_a_known_id_is_not_enqueued_again(app: App) -> None:
+    calls: list[int] = []
+    assert app.enqueue("note", 1, task_id="a") == app.enqueue("note", 2, task_id="a") == "a"
+    app.start(note=calls.append)
+    app.ended("a")
+    app.enqueue("note", 3, task_id="a")
+    assert (app.status("a")[0], app.queue.state().unfinished, calls) == ("SUCCESS", 0, [1])
+
+
+def test_an_unknown_outcome_names_the_id_to_repeat_with(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def answer_is_lost(*arguments: Any) -> None:
+        await transact(*arguments)
+        raise kv.Timeout("no answer", outcome="unknown")
+
+    transact = kv.AsyncClient.transact
+    with monkeypatch.context() as patch:
+        patch.setattr(kv.AsyncClient, "transact", answer_is_lost)
+        with pytest.raises(kv.Timeout) as caught:
+            app.enqueue("add")
+    app.enqueue("add", task_id=caught.value.task_id)
+    assert app.queue.qsize() == 1
+
+
+def test_a_task_waits_for_its_countdown(app: App, kv_clock: Clock) -> None:
+    later, now = app.enqueue("id", 1, countdown=60), app.enqueue("id", 2)
+    app.start(id=abs)
+    app.ended(now)
+    assert (app.status(later)[0], app.metrics()["delayed"]) == ("PENDING", 1)
+    kv_clock.advance(60)
+    assert app.ended(later) == ("SUCCESS", 1)
+
+
+def test_a_result_expires_and_a_pending_task_never(app: App, kv_clock: Clock) -> None:
+    task = app.enqueue("id", 1)
+    kv_clock.advance(2 * DAY_S)
+    app.start(id=abs)
+    app.ended(task)
+    app.close()
+    kv_clock.advance(DAY_S - 1)
+    assert app.status(task) == ("SUCCESS", 1)
+    kv_clock.advance(2)
+    with pytest.raises(serve.UnknownTask):
+        app.status(task)
+    assert app.store.scan() == {}
+
+
+def test_a_revoked_task_never_runs_however_long_it_waits(app: App, kv_clock: Clock) -> None:
+    calls: list[int] = []
+    task = app.enqueue("note", 1)
+    assert [app.cancel(task), app.cancel(task), app.cancel("other")] == [True, False, False]
+    kv_clock.advance(2 * DAY_S)
+    app.start(note=calls.append)
+    until(lambda: app.queue.state().unfinished == 0)
+    assert (app.status(task), calls, app.letters("bad")) == (("REVOKED", None), [], [])
+    app.close()
+    kv_clock.advance(DAY_S + 1)
+    assert app.store.scan() == {}
+
+
+def test_a_task_that_has_ended_is_not_revoked(app: App) -> None:
+    app.start(id=abs)
+    app.ended(task := app.enqueue("id", 1))
+    assert (app.cancel(task), app.status(task)) == (False, ("SUCCESS", 1))
+
+
+def test_blocking_calls_work_on_an_event_loop(app: App) -> None:
+    async def endpoint() -> tuple[str, Any]:
+        return app.status(app.enqueue("add"))
+
+    assert asyncio.run(endpoint()) == ("PENDING", None)
+
+
+@pytest.mark.parametrize(
+    ("changes", "named"),
+    [
+        ({"adapter_config": None}, "adapter_config"),
+        ({"adapter_config": {"broker_url": "x"}}, "broker_url"),
+        ({"adapter_config": {"ttl_s": 1}}, "ttl_s"),
+        ({"adapter_config": {"result_ttl_s": None}}, "result_ttl_s"),
+        ({"adapter_config": {"timeout_s": float("nan")}}, "timeout_s"),
+        ({"adapter_config": {"backoff_s": 1}}, "backoff_s"),
+        ({"adapter_config": {"backoff_s": [2, 1]}}, "backoff_s"),
+        ({"max_retries": None}, "max_retries"),
+        ({"max_retries": 101}, "max_retries"),
+        ({"failed_task_queue_name": "q"}, "its own dead-letter queue"),
+        ({"unprocessable_task_queue_name": "q"}, "its own dead-letter queue"),
+    ],
+)
+def test_a_bad_setting_is_refused_by_name(changes: dict[str, Any], named: str) -> None:
+    good = {
+        "queue_name": "q",
+        "adapter_config": {"store": "jobs", "backoff_s": [0, 1]},
+        "max_retries": 0,
+        "failed_task_queue_name": None,
+        "unprocessable_task_queue_name": None,
+    }
+    assert QueueConfig.of(SimpleNamespace(**good)).adapter_config.store == "jobs"
+    with pytest.raises(ConfigError, match=named):
+        QueueConfig.of(SimpleNamespace(**good | changes))
