@@ -15,6 +15,9 @@ from typing import Any
 
 import pytest
 import ray
+
+pytest.importorskip("ray.serve")
+
 from ray import serve
 from ray.serve.config import AutoscalingConfig, AutoscalingPolicy
 from ray.serve.schema import TaskProcessorConfig, TaskResult
@@ -26,7 +29,7 @@ from tests.integration.libraries.guests import CONFIG, PROGRAM_S
 from tests.support.cluster.world import PATIENCE_S, eventually, kill_process, nothing_left_of
 from tests.support.repository.blocks import SERVE_PAGE, blocks
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")]
 
 STORE = "tasks"
 QUICK = {"health_check_period_s": 0.5, "graceful_shutdown_wait_loop_s": 0.1, "ray_actor_options": {"num_cpus": 0}}
@@ -35,8 +38,8 @@ QUICK = {"health_check_period_s": 0.5, "graceful_shutdown_wait_loop_s": 0.1, "ra
 @pytest.fixture(scope="module")
 def store(whole_ray: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[kv.Client]:
     with nothing_left_of(STORE):
-        data_dir = str(tmp_path_factory.mktemp(STORE))
-        with kv.start(STORE, data_dir=data_dir, config=CONFIG, timeout_s=PATIENCE_S) as client:
+        kv.start(STORE, data_dir=str(tmp_path_factory.mktemp(STORE)), config=CONFIG).close()
+        with kv.connect(STORE, timeout_s=PATIENCE_S) as client:
             serve.start(proxy_location="Disabled")
             yield client
             serve.shutdown()
@@ -177,10 +180,12 @@ def test_both_dead_letter_queues_have_consumers(name: str, store: kv.Client) -> 
     assert letter == ["ValueError: no luck", "['no luck']", "{}"]
     assert "in fail" in traceback
 
-    assert type(ended(tasks, task := tasks.enqueue_task_sync("unknown", [1]))[1]) is TaskUnprocessable
+    task = tasks.enqueue_task_sync("unknown", [1])
+    assert type(ended(tasks, task)[1]) is TaskUnprocessable
     assert store.wait_for(f"letters/{task.id}") == ["unknown", "[1]", "{}"]
 
-    assert type(ended(tasks, task := tasks.enqueue_task_sync("die"))[1]) is TaskInterrupted
+    task = tasks.enqueue_task_sync("die")
+    assert type(ended(tasks, task)[1]) is TaskInterrupted
     assert "TaskInterrupted" in store.wait_for(f"letters/{task.id}")[0]
     assert store.get("deaths") == 2
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raft_actors import UnknownGroup, kv
-from raft_actors.kv.testing import Clock
+from raft_actors.kv.testing import ManualClock
 from raft_actors.serve import QueueLengthPolicy, autoscaling
 from tests.support.kv.tasks import App, Gate
 from tests.support.kv.waiters import until
@@ -25,7 +25,7 @@ def policy() -> QueueLengthPolicy:
 
 
 def test_it_counts_requests_and_the_tasks_that_wait_or_run(
-    app: App, policy: QueueLengthPolicy, kv_clock: Clock
+    app: App, policy: QueueLengthPolicy, kv_clock: ManualClock
 ) -> None:
     app.enqueue("later", countdown=5)
     until(lambda: policy(context()) == (0, {"queue_length": 0}))

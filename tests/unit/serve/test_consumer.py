@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raft_actors import DaemonFailed, UnknownGroup, kv
-from raft_actors.kv.testing import Clock
+from raft_actors.kv.testing import ManualClock
 from raft_actors.serve import replica
 from tests.support.kv.tasks import EXPIRY_S, App, Gate
 from tests.support.kv.waiters import LONG_S, until
@@ -28,7 +28,9 @@ def test_it_runs_and_claims_as_many_tasks_as_its_concurrency(app: App) -> None:
     until(lambda: list(app.metrics()["consumers"].values()) == [{"concurrency": 3, "running": 0, "SUCCESS": 5}])
 
 
-def test_a_report_ends_with_its_consumer_and_belongs_to_its_queue(apps: Callable[..., App], kv_clock: Clock) -> None:
+def test_a_report_ends_with_its_consumer_and_belongs_to_its_queue(
+    apps: Callable[..., App], kv_clock: ManualClock
+) -> None:
     app = apps()
     stopped, crashed, _ = app.start(), app.start(), apps(queue_name="q/other").start()
     until(lambda: app.store.count("serve/consumers/") == 3)

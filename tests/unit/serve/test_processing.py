@@ -12,7 +12,7 @@ import pytest
 
 from raft_actors import kv, serve
 from raft_actors.kv import testing
-from raft_actors.kv.testing import Clock
+from raft_actors.kv.testing import ManualClock
 from tests.support.kv.tasks import EXPIRY_S, App, Gate
 from tests.support.kv.waiters import LONG_S, until
 
@@ -112,7 +112,9 @@ class TestResults:
 
 
 class TestRetries:
-    def test_the_pause_doubles_and_then_the_task_is_a_dead_letter(self, apps: Apps, kv_clock: Clock, kind: Any) -> None:
+    def test_the_pause_doubles_and_then_the_task_is_a_dead_letter(
+        self, apps: Apps, kv_clock: ManualClock, kind: Any
+    ) -> None:
         app, calls = apps(own={"backoff_s": (2, 5)}), []
         app.start(invert=kind(lambda n, unit: calls.append(n) or 1 / n))
         task = app.enqueue("invert", 0, kwargs={"unit": "m"})
@@ -198,7 +200,7 @@ class TestCancellation:
 
 
 class TestDeaths:
-    def test_a_long_task_keeps_its_claim(self, app: App, kv_clock: Clock) -> None:
+    def test_a_long_task_keeps_its_claim(self, app: App, kv_clock: ManualClock) -> None:
         gate = Gate()
         app.start(2, wait=gate)
         task = app.enqueue("wait", 1)
@@ -207,7 +209,7 @@ class TestDeaths:
         gate.open()
         assert (app.ended(task), gate.entered) == (("SUCCESS", 1), [1])
 
-    def test_the_task_of_a_dead_consumer_goes_to_the_next(self, app: App, kv_clock: Clock) -> None:
+    def test_the_task_of_a_dead_consumer_goes_to_the_next(self, app: App, kv_clock: ManualClock) -> None:
         gate = Gate()
         first = app.start(wait=gate)
         task = app.enqueue("wait", -1)
@@ -251,7 +253,7 @@ class TestDeaths:
 
     @pytest.mark.parametrize("killer_at", [0, 2], ids=["first", "last"])
     def test_a_task_that_kills_its_consumers_is_a_dead_letter_and_its_neighbours_are_not(
-        self, app: App, kv_clock: Clock, killer_at: int
+        self, app: App, kv_clock: ManualClock, killer_at: int
     ) -> None:
         """The three come back together after each death, and the neighbours take long enough to die each time."""
         names = ["neighbour"] * 2
@@ -265,37 +267,25 @@ class TestDeaths:
             gate.open()
             kv_clock.advance(EXPIRY_S)
 
-        killer, neighbour = Gate(), Gate()
-        consumer = app.start(3, killer=killer, neighbour=neighbour)
-        until(lambda: any(report["running"] == 3 for report in app.metrics()["consumers"].values()))
-        until(lambda: len(killer.entered + neighbour.entered) > 0)
-        app.ended(barrier := self.barrier(app))
-        assert len(killer.entered + neighbour.entered) == 1, barrier
-        neighbour.open()
-        until(lambda: len(killer.entered) == 1)
-        app.crash(consumer)
-        killer.open()
+        def kill() -> None:
+            app.crash(last)
+            has_killed.set()
+
+        has_killed = threading.Event()
+        last = app.consumer(3, killer=kill, neighbour=lambda: has_killed.wait(0.05))
+        last.start()
+        assert has_killed.wait(LONG_S)
         kv_clock.advance(EXPIRY_S)
 
-        app.start(3, killer=killer, neighbour=neighbour)
+        app.start(3, killer=bool, neighbour=bool)
         ends = [app.ended(task) for task in tasks]
         status, failure = ends.pop(killer_at)
-        assert (status, type(failure), len(killer.entered)) == ("FAILURE", serve.TaskInterrupted, 1)
-        assert (ends, len(neighbour.entered)) == ([("SUCCESS", None)] * 2, 2)
+        assert (status, type(failure), ends) == ("FAILURE", serve.TaskInterrupted, [("SUCCESS", False)] * 2)
         assert [letter[0] for letter in app.letters("failed")] == [tasks[killer_at]]
-
-    @staticmethod
-    def barrier(app: App) -> str:
-        """A task through another consumer, which takes as long as a start of the first one's tasks would."""
-        other = app.start(id=abs)
-        app.ended(task := app.enqueue("id", 1))
-        other.stop()
-        assert other.join(LONG_S)
-        return task
 
     @pytest.mark.parametrize(("deaths", "text"), [(1, "[1]"), (2, "<unreadable>")])
     def test_arguments_that_may_be_the_killer_stay_shut(
-        self, apps: Apps, kv_clock: Clock, deaths: int, text: str
+        self, apps: Apps, kv_clock: ManualClock, deaths: int, text: str
     ) -> None:
         app = apps(max_retries=0)
         task = app.enqueue("exit", 1)

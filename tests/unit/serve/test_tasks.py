@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raft_actors import ConfigError, VersionDiffers, kv, serve
-from raft_actors.kv.testing import Clock
+from raft_actors.kv.testing import ManualClock
 from raft_actors.serve.blocking import run_blocking
 from raft_actors.serve.config import QueueConfig
 from tests.support.kv.tasks import App
@@ -100,7 +100,7 @@ def test_an_unknown_outcome_names_the_id_to_repeat_with(app: App, monkeypatch: p
     assert app.queue.qsize() == 1
 
 
-def test_a_task_waits_for_its_countdown(app: App, kv_clock: Clock) -> None:
+def test_a_task_waits_for_its_countdown(app: App, kv_clock: ManualClock) -> None:
     later, now = app.enqueue("id", 1, countdown=60), app.enqueue("id", 2)
     app.start(id=abs)
     app.ended(now)
@@ -109,7 +109,7 @@ def test_a_task_waits_for_its_countdown(app: App, kv_clock: Clock) -> None:
     assert app.ended(later) == ("SUCCESS", 1)
 
 
-def test_a_result_expires_and_a_pending_task_never(app: App, kv_clock: Clock) -> None:
+def test_a_result_expires_and_a_pending_task_never(app: App, kv_clock: ManualClock) -> None:
     task = app.enqueue("id", 1)
     kv_clock.advance(2 * DAY_S)
     app.start(id=abs)
@@ -123,7 +123,7 @@ def test_a_result_expires_and_a_pending_task_never(app: App, kv_clock: Clock) ->
     assert app.store.scan() == {}
 
 
-def test_a_revoked_task_never_runs_however_long_it_waits(app: App, kv_clock: Clock) -> None:
+def test_a_revoked_task_never_runs_however_long_it_waits(app: App, kv_clock: ManualClock) -> None:
     calls: list[int] = []
     task = app.enqueue("note", 1)
     assert [app.cancel(task), app.cancel(task), app.cancel("other")] == [True, False, False]
