@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
+.PHONY: help bench-coordination bench-serve demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
 
 help: ## say what there is
 	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
@@ -193,6 +193,11 @@ bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5 SHAPE= PUBLISH=: another commit a
 
 bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what they are compared with
 	$(BIN)/python -m tests.benchmarks coordination
+
+bench-serve: build/libraries/.extras ## TURNS=5: Serve tasks a second beside Ray's Celery adapter on redis; about 2 minutes
+	build/libraries/bin/python -m pip --disable-pip-version-check --quiet install --constraint constraints.txt \
+		--constraint tests/integration/libraries/constraints.txt celery redis
+	build/libraries/bin/python -m tests.benchmarks.serve_tasks --turns $(TURNS)
 
 failover: $(STAMP) ## KILLS=10: from the leader's SIGKILL to the next acknowledged put
 	$(BIN)/python -m tests.benchmarks failover --kills $(KILLS)

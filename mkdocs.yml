@@ -59,6 +59,7 @@ nav:
       - guide/watches.md
       - guide/rate-limits-and-settings.md
       - guide/asyncio.md
+      - guide/serve-tasks.md
       - guide/state-machine.md
       - guide/fault-injection.md
       - guide/analysing-a-run.md
@@ -83,6 +84,7 @@ nav:
           - reference/api/store.md
           - reference/api/client.md
           - reference/api/recipes.md
+          - reference/api/serve.md
           - reference/api/groups.md
           - reference/api/faults.md
           - reference/api/analysis.md

@@ -46,6 +46,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("raft_actors.kv.client", "raft_actors.kv.discovery", "raft_actors.kv.admin", "raft_actors.kv.backup"),
     ("raft_actors.kv",),
     ("raft_actors.kv.testing.*", "raft_actors.kv.pytest_plugin"),
+    ("raft_actors.serve.*",),
     ("raft_actors.analysis.*",),
     ("raft_actors.kv.cli.*", "raft_actors.kv.__main__"),
 )
@@ -82,6 +83,7 @@ RAY_AT_THE_RIM = (
     "kv/admin.py",
     "kv/testing/on_ray.py",
     "kv/cli/*",
+    "raft_actors/serve/adapter.py",
 )
 
 SHELLS = (
@@ -303,6 +305,7 @@ BANS = (
             "raft_actors/__init__.py",
             "raft_actors/faults/__init__.py",
             "raft_actors/network/__init__.py",
+            "raft_actors/serve/__init__.py",
             "kv/recipes/__init__.py",
             "kv/testing/__init__.py",
             "kv/__init__.py",

@@ -32,6 +32,7 @@ WITHOUT_RAY = (
     "raft_actors.kv.errors",
     "raft_actors.kv.server.machine",
 )
+NEEDS_SERVE = "raft_actors.serve.adapter"
 
 
 def run(code: str, *first_on_path: Path) -> subprocess.CompletedProcess[str]:
@@ -82,7 +83,7 @@ def test_a_users_own_modules_of_our_folders_names_are_left_alone(ours: Sources, 
     (tmp_path / "kv.py").write_text("OWN = 1\n")
     (tmp_path / "analysis").mkdir()
     (tmp_path / "analysis" / "__init__.py").write_text("raise SystemExit('imported')\n")
-    modules = [file.module for file in ours.files if not file.module.endswith("__main__")]
+    modules = [file.module for file in ours.files if not file.module.endswith(("__main__", NEEDS_SERVE))]
     assert loaded_with(modules, ["kv", "analysis"], tmp_path) == []
     done = run("import kv, raft_actors\nprint(kv.OWN, raft_actors.kv.KVError.__name__)", tmp_path)
     assert done.stdout == "1 OperationError\n", done.stderr

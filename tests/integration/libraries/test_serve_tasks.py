@@ -23,7 +23,7 @@ from ray.serve.config import AutoscalingConfig, AutoscalingPolicy
 from ray.serve.schema import TaskProcessorConfig, TaskResult
 from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
 
-from raft_actors import kv
+from raft_actors import UnknownGroup, kv
 from raft_actors.serve import Adapter, TaskInterrupted, TaskUnprocessable
 from tests.integration.libraries.guests import CONFIG, PROGRAM_S
 from tests.support.cluster.world import PATIENCE_S, eventually, kill_process, nothing_left_of
@@ -32,6 +32,7 @@ from tests.support.repository.blocks import SERVE_PAGE, blocks
 pytestmark = [pytest.mark.cluster, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")]
 
 STORE = "tasks"
+TTL_S = 5
 QUICK = {"health_check_period_s": 0.5, "graceful_shutdown_wait_loop_s": 0.1, "ray_actor_options": {"num_cpus": 0}}
 
 
@@ -54,7 +55,7 @@ def name(store: kv.Client, request: pytest.FixtureRequest) -> Iterator[str]:
 
 
 def config_of(queue_name: str, store: str = STORE, **others: Any) -> TaskProcessorConfig:
-    own = {"store": store, "ttl_s": 5, "backoff_s": (0.01, 0.1), "timeout_s": 60}
+    own = {"store": store, "ttl_s": TTL_S, "backoff_s": (0.01, 0.1), "timeout_s": 60}
     return TaskProcessorConfig(queue_name=queue_name, adapter="raft_actors.serve.Adapter", adapter_config=own, **others)
 
 
@@ -280,18 +281,33 @@ def test_no_task_is_lost_while_replicas_and_the_stores_leader_are_killed(name: s
     assert any(store.get(f"serve/tasks/{task.id}")["runs"] > 1 for task in enqueued), "no kill has hit a task"
 
 
-def test_a_replica_waits_for_a_store_that_starts_late_and_starts_again(name: str, tmp_path: Path) -> None:
-    class Echo:
+def test_tasks_wait_for_a_store_that_starts_late_and_outlast_its_restart(name: str, tmp_path: Path) -> None:
+    class Slow:
         @task_handler
-        def echo(self, value: int) -> int:
-            return value
+        async def outlast(self, seconds: float) -> float:
+            (tmp_path / "begun").touch()
+            while not (tmp_path / "down").exists():
+                await asyncio.sleep(0.05)
+            await asyncio.sleep(seconds)
+            (tmp_path / "ended").touch()
+            return seconds
 
-    tasks, _ = deploy(Echo, config_of(name, store="late"))
+    def start() -> None:
+        kv.start("late", members=1, data_dir=str(tmp_path / "late"), config=CONFIG).close()
+
+    tasks, _ = deploy(Slow, config_of(name, store="late", max_retries=0))
+    with pytest.raises(UnknownGroup):
+        tasks.enqueue_task_sync("outlast", [0])
     with nothing_left_of("late"):
-        for life in range(2):
-            kv.start("late", members=1, data_dir=str(tmp_path / "late"), config=CONFIG).close()
-            assert ended(tasks, tasks.enqueue_task_sync("echo", [life])) == ("SUCCESS", life)
-            kv.shutdown("late")
+        start()
+        task = tasks.enqueue_task_sync("outlast", [TTL_S + 1])
+        eventually((tmp_path / "begun").exists)
+        kv.shutdown("late")
+        (tmp_path / "down").touch()
+        eventually((tmp_path / "ended").exists)
+        start()
+        assert ended(tasks, task) == ("SUCCESS", TTL_S + 1)
+        assert ended(tasks, tasks.enqueue_task_sync("outlast", [0])) == ("SUCCESS", 0)
 
 
 def test_the_guides_page_prints_what_it_shows(whole_ray: None, tmp_path: Path) -> None:
