@@ -17,7 +17,7 @@ from raft_actors.serve.config import QueueConfig
 from raft_actors.serve.consumer import Consumer
 from raft_actors.serve.handlers import Handler, Handlers
 from raft_actors.serve.processing import LOG
-from raft_actors.serve.records import Record
+from raft_actors.serve.records import TaskRecord
 from raft_actors.serve.tasks import Tasks
 
 
@@ -123,7 +123,7 @@ class Adapter(TaskProcessorAdapter):  # type: ignore[misc]  # Ray has no types
         """Like `health_check_sync`."""
         return [{name: {"ok": "pong"}} for name in await self._tasks.consumers()]
 
-    def _result(self, task_id: str, record: Record) -> TaskResult:
+    def _result(self, task_id: str, record: TaskRecord) -> TaskResult:
         result = record.decoded_result(self._tasks.config.adapter_config.allow_pickle)
         return TaskResult(id=task_id, status=record.status, created_at=record.created_at, result=result)
 

@@ -17,7 +17,7 @@ from raft_actors import kv
 from raft_actors.errors import DaemonFailed, RaftActorsError
 from raft_actors.failures import Failures
 from raft_actors.serve.handlers import Handlers
-from raft_actors.serve.processing import LOG, ClaimedTask, Context, with_retries
+from raft_actors.serve.processing import LOG, ClaimedTask, ConsumerContext, with_retries
 from raft_actors.serve.records import consumers_prefix, describe
 from raft_actors.serve.tasks import Tasks, queue_of
 
@@ -100,7 +100,7 @@ class Consumer:
 
     async def _consume(self) -> None:
         store = await with_retries(self._failures, "the consumer waits for its store", self._tasks.connect)
-        context = Context(
+        context = ConsumerContext(
             config=self._config,
             store=store,
             handlers=self._handlers,
@@ -119,7 +119,7 @@ class Consumer:
             with contextlib.suppress(RaftActorsError):
                 await store.delete(self._report_key, timeout_s=FAREWELL_S)
 
-    async def _work(self, context: Context, queue: kv.AsyncQueue) -> NoReturn:
+    async def _work(self, context: ConsumerContext, queue: kv.AsyncQueue) -> NoReturn:
         """Processes one task after the other. A cancellation ends the wait for a task, and not a task that runs."""
         ttl_s = self._config.adapter_config.ttl_s
         while True:
@@ -132,7 +132,7 @@ class Consumer:
                 processing.add_done_callback(self._running.discard)
                 await asyncio.shield(processing)
 
-    async def _report(self, context: Context) -> NoReturn:
+    async def _report(self, context: ConsumerContext) -> NoReturn:
         """Keeps a key that expires with this consumer. It is written when it changes, and before it expires."""
         ttl_s, loop = self._config.adapter_config.ttl_s, asyncio.get_running_loop()
         written, due_s = None, 0.0

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 Handler: TypeAlias = Callable[..., Any]
 
 
-class Outcome(NamedTuple):
+class HandlerEnd(NamedTuple):
     """How a handler has ended."""
 
     result: Any = None
@@ -42,7 +42,7 @@ class Handlers:
                     await held.enter_async_context(self._slots)
             yield
 
-    def call(self, name: str, args: list[Any], kwargs: dict[str, Any]) -> Future[Outcome]:
+    def call(self, name: str, args: list[Any], kwargs: dict[str, Any]) -> Future[HandlerEnd]:
         """Starts the handler. Cancelling the future cancels a coroutine; it fails for a thread that has begun."""
         handler = self.by_name[name]
         if inspect.iscoroutinefunction(handler):
@@ -54,15 +54,15 @@ class Handlers:
         self._threads.shutdown(wait=False)
 
 
-def _call(handler: Handler, args: list[Any], kwargs: dict[str, Any]) -> Outcome:
+def _call(handler: Handler, args: list[Any], kwargs: dict[str, Any]) -> HandlerEnd:
     try:
-        return Outcome(handler(*args, **kwargs))
+        return HandlerEnd(handler(*args, **kwargs))
     except BaseException as failure:
-        return Outcome(failure=failure)
+        return HandlerEnd(failure=failure)
 
 
-async def _await(handler: Handler, args: list[Any], kwargs: dict[str, Any]) -> Outcome:
+async def _await(handler: Handler, args: list[Any], kwargs: dict[str, Any]) -> HandlerEnd:
     try:
-        return Outcome(await handler(*args, **kwargs))
+        return HandlerEnd(await handler(*args, **kwargs))
     except BaseException as failure:  # `sys.exit()` in a task would end the replica's loop
-        return Outcome(failure=failure)
+        return HandlerEnd(failure=failure)

@@ -26,8 +26,8 @@ from raft_actors.failures import Failures
 from raft_actors.retry import Backoff
 from raft_actors.serve.config import QueueConfig
 from raft_actors.serve.errors import TaskInterrupted, TaskUnprocessable
-from raft_actors.serve.handlers import Handlers, Outcome
-from raft_actors.serve.records import Record, describe, task_key, text_of
+from raft_actors.serve.handlers import HandlerEnd, Handlers
+from raft_actors.serve.records import TaskRecord, describe, task_key, text_of
 from raft_actors.serve.tasks import add_task, new_task_id, queue_of, read_record
 
 T = TypeVar("T")
@@ -71,7 +71,7 @@ async def with_retries(failures: Failures, activity: str, call: Callable[[], Awa
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Context:
+class ConsumerContext:
     """What the tasks of one consumer share."""
 
     config: QueueConfig
@@ -91,14 +91,14 @@ class _DeadLetter(NamedTuple):
 class ClaimedTask:
     """A task from its claim until its item is acknowledged or given back."""
 
-    def __init__(self, context: Context, claim: kv.AsyncClaim) -> None:
+    def __init__(self, context: ConsumerContext, claim: kv.AsyncClaim) -> None:
         self._context = context
         self._config = context.config
         self._store = context.store
         self._claim = claim
         self._id = claim.key or new_task_id()
-        self._record = Record(name="", created_at=time.time())
-        """As it was last read. An item that the adapter did not enqueue has none, and so is unprocessable."""
+        self._record = TaskRecord(name="", created_at=time.time())
+        """The latest read. An item that the adapter did not enqueue has none, and so is unprocessable."""
 
     async def process(self) -> None:
         """Never raises an `Exception`: one task must not end its consumer."""
@@ -134,17 +134,17 @@ class ClaimedTask:
             args, kwargs = self._claim.value
         except (kv.ValueUnreadable, kv.ValueOpaque) as failure:
             return await self._reject(f"the arguments cannot be read: {failure}")
-        outcome = await self._outcome(self._context.handlers.call(self._record.name, args, kwargs), run)
-        if outcome is None:
+        end = await self._wait_for(self._context.handlers.call(self._record.name, args, kwargs), run)
+        if end is None:
             await self._abandon()
-        elif outcome.failure is None:
-            await self._succeed(outcome.result)
+        elif end.failure is None:
+            await self._succeed(end.result)
         elif run >= self._config.runs_max:
-            await self._fail(outcome.failure)
+            await self._fail(end.failure)
         else:
-            await self._retry(outcome.failure, run)
+            await self._retry(end.failure, run)
 
-    async def _outcome(self, call: Future[Outcome], run: int) -> Outcome | None:
+    async def _wait_for(self, call: Future[HandlerEnd], run: int) -> HandlerEnd | None:
         """Waits for the handler. Returns None if it was cancelled, for the task is revoked or runs elsewhere."""
         ended = asyncio.wrap_future(call)
         while not (await asyncio.wait([ended], timeout=POLL_S))[0]:
@@ -212,10 +212,10 @@ class ClaimedTask:
                         return text_of([other]), "{}"
         return "<unreadable>", "<unreadable>"
 
-    async def _finish(self, ended: Record, letter: _DeadLetter | None = None) -> None:
+    async def _finish(self, ended: TaskRecord, letter: _DeadLetter | None = None) -> None:
         """Ends the task in one commit. A task that was revoked meanwhile stays so."""
 
-        async def finish(t: kv.AsyncTransaction) -> Record:
+        async def finish(t: kv.AsyncTransaction) -> TaskRecord:
             t.ack(self._claim)
             record = await self._read(t)
             if record.status == "PENDING":
@@ -230,7 +230,7 @@ class ClaimedTask:
 
     # -- the store ----------------------------------------------------------------------------------------------------
 
-    async def _read(self, reader: kv.AsyncClient | kv.AsyncTransaction) -> Record:
+    async def _read(self, reader: kv.AsyncClient | kv.AsyncTransaction) -> TaskRecord:
         self._record = await read_record(reader, self._id) or self._record
         return self._record
 

@@ -19,7 +19,7 @@ FORMAT: Final = 1
 TEXT_CHARACTERS_MAX: Final = 50_000
 """Length of an error, a traceback or arguments as text. A dead letter has four such texts, which fit in 1 MiB."""
 
-Status: TypeAlias = Literal["PENDING", "SUCCESS", "FAILURE", "REVOKED"]
+TaskStatus: TypeAlias = Literal["PENDING", "SUCCESS", "FAILURE", "REVOKED"]
 
 
 def store_queue_name(queue_name: str) -> str:
@@ -36,13 +36,13 @@ def consumers_prefix(queue_name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Record:
+class TaskRecord:
     """The state of one task."""
 
     name: str
     created_at: float
     """Seconds since 1970, by the producer's clock."""
-    status: Status = "PENDING"
+    status: TaskStatus = "PENDING"
     runs: int = 0
     """How many runs have begun. The first is not written until it raises: its claim stands for it."""
     has_raised: bool = False

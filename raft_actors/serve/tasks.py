@@ -15,7 +15,7 @@ from typing import Any, Final
 from raft_actors import kv
 from raft_actors.serve.config import QueueConfig
 from raft_actors.serve.errors import UnknownTask
-from raft_actors.serve.records import Record, consumers_prefix, store_queue_name, task_key
+from raft_actors.serve.records import TaskRecord, consumers_prefix, store_queue_name, task_key
 
 CLAIMS_MAX: Final = 255
 """The `tries` of every queue of tasks, the most that a store allows. The consumer counts runs, and decides sooner."""
@@ -51,13 +51,13 @@ class Tasks:
         task_id: str | None = None,
         countdown: float = 0,
         **unknown: Any,
-    ) -> tuple[str, Record]:
+    ) -> tuple[str, TaskRecord]:
         """Returns the task's id and its record: the existing one, if the store has a task with that id."""
         _require_call(name, args, kwargs, unknown)
         store, chosen_id = await self.connect(), new_task_id() if task_id is None else task_id
         arguments = list(args or ()), dict(kwargs or {})
 
-        async def add(t: kv.AsyncTransaction) -> Record:
+        async def add(t: kv.AsyncTransaction) -> TaskRecord:
             existing = None if task_id is None else await read_record(t, task_id)
             queue = queue_of(store, self.config.queue_name)
             return existing or add_task(t, queue, chosen_id, name, *arguments, delay_s=countdown)
@@ -70,7 +70,7 @@ class Tasks:
                 failure.add_note(f"enqueue it again with task_id={chosen_id!r}, and it is in the queue once")
             raise
 
-    async def status(self, task_id: str) -> Record:
+    async def status(self, task_id: str) -> TaskRecord:
         """Raises `UnknownTask`."""
         if (record := await read_record(await self.connect(), task_id)) is None:
             raise UnknownTask(
@@ -109,10 +109,10 @@ def queue_of(store: kv.AsyncClient, queue_name: str) -> kv.AsyncQueue:
     return store.queue(store_queue_name(queue_name), tries=CLAIMS_MAX)
 
 
-async def read_record(reader: kv.AsyncClient | kv.AsyncTransaction, task_id: str) -> Record | None:
+async def read_record(reader: kv.AsyncClient | kv.AsyncTransaction, task_id: str) -> TaskRecord | None:
     if not isinstance(task_id, str):
         raise kv.ArgumentInvalid(f"a task's id is a str, not a {type(task_id).__name__}: pass `task.id`")
-    return Record.from_stored(await reader.get(task_key(task_id)))
+    return TaskRecord.from_stored(await reader.get(task_key(task_id)))
 
 
 def add_task(
@@ -124,9 +124,9 @@ def add_task(
     kwargs: dict[str, Any],
     *,
     delay_s: float = 0,
-) -> Record:
+) -> TaskRecord:
     """Writes a task's item and its record in one commit."""
-    record = Record(name=name, created_at=time.time())
+    record = TaskRecord(name=name, created_at=time.time())
     t.enqueue(queue, [args, kwargs], key=task_id, delay_s=delay_s)
     t.put(task_key(task_id), record.stored())
     return record

@@ -262,6 +262,7 @@ def test_no_task_is_lost_while_replicas_and_the_stores_leader_are_killed(name: s
         store.delete_prefix("pids/")
         while True:
             enqueued.extend(tasks.enqueue_task_sync("square", [len(enqueued)]) for _ in range(40))
+            eventually(lambda: tasks.get_metrics_sync()["waiting"] < 100)
             if len(pids := set(store.scan("pids/").values()) - killed) == 2:
                 return sorted(pids)
 
@@ -276,7 +277,8 @@ def test_no_task_is_lost_while_replicas_and_the_stores_leader_are_killed(name: s
             kill_process(status.members[status.leader].pid)
     queue = store.queue(f"serve/{name}")
     queue.join(timeout_s=PATIENCE_S)
-    assert [ended(tasks, task) for task in enqueued] == [("SUCCESS", number**2) for number in range(len(enqueued))]
+    results = [tasks.get_task_status_sync(task.id).result for task in enqueued]
+    assert results == [number**2 for number in range(len(enqueued))]
     assert queue.state().dead == 0
     assert any(store.get(f"serve/tasks/{task.id}")["runs"] > 1 for task in enqueued), "no kill has hit a task"
 
