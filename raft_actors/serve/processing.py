@@ -98,7 +98,7 @@ class ClaimedTask:
         self._claim = claim
         self._id = claim.key or new_task_id()
         self._record = TaskRecord(name="", created_at=time.time())
-        """The latest read. An item that the adapter did not enqueue has none, and so is unprocessable."""
+        """The latest state. An item that the adapter did not enqueue has none, and so is unprocessable."""
 
     async def process(self) -> None:
         """Never raises an `Exception`: one task must not end its consumer."""
@@ -166,13 +166,13 @@ class ClaimedTask:
         """Changes the record, and returns True, if the task is still pending. The record does not grow, so a full store
         allows it."""
 
-        async def update(t: kv.AsyncTransaction) -> bool:
-            record = await self._read(t)
-            if record.status == "PENDING":
-                t.put(task_key(self._id), replace(record, **changes).stored())
-            return record.status == "PENDING"
+        async def update(t: kv.AsyncTransaction) -> None:
+            if (await self._read(t)).status == "PENDING":
+                self._record = replace(self._record, **changes)
+                t.put(task_key(self._id), self._record.stored())
 
-        return await self._retrying(lambda: self._store.transact(update, fence=self._claim, timeout_s=COMMIT_S))
+        await self._retrying(lambda: self._store.transact(update, fence=self._claim, timeout_s=COMMIT_S))
+        return self._record.status == "PENDING"
 
     # -- ending -------------------------------------------------------------------------------------------------------
 

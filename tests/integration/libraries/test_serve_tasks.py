@@ -126,7 +126,7 @@ def worker() -> type:
         @task_handler
         async def square(self, number: int) -> int:
             await self.store.aio.put(f"pids/{os.getpid()}", os.getpid())
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(0.2)
             return number * number
 
     return Worker
@@ -325,4 +325,5 @@ def test_the_guides_page_prints_what_it_shows(whole_ray: None, tmp_path: Path) -
             timeout=PROGRAM_S,
             check=False,
         )
-    assert done.stdout == blocks(SERVE_PAGE, "text"), done.stderr
+    printed = [line for line in done.stdout.splitlines() if "(raylet)" not in line]
+    assert printed == blocks(SERVE_PAGE, "text").splitlines(), done.stderr

@@ -218,7 +218,7 @@ class TestDeaths:
         gate.open()
         app.start(wait=abs)
         kv_clock.advance(EXPIRY_S)
-        assert app.ended(task) == ("SUCCESS", 1)
+        assert (app.ended(task), app.store.get(f"serve/tasks/{task}")["runs"]) == (("SUCCESS", 1), 2)
 
     def test_a_consumer_that_has_lost_its_claim_writes_no_result(self, app: App) -> None:
         stale, current = Gate(), Gate()
