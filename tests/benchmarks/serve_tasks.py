@@ -6,6 +6,7 @@ members, which sync every write. One redis syncs every write too; the other keep
 
 from __future__ import annotations
 
+import gc
 import shutil
 import threading
 import time
@@ -103,6 +104,19 @@ def celery_on_redis(directory: Path, *, is_synced: bool) -> Iterator[TaskProcess
         )
 
 
+def measure(configs: dict[str, TaskProcessorConfig], turns: int, count: int) -> dict[str, dict[str, list[float]]]:
+    """Returns the rate of each turn, by shape and side."""
+    sides = {name: Side(config) for name, config in configs.items()}
+    for side in sides.values():
+        side.turn(4 * CONCURRENCY)  # connections and threads come with the first tasks
+    rates: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    for _ in range(turns):
+        for name, side in sides.items():
+            for shape, rate in side.turn(count).items():
+                rates[shape][name].append(rate)
+    return rates
+
+
 def figures(rates: dict[str, dict[str, list[float]]]) -> Iterator[Figure]:
     for shape, by_side in rates.items():
         for side, values in by_side.items():
@@ -113,7 +127,7 @@ def figures(rates: dict[str, dict[str, list[float]]]) -> Iterator[Figure]:
 
 @click.command(help=__doc__)
 @click.option("--turns", default=5, show_default=True, type=click.IntRange(1))
-@click.option("--count", default=1000, show_default=True, type=click.IntRange(1), help="Tasks of one turn and shape.")
+@click.option("--count", default=500, show_default=True, type=click.IntRange(1), help="Tasks of one turn and shape.")
 def main(turns: int, count: int) -> None:
     if shutil.which("redis-server") is None:
         raise click.ClickException("redis is missing: apt-get install redis-server")
@@ -129,14 +143,8 @@ def main(turns: int, count: int) -> None:
         }
         serve.start(proxy_location="Disabled")
         running.callback(serve.shutdown)
-        sides = {name: Side(config) for name, config in configs.items()}
-        for side in sides.values():
-            side.turn(4 * CONCURRENCY)  # connections and threads come with the first tasks
-        rates: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
-        for _ in range(turns):
-            for name, side in sides.items():
-                for shape, rate in side.turn(count).items():
-                    rates[shape][name].append(rate)
+        rates = measure(configs, turns, count)
+        gc.collect()  # Celery's results call redis when they are collected, and try for minutes if it is gone
         versions = f"celery {version('celery')}, redis {program_version('redis-server')}"
         click.echo(
             f"{table(list(figures(rates)))}\n\n{', '.join(machine(directory, ray.__version__).values())}, {versions}"

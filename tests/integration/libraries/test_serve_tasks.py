@@ -312,6 +312,24 @@ def test_tasks_wait_for_a_store_that_starts_late_and_outlast_its_restart(name: s
         assert ended(tasks, tasks.enqueue_task_sync("outlast", [0])) == ("SUCCESS", 0)
 
 
+def test_serves_local_testing_mode_runs_tasks_on_a_store_in_memory(kv_store: kv.Client) -> None:
+    @serve.deployment
+    @task_consumer(task_processor_config=(config := config_of("local")))
+    class Echo:
+        @task_handler
+        async def echo(self, value: int) -> int:
+            return value
+
+        def stop(self) -> None:
+            self.__del__()
+
+    handle = serve.run(Echo.bind(), _local_testing_mode=True)
+    tasks = instantiate_adapter_from_config(config)
+    assert ended(tasks, tasks.enqueue_task_sync("echo", [1])) == ("SUCCESS", 1)
+    handle.stop.remote().result()
+    assert tasks.health_check_sync() == []
+
+
 def test_the_guides_page_prints_what_it_shows(whole_ray: None, tmp_path: Path) -> None:
     program = tmp_path / "page.py"
     program.write_text(f"import ray\nray.init(log_to_driver=False)\n{blocks(SERVE_PAGE, 'python')}")
