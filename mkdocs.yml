@@ -60,6 +60,8 @@ nav:
       - guide/rate-limits-and-settings.md
       - guide/asyncio.md
       - guide/serve-tasks.md
+      - guide/optuna.md
+      - guide/testing.md
       - guide/state-machine.md
       - guide/fault-injection.md
       - guide/analysing-a-run.md
@@ -85,6 +87,8 @@ nav:
           - reference/api/client.md
           - reference/api/recipes.md
           - reference/api/serve.md
+          - reference/api/optuna.md
+          - reference/api/testing.md
           - reference/api/groups.md
           - reference/api/faults.md
           - reference/api/analysis.md

@@ -32,7 +32,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ),
     ("raft_actors.protocol.*",),
     ("raft_actors.config", "raft_actors.network.*"),
-    ("raft_actors.storage.*", "raft_actors.recording.*"),
+    ("raft_actors.storage.*", "raft_actors.recording.*", "raft_actors.copy.*"),
     ("raft_actors.peer.*", "raft_actors.application.*", "raft_actors.client.*"),
     ("raft_actors.relay.*",),
     ("raft_actors.cluster.*",),
@@ -45,8 +45,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("raft_actors.kv.stand_ins",),
     ("raft_actors.kv.client", "raft_actors.kv.discovery", "raft_actors.kv.admin", "raft_actors.kv.backup"),
     ("raft_actors.kv",),
-    ("raft_actors.kv.testing.*", "raft_actors.kv.pytest_plugin"),
-    ("raft_actors.serve.*",),
+    ("raft_actors.serve.*", "raft_actors.optuna.*", "raft_actors.kv.testing.*", "raft_actors.kv.pytest_plugin"),
     ("raft_actors.analysis.*",),
     ("raft_actors.kv.cli.*", "raft_actors.kv.__main__"),
 )
@@ -310,6 +309,7 @@ BANS = (
             "kv/testing/__init__.py",
             "kv/__init__.py",
             "analysis/__init__.py",
+            "raft_actors/copy/real_bucket.py",  # obstore is an extra
             "analysis/run.py",  # Run.plot: who reads runs without drawing them needs no matplotlib
         ),
     ),
