@@ -103,27 +103,30 @@ class ClaimedTask:
     async def process(self) -> None:
         """Never raises an `Exception`: one task must not end its consumer."""
         try:
-            await self._decide()
+            if not await self._attempt(is_alone=False):
+                await self._attempt(is_alone=True)
         except kv.LeaseEnded as loss:
             LOG.warning("task %s: %s", self._id, loss)
         except Exception as failure:
             LOG.exception("task %s could not be processed, and goes back to its queue", self._id)
             await self._claim.release(error=describe(failure))
 
-    async def _decide(self) -> None:
-        record = await self._retrying(lambda: self._read(self._store))
-        runs = record.runs if self._claim.tries == 1 else max(record.runs, 1)
-        if record.status != "PENDING":
-            await self._abandon()
-        elif record.name not in self._context.handlers.by_name:
-            await self._reject(f"this consumer has no handler named {record.name!r}: add one with @task_handler")
-        elif runs >= self._config.runs_max:
-            await self._fail(TaskInterrupted(f"the task has had its {runs} runs, and its replica was lost in the last"))
-        else:
-            # The task may be what kills its replicas, or may have died beside that one. Running alone shows which.
-            is_suspect = runs > 0 and not record.has_raised and runs + 1 == self._config.runs_max
-            async with self._context.handlers.slot(is_alone=is_suspect):
-                await (self._claim.end() if self._context.is_stopping() else self._run(runs + 1))
+    async def _attempt(self, *, is_alone: bool) -> bool:
+        """Waits for a slot, and does what the record then calls for. Returns False if the task has to run alone."""
+        async with self._context.handlers.slot(is_alone=is_alone):
+            record = await self._retrying(lambda: self._read(self._store))
+            runs = record.runs if self._claim.tries == 1 else max(record.runs, 1)
+            if record.status != "PENDING" or self._context.is_stopping():
+                await self._abandon()
+            elif record.name not in self._context.handlers.by_name:
+                await self._reject(f"this consumer has no handler named {record.name!r}: add one with @task_handler")
+            elif runs >= self._config.runs_max:
+                await self._fail(TaskInterrupted(f"its replica was lost in run {runs}, the last: see that one's log"))
+            elif runs > 0 and not record.has_raised and runs + 1 == self._config.runs_max and not is_alone:
+                return False  # it may be what kills its replicas, or may have died beside that: a run alone shows which
+            else:
+                await self._run(runs + 1)
+        return True
 
     # -- running ------------------------------------------------------------------------------------------------------
 
@@ -177,7 +180,7 @@ class ClaimedTask:
     # -- ending -------------------------------------------------------------------------------------------------------
 
     async def _abandon(self) -> None:
-        """Drops the item of a revoked task. One that is still pending runs elsewhere."""
+        """Drops the item of a revoked task, and leaves a pending one to other consumers."""
         await (self._claim.end() if self._record.status == "PENDING" else self._finish(self._record))
 
     async def _succeed(self, result: Any) -> None:

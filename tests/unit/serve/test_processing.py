@@ -283,6 +283,22 @@ class TestDeaths:
         assert (status, type(failure), ends) == ("FAILURE", serve.TaskInterrupted, [("SUCCESS", False)] * 2)
         assert [letter[0] for letter in app.letters("failed")] == [tasks[killer_at]]
 
+    def test_a_task_that_is_revoked_while_a_suspect_runs_alone_never_begins(
+        self, apps: Apps, kv_clock: ManualClock
+    ) -> None:
+        app, gate = apps(max_retries=1), Gate()
+        app.enqueue("wait", "suspect")
+        testing.crash(app.queue.claim())
+        kv_clock.advance(EXPIRY_S)
+        app.start(2, wait=gate)
+        until(lambda: gate.entered == ["suspect"])
+        task = app.enqueue("wait", "revoked")
+        until(lambda: [report["running"] for report in app.metrics()["consumers"].values()] == [2])
+        assert app.cancel(task)
+        gate.open()
+        app.queue.join(timeout_s=LONG_S)
+        assert gate.entered == ["suspect"]
+
     @pytest.mark.parametrize(("deaths", "text"), [(1, "[1]"), (2, "<unreadable>")])
     def test_arguments_that_may_be_the_killer_stay_shut(
         self, apps: Apps, kv_clock: ManualClock, deaths: int, text: str
