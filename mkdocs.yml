@@ -60,6 +60,7 @@ nav:
       - guide/watches.md
       - guide/rate-limits-and-settings.md
       - guide/asyncio.md
+      - guide/serve-tasks.md
       - guide/optuna.md
       - guide/testing.md
       - guide/state-machine.md
@@ -87,6 +88,7 @@ nav:
           - reference/api/client.md
           - reference/api/recipes.md
           - reference/api/durable-actors.md
+          - reference/api/serve.md
           - reference/api/optuna.md
           - reference/api/testing.md
           - reference/api/groups.md

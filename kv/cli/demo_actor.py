@@ -58,7 +58,7 @@ class TicketsOutcome:
         count = len(self.tickets)
         if any(self.faults()):
             return f"CALLS MISCOUNTED: the durable actor has counted {self.stored} of {count} calls"
-        return f"each call counted once: the durable actor, killed after {self.killed_after} of {count} calls, is at {count}"
+        return f"each call counted once: {count} of {count}, though the actor was killed after {self.killed_after}"
 
 
 def run_tickets(store: kv.Client) -> TicketsOutcome:

@@ -161,7 +161,7 @@ class Answers:
             ("the ledger's jobs", jobs, len(self.transfers)),
         ):
             if sorted(numbers) != list(range(1, total + 1)):
-                yield f"{what} are {len(numbers):,} numbers, {len(set(numbers)):,} different ones, and not 1 to {total:,}"
+                yield f"{what} are {len(numbers):,} numbers, {len(set(numbers)):,} different, and not 1 to {total:,}"
         if ledger[1] != dict(self.balances):
             yield f"the balances are {ledger[1]}, and the transfers make {dict(self.balances)}"
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -144,17 +145,23 @@ def test_without_a_name_each_call_says_so(store: kv.Client) -> None:
             get(unnamed.add.remote())
 
 
-def test_a_threaded_actor_outlives_a_missing_store_and_a_restore(
+def test_a_threaded_actor_outlives_a_missing_store_and_the_loss_of_its_disks(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:
-    counter = ray.remote(**RESTARTING)(counter_class(group_name, key="k")).options(max_concurrency=4).remote()
+    actor_class = ray.remote(**RESTARTING)(counter_class(group_name, key="k")).options(max_concurrency=4)
+    counter = actor_class.remote()
     with pytest.raises(UnknownGroup):
         get(counter.add.remote())
-    kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG)
+    options: dict[str, Any] = {"members": 1, "config": CONFIG, "storage_path": str(tmp_path / "copy")}
+    store = kv.start(group_name, data_dir=data_dir, **options)
     assert sorted(get([counter.add.remote() for _ in range(8)])) == list(range(1, 9))
-    kv.save_snapshot(group_name, str(tmp_path / "backup"))
-    assert get(counter.add.remote()) == 9
     pid = get(counter.pid.remote())
-    kv.shutdown(group_name, delete_data=True)
-    kv.restore_snapshot(str(tmp_path / "backup"), group_name, members=1, data_dir=data_dir, config=CONFIG)
+    store.flush(timeout_s=PATIENCE_S)
+    shutil.copytree(tmp_path / "copy", tmp_path / "earlier")
+    assert get(counter.add.remote()) == 9
+    kv.shutdown(group_name)
+
+    options["storage_path"] = str(tmp_path / "earlier")  # as if the last call had not been uploaded
+    assert kv.start(group_name, data_dir=f"{data_dir}-2", take_over=True, **options).began == "restored"
     assert (get(counter.add.remote()), get(counter.pid.remote())) == (9, pid)
+    assert get(actor_class.remote().add.remote()) == 10
