@@ -20,6 +20,7 @@ from raft_actors.copy.formats import (
     Owner,
     Record,
     Sign,
+    decode_manifest,
     decode_owner,
     decode_sign,
     encode_owner,
@@ -79,7 +80,7 @@ async def check_owner(bucket: Bucket, record: RecordName) -> int | None:
 
 
 async def find_life(bucket: Bucket, cluster_id: bytes, rng: Random) -> RecordName:
-    """Returns the record of a running cluster's highest life. If the path is empty, it begins one there.
+    """Returns the record of a running cluster's highest life. If the path has lost its owners, it begins one there.
 
     Raises `CopyForeign` if the path holds anything else, `CopyNewer`, `BucketError`.
     """
@@ -92,7 +93,7 @@ async def find_life(bucket: Bucket, cluster_id: bytes, rng: Random) -> RecordNam
         found = await survey(bucket)
         found.refuse_foreign()
         number = found.listing.highest_owner
-        if not number and not found.listing.manifests:
+        if not number and await _is_free_for(bucket, found.listing, cluster_id):
             number = found.listing.next_number
             await create_claim(bucket, Owner(life=Life(number, random_id(rng)), maker=maker))
     owner = await read_owner(bucket, number)
@@ -105,6 +106,18 @@ async def find_life(bucket: Bucket, cluster_id: bytes, rng: Random) -> RecordNam
     record = RecordName(owner.life, cluster_id)
     await bucket.create(str(record), encode_record(record, Record()))
     return record
+
+
+async def _is_free_for(bucket: Bucket, listing: Listing, cluster_id: bytes) -> bool:
+    """Whether a path without owners holds no snapshot, or its highest life is of this cluster."""
+    if not listing.manifests:
+        return True
+    newest = listing.manifests[-1]
+    try:
+        manifest = decode_manifest(newest, await bucket.get(str(newest)))
+    except BadObject:
+        return False
+    return manifest.genesis.cluster_id == cluster_id and newest.upload.life == listing.lives()[0]
 
 
 def path_owned(uri: str, owner: Owner) -> PathOwned:

@@ -235,7 +235,7 @@ def test_a_stalled_snapshot_lets_go_of_its_file() -> None:
     assert leader.history.open_count == 0
 
 
-@pytest.mark.parametrize("lost", ["", "lives/", "log-0000000000000004", "part"])
+@pytest.mark.parametrize("lost", ["", "lives/", "owners/", "log-0000000000000004", "part"])
 def test_a_running_store_replaces_what_the_bucket_has_lost(lost: str) -> None:
     path = Path()
     leader = path.running()
@@ -251,6 +251,15 @@ def test_a_flush_into_an_emptied_path_returns_only_with_a_whole_copy() -> None:
     path.bucket.objects.clear()
     assert leader.flush(1)
     assert path.read() == leader.history.entries
+
+
+def test_another_stores_snapshots_stay_though_its_owners_are_lost() -> None:
+    path = Path()
+    path.running()
+    complete(path.bucket.delete(path.names("owners/")))
+    before = path.names()
+    assert not Leader(path, b"c" * 16, History()).flush()
+    assert path.names() == before
 
 
 def test_two_leaders_share_the_claim_of_an_emptied_path() -> None:
