@@ -10,11 +10,13 @@ from typing import Any
 
 import ray
 
-from raft_actors.errors import ConfigError, UnknownGroup
+from raft_actors.client.discovery import group_options
+from raft_actors.errors import ConfigError, PeerFailed, StartTimeout, UnknownGroup
 from raft_actors.kv import stand_ins
 from raft_actors.kv.admin import shutdown, start
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config
+from raft_actors.kv.discovery import TIMEOUT_S
 
 
 @contextlib.contextmanager
@@ -31,6 +33,7 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
     Raises:
         OptionsDiffer: A store of this name runs already. It is left alone.
         ConfigError: A store in memory answers to this name, or an option is invalid.
+        StartTimeout: The store has not started in time. Nothing of it is left.
     """
     if stand_ins.find(name) is not None:
         raise ConfigError(f"a store in memory answers to the name {name!r}: use kv_store or kv_ray_store, not both")
@@ -40,7 +43,13 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
         if not ray.is_initialized():
             stack.callback(ray.shutdown)
             ray.init(address="local", include_dashboard=False)
-        client = start(name, config=config, data_dir=data_dir, **options)
+        try:
+            client = start(name, config=config, data_dir=data_dir, **options)
+        except StartTimeout:  # its actors go on, and would block the name for all later tests
+            with contextlib.suppress(UnknownGroup, PeerFailed):
+                if group_options(name, TIMEOUT_S).get("data_dir") == data_dir:
+                    _remove(name)
+            raise
         stack.callback(_remove, name)
         with client:
             yield client

@@ -10,9 +10,9 @@ import optuna
 import pytest
 import ray
 
-from raft_actors import OptionsDiffer, kv
+from raft_actors import OptionsDiffer, StartTimeout, kv
 from raft_actors.client.discovery import group_options
-from raft_actors.kv.testing import ray_store
+from raft_actors.kv.testing import on_ray, ray_store
 from raft_actors.optuna import JournalBackend
 from tests.support.cluster.world import FAST, PATIENCE_S, actors_of, eventually, kill_process, leader_of, row_of
 from tests.support.kv.contract import Elapse, StoreContract
@@ -41,6 +41,20 @@ def test_a_store_that_runs_is_neither_used_nor_removed(store: kv.Client) -> None
     with pytest.raises(OptionsDiffer), ray_store(store.group, config=kv.Config(raft=FAST)):
         pass
     assert store.get("precious") == 1
+
+
+def test_a_start_that_times_out_removes_its_own_store_alone(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def start(name: str, **options: Any) -> None:
+        if name == "late":
+            kv.start(name, members=1, **options).close()
+        raise StartTimeout("it took too long")
+
+    monkeypatch.setattr(on_ray, "start", start)
+    for name in ("late", store.group):
+        with pytest.raises(StartTimeout), ray_store(name):
+            pass
+    eventually(lambda: not actors_of("late"))
+    store.put("still there", 1)
 
 
 class TestTheFixture:

@@ -20,6 +20,7 @@ from unittest import mock
 
 from raft_actors.client.operation import Operation
 from raft_actors.client.sender import GroupClient, Servers, _HandedOver
+from raft_actors.kv import recipes
 from raft_actors.kv.recipes import lease, queue_calls, renewal, watch_hub
 from tests.support.kv.clocks import ByHand
 
@@ -142,6 +143,8 @@ class SteppedClient(GroupClient):
 def virtual_time(loop: VirtualLoop) -> Iterator[None]:
     """Puts the store's client on the loop's clock, and lets the loop renew leases."""
     clock = SimpleNamespace(**vars(time) | {"monotonic": loop.time, "clock_gettime": lambda _: loop.time()})
+    for name in recipes.__all__:  # a recipe that is imported later would keep the real clock
+        getattr(recipes, name)
     modules = [module for name, module in list(sys.modules.items()) if name.startswith("raft_actors.kv.")]
     with contextlib.ExitStack() as stack:
         for target, name, value in (
