@@ -7,8 +7,9 @@ from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 GUIDE = sorted((DOCS / "guide").glob("*.md"))
-RUN_ELSEWHERE = ("analysing-a-run.md", "testing.md")
-"""By tests/repository/test_analysis_document.py and tests/unit/testing/test_plugin.py."""
+SERVE_PAGE = DOCS / "guide" / "serve-tasks.md"
+RUN_ELSEWHERE = ("analysing-a-run.md", "testing.md", SERVE_PAGE.name)
+"""By tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py and `make test-libraries`."""
 PAGES_ON_RAY = [DOCS / "quickstart.md", *(page for page in GUIDE if page.name not in RUN_ELSEWHERE)]
 
 
