@@ -17,6 +17,7 @@ import pytest
 
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.integration.libraries.guests import PROGRAM_S, check_program
+from tests.support.repository.blocks import DOCS, blocks
 
 READING: Final = Path(__file__).parents[3] / "docs" / "examples" / "reading_a_run.ipynb"
 
@@ -41,6 +42,12 @@ pytestmark = pytest.mark.cluster
 )
 def test_a_store_is_used_and_started_in(command: str, starts: tuple[str, ...], whole_ray: None, tmp_path: Path) -> None:
     check_program(command, starts, tmp_path / "programs")
+
+
+def test_the_guides_test_on_ray_starts_a_ray_of_its_own(tmp_path: Path) -> None:
+    (tmp_path / "test_jobs.py").write_text(blocks(DOCS / "guide" / "testing.md", "python"))
+    command = [sys.executable, "-m", "pytest", "-p", "raft_actors.kv.pytest_plugin", "-k", "on_ray"]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=PROGRAM_S)
 
 
 def test_the_notebook_on_reading_a_run_has_no_error_and_a_picture(tmp_path: Path) -> None:
