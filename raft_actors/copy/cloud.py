@@ -13,6 +13,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
+from obstore import open_writer
 from obstore.exceptions import AlreadyExistsError
 from obstore.store import AzureStore, GCSStore, S3Store
 
@@ -77,8 +78,22 @@ class _Failure(NamedTuple):
         )
 
 
+class ObjectVersion(NamedTuple):
+    """One content of an object, which a download keeps to."""
+
+    size_bytes: int
+    e_tag: str | None
+
+
+class UploadInParts(NamedTuple):
+    """The object changes only at `complete`. An abandoned upload stays with the server, unlisted."""
+
+    write: Callable[[bytes], object]
+    complete: Callable[[], None]
+
+
 class Cloud:
-    """The blocking calls of a bucket. Each object goes up in one request, so none is left half uploaded."""
+    """The blocking calls of a bucket. `create` and `put` take one request, so they leave nothing half uploaded."""
 
     def __init__(self, location: Location, timeout_s: float) -> None:
         self.uri = location.uri
@@ -100,22 +115,31 @@ class Cloud:
         raise self._named(result, "write")
 
     def put(self, name: str, data: bytes) -> None:
-        result = _attempt(partial(self._store.put, name, data, use_multipart=False))
-        if isinstance(result, _Failure):
-            raise self._named(result, "write")
+        self._request("write", partial(self._store.put, name, data, use_multipart=False))
+
+    def begin_upload(self, name: str, part_bytes: int) -> UploadInParts:
+        writer = self._request(
+            "write", lambda: open_writer(self._store, name, buffer_size=part_bytes, max_concurrency=2)
+        )
+        return UploadInParts(
+            write=lambda data: self._request("write", partial(writer.write, data)),
+            complete=lambda: self._request("write", writer.close),
+        )
 
     def get(self, name: str) -> bytes | None:
-        result = _attempt(lambda: bytes(self._store.get(name).bytes()))
-        if not isinstance(result, _Failure):
-            return result
-        if result.code in _NO_OBJECT:  # FileNotFoundError alone may mean a missing bucket, or any web server's 404
-            return None
-        raise self._named(result, "read")
+        return self._unless_absent(lambda: bytes(self._store.get(name).bytes()))
+
+    def version(self, name: str) -> ObjectVersion | None:
+        # A GET whose body stays unread: the answer to a HEAD does not say whether the object or the bucket is missing.
+        found = self._unless_absent(lambda: self._store.get(name).meta)
+        return None if found is None else ObjectVersion(found["size"], found["e_tag"])
+
+    def get_range(self, name: str, version: ObjectVersion, start: int, end: int) -> bytes:
+        options: Any = {"range": (start, min(end, version.size_bytes)), "if_match": version.e_tag}
+        return self._request("read", lambda: bytes(self._store.get(name, options=options).bytes()))
 
     def list(self, folder: str, start_after: str) -> Sequence[Listed]:
-        result = _attempt(lambda: self._store.list(folder or None, offset=start_after or None).collect())
-        if isinstance(result, _Failure):
-            raise self._named(result, "list")
+        result = self._request("list", lambda: self._store.list(folder or None, offset=start_after or None).collect())
         # A console marks a folder with an empty object, whose name obstore gives without its slash.
         folders = {"", folder} | {each["path"].rpartition("/")[0] for each in result}
         return [
@@ -133,6 +157,20 @@ class Cloud:
                 if not is_absent:
                     raise self._named(result, "delete")
 
+    def _request(self, action: str, call: Callable[[], T]) -> T:
+        result = _attempt(call)
+        if isinstance(result, _Failure):
+            raise self._named(result, action)
+        return result
+
+    def _unless_absent(self, read: Callable[[], T]) -> T | None:
+        result = _attempt(read)
+        if not isinstance(result, _Failure):
+            return result
+        if result.code in _NO_OBJECT:  # FileNotFoundError alone may mean a missing bucket, or any web server's 404
+            return None
+        raise self._named(result, "read")
+
     def _named(self, failure: _Failure, action: str) -> BucketError:
         where = f"{self.uri} at {self._endpoint}" if self._endpoint else self.uri
         answer = f"{failure.status or ''} {failure.code}".strip() or "no usable answer"
@@ -147,6 +185,8 @@ class Cloud:
             return BucketForbidden(f"{failed}: give every node credentials that may read, write, list and delete there")
         if failure.status == 404:
             return BucketMissing(f"{failed}: create the bucket, or correct the URI or the endpoint")
+        if failure.status == 412:
+            return BucketError(f"{failed}: the object was replaced meanwhile, so try again")
         if failure.status == 501:
             return BucketUnfit(f"{failed}: use a server that has create-if-absent (If-None-Match)")
         return BucketUnreachable(f"{failed}: check the endpoint, its server and the network")

@@ -44,6 +44,11 @@ class Location(NamedTuple):
         return self.path if self.scheme == FOLDER else f"{self.scheme}://{self.bucket}/{self.path}".rstrip("/")
 
 
+def is_uri(text: str) -> bool:
+    """Whether the text begins with a scheme, known or not."""
+    return _URI.fullmatch(text) is not None
+
+
 def parse_location(uri: str, options: Mapping[str, str] | None = None) -> Location:
     """Returns the parts of a URI or of a folder's path. Raises `ConfigError`."""
     match = _URI.fullmatch(uri)

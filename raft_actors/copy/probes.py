@@ -13,10 +13,10 @@ from typing import Final
 
 import xxhash
 
-from raft_actors.copy.bucket import Bucket
+from raft_actors.copy.bucket import Bucket, Listed
+from raft_actors.copy.layout import PROBES
 from raft_actors.errors import BucketError, BucketUnfit
 
-PROBES: Final = "probes"
 ABANDONED_AFTER_S: Final = 3600.0
 """A probe of this age belongs to a start that was killed."""
 
@@ -58,7 +58,7 @@ async def check_answers(bucket: Bucket, probe_id: str, node: str, others: Sequen
 async def remove_probes(bucket: Bucket, probe_id: str, node: str) -> None:
     """Deletes the objects of this check, and those that killed starts have left."""
     with on_node(node):
-        listed: Sequence[tuple[str, int, float]] = []
+        listed: Sequence[Listed] = []
         with suppress(BucketError):  # the probe itself can go without the right to list
             listed = await bucket.list(PROBES)
         own = _probe_name(probe_id)

@@ -1,30 +1,22 @@
-"""The `Bucket` of a URI: a folder or a cloud's object store, with a deadline on every call.
-
-Neither kind can be interrupted: a dead network mount holds a system call for ever, and obstore ignores Ctrl-C. So each
-call runs in a thread of its own, which the caller may abandon.
-"""
+"""The `Bucket` of a URI: a folder or a cloud's object store, with a deadline on every call."""
 
 from __future__ import annotations
 
 import importlib
-import threading
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future, wait
+from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from raft_actors.copy.bucket import Listed
+from raft_actors.copy.calls import TIMEOUT_S, BucketCalls
 from raft_actors.copy.folder import Folder
-from raft_actors.copy.location import FOLDER, parse_location
-from raft_actors.errors import BucketUnreachable, ObstoreMissing
+from raft_actors.copy.location import FOLDER, Location, parse_location
+from raft_actors.errors import ObstoreMissing
 
-T = TypeVar("T")
+if TYPE_CHECKING:
+    from raft_actors.copy.cloud import Cloud
 
-TIMEOUT_S: Final = 60.0
-"""Of one call. A part of a snapshot gets through in that time at 100 kB a second."""
 READS_AT_ONCE: Final = 8
-THREADS_MAX: Final = 32
-"""Calls of one bucket that are under way, the abandoned ones included."""
 
 
 class Objects(Protocol):
@@ -56,17 +48,23 @@ def open_bucket(
         BucketError: This node lacks obstore, a variable, or usable credentials.
     """
     location = parse_location(uri, options)
-    if location.scheme == FOLDER:
-        return RealBucket(Folder(location.path, must_exist=must_exist), timeout_s)
+    is_folder = location.scheme == FOLDER
+    objects = Folder(location.path, must_exist=must_exist) if is_folder else open_cloud(location, timeout_s)
+    return RealBucket(objects, timeout_s)
+
+
+def open_cloud(location: Location, timeout_s: float) -> Cloud:
+    """Imports obstore, which is an extra. Raises `BucketError`."""
     try:
-        cloud = importlib.import_module("raft_actors.copy.cloud")
+        module = importlib.import_module("raft_actors.copy.cloud")
     except ModuleNotFoundError as absent:
         if (absent.name or "").partition(".")[0] != "obstore":
             raise
         raise ObstoreMissing(
             f"{location.uri} needs obstore: run `pip install 'raft-actors[s3]'` on every node"
         ) from None
-    return RealBucket(cloud.Cloud(location, timeout_s), timeout_s)
+    cloud: Cloud = module.Cloud(location, timeout_s)
+    return cloud
 
 
 class RealBucket:
@@ -74,62 +72,31 @@ class RealBucket:
 
     def __init__(self, objects: Objects, timeout_s: float) -> None:
         self._objects = objects
-        self._timeout_s = timeout_s
-        self._threads = threading.BoundedSemaphore(THREADS_MAX)
+        self._calls = BucketCalls(objects.uri, timeout_s)
 
     @property
     def uri(self) -> str:
         return self._objects.uri
 
     async def create(self, name: str, data: bytes) -> bool:
-        return self._call(partial(self._objects.create, name, data))
+        return self._calls.run(partial(self._objects.create, name, data))
 
     async def put(self, name: str, data: bytes) -> None:
-        self._call(partial(self._objects.put, name, data))
+        self._calls.run(partial(self._objects.put, name, data))
 
     async def get(self, name: str) -> bytes | None:
-        return self._call(partial(self._objects.get, name))
+        return self._calls.run(partial(self._objects.get, name))
 
     async def get_many(self, names: Sequence[str]) -> Sequence[bytes | None]:
         found: list[bytes | None] = []
         for first in range(0, len(names), READS_AT_ONCE):
-            reads = [self._begin(partial(self._objects.get, name)) for name in names[first : first + READS_AT_ONCE]]
-            found += self._results(reads)
+            reads = [partial(self._objects.get, name) for name in names[first : first + READS_AT_ONCE]]
+            found += self._calls.run_all(reads)
         return found
 
     async def list(self, folder: str = "", start_after: str = "") -> Sequence[Listed]:
-        listed = self._call(partial(self._objects.list, folder.strip("/"), start_after))
+        listed = self._calls.run(partial(self._objects.list, folder.strip("/"), start_after))
         return sorted(each for each in listed if each.name > start_after)
 
     async def delete(self, names: Sequence[str]) -> None:
-        self._call(partial(self._objects.delete, names))
-
-    def _call(self, call: Callable[[], T]) -> T:
-        return self._results([self._begin(call)])[0]
-
-    def _begin(self, call: Callable[[], T]) -> Future[T]:
-        if not self._threads.acquire(blocking=False):
-            raise self._no_answer(f"to {THREADS_MAX} earlier calls")
-        future: Future[T] = Future()
-        # A daemon, unlike a thread of an executor, does not keep the process from ending.
-        threading.Thread(target=self._run, args=(call, future), name="bucket call", daemon=True).start()
-        return future
-
-    def _run(self, call: Callable[[], T], future: Future[T]) -> None:
-        try:
-            try:
-                result = call()
-            finally:
-                self._threads.release()
-        except BaseException as failure:
-            future.set_exception(failure)
-        else:
-            future.set_result(result)
-
-    def _results(self, futures: Sequence[Future[T]]) -> Sequence[T]:
-        if wait(futures, self._timeout_s).not_done:
-            raise self._no_answer(f"within {self._timeout_s:g} s")
-        return [future.result() for future in futures]
-
-    def _no_answer(self, when: str) -> BucketUnreachable:
-        return BucketUnreachable(f"{self.uri} gave no answer {when}: check its server and the network")
+        self._calls.run(partial(self._objects.delete, names))

@@ -108,15 +108,15 @@ class BackupWriter(RecordsWriter):
 class BackupReader(SnapshotRecords):
     """An open backup file whose header has been read. The rest is verified only once `chunks` is exhausted."""
 
-    def __init__(self, path: str) -> None:
-        """Opens the file and reads its header.
+    def __init__(self, path: str, uri: str | None = None) -> None:
+        """Opens the file and reads its header. Messages name `uri`, if the file was downloaded from there.
 
         Raises `BackupForeign`, `BackupNewer`, `BackupOlder`, `BackupDamaged`, or plain `BackupRefused` if unreadable.
         """
-        self.path: Final = os.path.abspath(path)
+        self.path: Final = uri or os.path.abspath(path)
         files = Files()
         with self._readable():
-            descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
             try:
                 super().__init__(files, self.path, descriptor)
                 self.size_bytes: Final = self._size

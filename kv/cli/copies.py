@@ -1,0 +1,95 @@
+"""`raft-kv copy list`, `owners`, `verify` and `delete`. They read a bucket or a folder, and need no Ray cluster.
+
+See also: what they do (kv/copies.py).
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import asdict
+from datetime import datetime
+from typing import Any, Final
+
+import click
+
+from raft_actors import kv
+from raft_actors.config import MIB
+from raft_actors.kv.cli.options import Commands, Common, command_options, say, storage_option
+
+POINT_COLUMNS: Final = ("name", "owner", "index", "written", "size_bytes", "is_damaged")
+OWNER_COLUMNS: Final = ("number", "claimed", "last_sign", "ended", "about")
+
+
+@click.group(cls=Commands)
+def copy() -> None:
+    """List, verify or delete the copy at a storage path; needs no Ray cluster."""
+
+
+def _path_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    return command_options(click.argument("storage_path")(storage_option(function)))
+
+
+@copy.command("list")
+@_path_options
+def list_points(common: Common, **where: Any) -> None:
+    """The points of return, the newest first."""
+    report = kv.inspect_copy(common.name, **where)
+    common.show([_row(point) for point in report.points], POINT_COLUMNS)
+    for flaw in report.flaws:
+        say(flaw)
+    say(_outlook(report))
+
+
+@copy.command()
+@_path_options
+def owners(common: Common, **where: Any) -> None:
+    """The last 20 starts that have claimed the path, the newest first."""
+    common.show([_row(owner) for owner in kv.inspect_copy(common.name, **where).owners], OWNER_COLUMNS)
+
+
+@copy.command()
+@_path_options
+def verify(common: Common, **where: Any) -> None:
+    """Read and check all that a restore can need, and print the points. Fails if anything is damaged or missing."""
+    with ExitStack() as stack:
+        bar: Any = None
+
+        def advance(read_bytes: int, total_bytes: int) -> None:
+            nonlocal bar
+            if bar is None:
+                bar = stack.enter_context(click.progressbar(length=total_bytes, label="verifying", file=sys.stderr))
+            bar.update(read_bytes - bar.pos)
+
+        report = kv.verify_copy(common.name, **where, progress=advance)
+    common.show([_row(point) for point in report.points], POINT_COLUMNS)
+    for flaw in report.flaws:
+        say(flaw)
+    if report.flaws:
+        raise click.ClickException(f"the copy at {report.uri} is damaged; {_outlook(report)}")
+    say(f"the copy at {report.uri} is sound, and has {report.size_bytes / MIB:.1f} MiB; {_outlook(report)}")
+
+
+@copy.command()
+@_path_options
+@click.option("--yes", is_flag=True, help="Do not ask.")
+def delete(common: Common, yes: bool, **where: Any) -> None:
+    """Delete the copy for good, with all its points of return. Refuses while its store runs."""
+    if not yes:
+        report = kv.inspect_copy(common.name, **where)
+        click.confirm(f"Delete the copy at {report.uri}, with all its points of return?", abort=True, err=True)
+    count = kv.delete_copy(common.name, **where, on_progress=say)
+    say(f"the copy is deleted: {count:,} objects" if count else f"store {common.name!r} has no copy there")
+
+
+def _row(item: kv.CopyPoint | kv.CopyOwner) -> dict[str, Any]:
+    return {name: field.isoformat() if isinstance(field, datetime) else field for name, field in asdict(item).items()}
+
+
+def _outlook(report: kv.CopyReport) -> str:
+    if report.newest is not None:
+        return f"a start restores the point {report.newest}"
+    if report.latest_intact is not None:
+        return f"a start refuses it: put the objects back, or choose the point {report.latest_intact}"
+    return "no point can be restored" if report.flaws else "nothing has been uploaded yet"

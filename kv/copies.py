@@ -1,0 +1,237 @@
+"""A store's copy, seen from outside and without Ray: `inspect_copy`, `verify_copy`, `delete_copy`.
+
+See also: how a copy is surveyed, read and deleted (raft_actors/copy/survey.py, reading.py, deleting.py).
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from random import SystemRandom
+from typing import Final
+
+from raft_actors.config import CopyOptions
+from raft_actors.copy import deleting
+from raft_actors.copy.bucket import Bucket, complete
+from raft_actors.copy.formats import Unreadable, decode_sign
+from raft_actors.copy.layout import ClaimName, SignName
+from raft_actors.copy.location import is_uri
+from raft_actors.copy.owners import Waiting, read_owner
+from raft_actors.copy.reading import verify
+from raft_actors.copy.real_bucket import open_bucket
+from raft_actors.copy.survey import Flaw, Point, Survey, survey
+from raft_actors.errors import NoSuchPoint, PathOwned
+from raft_actors.network.names import check_group, shell_command
+
+OWNERS_MAX: Final = 20
+"""Owners in a report. A copy keeps the claims of all, and each costs two requests."""
+POLL_S: Final = 1.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CopyPoint:
+    """A point of return: a state of the store that can be restored."""
+
+    name: str
+    """What it is chosen by."""
+    owner: int
+    """The number of the owner that wrote it."""
+    index: int
+    """Its last log entry."""
+    written: datetime
+    """By the bucket's clock."""
+    size_bytes: int
+    """What a restore reads."""
+    is_damaged: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CopyOwner:
+    """A start that has claimed the path."""
+
+    number: int
+    about: Mapping[str, str]
+    """Which cluster it was."""
+    claimed: datetime
+    """By the bucket's clock."""
+    last_sign: datetime | None
+    """When it last showed that it lives; None if the copy has no such sign."""
+    ended: bool
+    """Whether that sign marks an orderly end."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CopyReport:
+    """What lies at a store's `storage_path`."""
+
+    uri: str
+    points: tuple[CopyPoint, ...]
+    """The newest first."""
+    owners: tuple[CopyOwner, ...]
+    """The last 20, the newest first."""
+    flaws: tuple[str, ...]
+    """A sentence for each object that is missing or damaged."""
+    newest: str | None
+    """The point that a start restores. None: a flaw prevents that, or nothing has been uploaded yet."""
+    latest_intact: str | None
+    """The latest point that no flaw touches."""
+    size_bytes: int
+
+
+def inspect_copy(
+    name: str, storage_path: str | os.PathLike[str], *, storage_options: Mapping[str, str] | None = None
+) -> CopyReport:
+    """Lists a copy's points of return and its owners. Needs no Ray, and the store may be running.
+
+    It finds missing objects, but damaged ones only `verify_copy` does.
+
+    Args:
+        name: The store's name.
+        storage_path: As in `kv.start`.
+        storage_options: The bucket's `endpoint` and `region`.
+
+    Returns:
+        The points, the owners and the flaws.
+
+    Raises:
+        NoSuchPoint: There is no copy of this name.
+        CopyNewer: A later release wrote it.
+        BucketError: The bucket or the folder cannot be read.
+        ConfigError: The path or an option is invalid.
+    """
+    bucket = _bucket(name, storage_path, storage_options)
+    found = _survey(bucket)
+    return _report(bucket, found, found.flaws)
+
+
+def verify_copy(
+    name: str,
+    storage_path: str | os.PathLike[str],
+    *,
+    storage_options: Mapping[str, str] | None = None,
+    progress: Callable[[int, int], None] | None = None,
+) -> CopyReport:
+    """Like `inspect_copy`, but reads every object that a restore can need, and checks it. Raises the same errors.
+
+    Args:
+        name: The store's name.
+        storage_path: As in `kv.start`.
+        storage_options: The bucket's `endpoint` and `region`.
+        progress: Called with the bytes read so far, and the bytes in all.
+
+    Returns:
+        The report. The copy is sound if its `flaws` are empty.
+    """
+    bucket = _bucket(name, storage_path, storage_options)
+    found = _survey(bucket)
+    return _report(bucket, found, complete(verify(bucket, found, progress)))
+
+
+def delete_copy(
+    name: str,
+    storage_path: str | os.PathLike[str],
+    *,
+    storage_options: Mapping[str, str] | None = None,
+    on_progress: Callable[[str], None] = lambda _: None,
+) -> int:
+    """Deletes a store's copy for good, with all its points of return. Other files at the path stay. Needs no Ray.
+
+    If the store did not end in order, this first waits for up to a minute to see whether it still runs.
+
+    Args:
+        name: The store's name.
+        storage_path: As in `kv.start`.
+        storage_options: The bucket's `endpoint` and `region`.
+        on_progress: Called with a sentence when the wait begins.
+
+    Returns:
+        The number of deleted objects; 0 if there was no copy.
+
+    Raises:
+        PathOwned: The store is running. Nothing was deleted.
+        CopyNewer: A later release wrote the copy. Nothing was deleted.
+        BucketError: A request failed. Another call completes the deletion.
+        ConfigError: The path or an option is invalid.
+    """
+    bucket = _bucket(name, storage_path, storage_options)
+    announced: set[int] = set()
+
+    async def wait(waiting: Waiting) -> None:
+        if waiting.owner.life.number not in announced:
+            announced.add(waiting.owner.life.number)
+            on_progress(f"waiting to see whether {waiting.owner} still runs")
+        time.sleep(min(POLL_S, waiting.left_s))
+
+    try:
+        return complete(deleting.delete_copy(bucket, wait=wait, clock=time.monotonic, rng=SystemRandom()))
+    except PathOwned as owned:
+        raise PathOwned(
+            f"{bucket.uri} belongs to owner {owned.owner}, which is running: end it with "
+            f"{shell_command(name, 'shutdown')} on its cluster, then delete the copy",
+            **owned.details,
+        ) from None
+
+
+def _bucket(name: str, storage_path: str | os.PathLike[str], options: Mapping[str, str] | None) -> Bucket:
+    path = os.fspath(storage_path)
+    if not is_uri(path) and not path.startswith(("~", "$")):
+        path = os.path.abspath(path)
+    return open_bucket(CopyOptions(storage_path=path.rstrip("/") or "/").uri(check_group(name)), options)
+
+
+def _survey(bucket: Bucket) -> Survey:
+    found = complete(survey(bucket))
+    if not found.listing.objects:
+        raise NoSuchPoint(f"there is no copy at {bucket.uri}: check the path and the store's name", points=[])
+    return found
+
+
+def _report(bucket: Bucket, found: Survey, flaws: Sequence[Flaw]) -> CopyReport:
+    listing, damaged = found.listing, {flaw.name for flaw in flaws}
+    intact, points = found.best(without=damaged), found.points
+    if intact is not None and intact not in points:
+        points = sorted([*points, intact], key=lambda point: (point.life, point.last.index), reverse=True)
+    newest = found.newest
+    return CopyReport(
+        uri=bucket.uri,
+        points=tuple(_point(found, point, damaged) for point in points),
+        owners=tuple(complete(_owner(bucket, found, claim)) for claim in reversed(listing.claims[-OWNERS_MAX:])),
+        flaws=tuple(map(str, flaws)),
+        newest=None if newest is None or _point(found, newest, damaged).is_damaged else newest.name,
+        latest_intact=None if intact is None else intact.name,
+        size_bytes=listing.size_bytes(listing.objects),
+    )
+
+
+def _point(found: Survey, point: Point, damaged: set[str]) -> CopyPoint:
+    return CopyPoint(
+        name=point.name,
+        owner=point.life.number,
+        index=point.last.index,
+        written=_time(found.written_s(point)),
+        size_bytes=found.listing.size_bytes(point.objects()),
+        is_damaged=not damaged.isdisjoint(map(str, point.objects())),
+    )
+
+
+async def _owner(bucket: Bucket, found: Survey, claim: ClaimName) -> CopyOwner:
+    owner, objects = await read_owner(bucket, claim.number), found.listing.objects
+    sign, ended = SignName(owner.life), False
+    if sign in objects:
+        with suppress(Unreadable):
+            ended = decode_sign(sign, await bucket.get(str(sign))).ended
+    return CopyOwner(
+        number=claim.number,
+        about=dict(owner.about),
+        claimed=_time(objects[claim].modified_s),
+        last_sign=_time(objects[sign].modified_s) if sign in objects else None,
+        ended=ended,
+    )
+
+
+def _time(since_1970_s: float) -> datetime:
+    return datetime.fromtimestamp(int(since_1970_s), UTC)

@@ -1,0 +1,69 @@
+"""A deadline for calls that cannot be interrupted.
+
+A dead network mount holds a system call for ever, and obstore ignores Ctrl-C. So each call runs in a thread of its own,
+which the caller may abandon.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from typing import Final, TypeVar
+
+from raft_actors.errors import BucketUnreachable
+
+T = TypeVar("T")
+
+TIMEOUT_S: Final = 60.0
+"""Of one call. A part of a snapshot gets through in that time at 100 kB a second."""
+THREADS_MAX: Final = 32
+"""Calls to one bucket that are under way, the abandoned ones included."""
+
+
+class BucketCalls:
+    """Runs the calls to one bucket, each within `timeout_s` and all within `total_s`. Thread-safe."""
+
+    def __init__(self, uri: str, timeout_s: float, total_s: float = math.inf) -> None:
+        self._uri = uri
+        self._timeout_s = timeout_s
+        self._deadline_s = time.monotonic() + total_s
+        self._threads = threading.BoundedSemaphore(THREADS_MAX)
+
+    def run(self, call: Callable[[], T]) -> T:
+        """Returns the call's result. Raises its error, or `BucketUnreachable`."""
+        return self.run_all([call])[0]
+
+    def run_all(self, calls: Sequence[Callable[[], T]]) -> list[T]:
+        """Runs the calls at the same time."""
+        timeout_s = min(self._timeout_s, self._deadline_s - time.monotonic())
+        if timeout_s <= 0:
+            raise BucketUnreachable(f"the time ran out before {self._uri} was done: give a longer timeout")
+        futures = [self._begin(call) for call in calls]
+        if wait(futures, timeout_s).not_done:
+            raise self._no_answer(f"within {timeout_s:.3g} s")
+        return [future.result() for future in futures]
+
+    def _begin(self, call: Callable[[], T]) -> Future[T]:
+        if not self._threads.acquire(blocking=False):
+            raise self._no_answer(f"to {THREADS_MAX} earlier calls")
+        future: Future[T] = Future()
+        future.add_done_callback(lambda _: self._threads.release())
+        try:
+            # A daemon, unlike a thread of an executor, does not keep the process from ending.
+            threading.Thread(target=_settle, args=(future, call), name="bucket call", daemon=True).start()
+        except RuntimeError:
+            future.set_exception(BucketUnreachable(f"no thread is left for {self._uri}: raise the limit of processes"))
+        return future
+
+    def _no_answer(self, when: str) -> BucketUnreachable:
+        return BucketUnreachable(f"{self._uri} gave no answer {when}: check its server and the network")
+
+
+def _settle(future: Future[T], call: Callable[[], T]) -> None:
+    try:
+        future.set_result(call())
+    except BaseException as failure:
+        future.set_exception(failure)
