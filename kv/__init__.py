@@ -23,6 +23,7 @@ Begin with `help(kv.start)` and `help(kv.Client)`. The names, by purpose:
   `RateLimiter`.
 - Hand out work and follow changes: `Queue`, `Claim`, `Watch`.
 - Back up and recover: `save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`.
+- Examine or delete the copy at a `storage_path`, without Ray: `inspect_copy`, `verify_copy`, `delete_copy`.
 - Test your own code: the pytest fixtures `kv_store` and `kv_ray_store`, and `raft_actors.kv.testing`.
 - Handle failures: `KVError`, whose `outcome` is "not_done", or "unknown" if the call may have taken effect.
 """
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.backup import plan_recovery, recover, restore_snapshot, save_snapshot
     from raft_actors.kv.client import AsyncClient, Client
     from raft_actors.kv.config import Config, Limits
+    from raft_actors.kv.copies import CopyOwner, CopyPoint, CopyReport, delete_copy, inspect_copy, verify_copy
     from raft_actors.kv.discovery import connect
     from raft_actors.kv.errors import *
     from raft_actors.kv.errors import KVError
@@ -110,6 +112,9 @@ __all__ = [
     "Config",
     "Conflict",
     "Contender",
+    "CopyOwner",
+    "CopyPoint",
+    "CopyReport",
     "Counter",
     "CounterOverflow",
     "DeadLetter",
@@ -175,6 +180,8 @@ __all__ = [
     "__version__",
     "connect",
     "decode",
+    "delete_copy",
+    "inspect_copy",
     "membership",
     "plan_recovery",
     "recover",
@@ -184,6 +191,7 @@ __all__ = [
     "start",
     "status",
     "value_of",
+    "verify_copy",
     "version_of",
 ]
 
@@ -204,6 +212,7 @@ _MODULES: Final = {
     "raft_actors.kv.admin": ("Status", "membership", "shutdown", "start", "status"),
     "raft_actors.kv.protocol.conditions": ("Condition", "MISSING", "value_of", "version_of"),
     "raft_actors.kv.config": ("Config", "Limits"),
+    "raft_actors.kv.copies": ("CopyOwner", "CopyPoint", "CopyReport", "delete_copy", "inspect_copy", "verify_copy"),
     "raft_actors.kv.discovery": ("connect",),
     "raft_actors.kv.protocol.encoded": ("Encoded", "ValueKind", "Versioned"),
     "raft_actors.kv.protocol.names": ("Named",),

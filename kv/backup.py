@@ -22,6 +22,8 @@ from raft_actors.cluster.options import GroupOptions, copy_options, data_root
 from raft_actors.cluster.recovery import RecoveryPlan, carry_out
 from raft_actors.cluster.recovery import plan_recovery as plan_of
 from raft_actors.config import RaftConfig
+from raft_actors.copy.location import is_uri
+from raft_actors.copy.transfers import downloaded, uploaded
 from raft_actors.core.types import MemberId
 from raft_actors.errors import (
     BackupForeign,
@@ -64,18 +66,21 @@ def save_snapshot(
     path: str,
     *,
     force: bool = False,
+    storage_options: Mapping[str, str] | None = None,
     timeout_s: float = SAVE_TIMEOUT_S,
     begun: OnCount = lambda _: None,
     progress: OnCount = lambda _: None,
 ) -> Backup:
     """Writes a running store to a file that holds every write acknowledged before this call.
 
-    The file gets its name only once it is complete on disk.
+    The file gets its name only once it is complete on disk. An object in a bucket, too, is whole or absent; it passes
+    through a temporary file on this machine.
 
     Args:
         name: The store's name.
-        path: The file to write.
+        path: The file to write, or a URI such as `s3://bucket/backups/monday`.
         force: Whether to replace an existing file.
+        storage_options: The bucket's `endpoint` and `region`.
         timeout_s: Seconds that saving may take.
         begun: Called with the id of the member whose state is saved.
         progress: Called with the number of newly written bytes.
@@ -87,12 +92,15 @@ def save_snapshot(
         AlreadyThere: The file exists, and `force` is not set.
         NoQuorum: The store has no working majority.
         BackupFailed: The state could not be fetched or written.
+        BucketError: The bucket cannot be written.
+        ConfigError: The URI or an option is invalid.
         UnknownGroup: Nothing of this name runs on the Ray cluster.
         RayNotInitialised: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    with head_timeout(timeout_s):
-        return save_group(name, path, replace=force, timeout_s=timeout_s, begun=begun, on_bytes=progress)
+    with uploaded(path, storage_options, replace=force, timeout_s=timeout_s) as file, head_timeout(timeout_s):
+        saved = save_group(name, file, replace=force, timeout_s=timeout_s, begun=begun, on_bytes=progress)
+    return replace(saved, path=path)
 
 
 def restore_snapshot(
@@ -120,7 +128,7 @@ def restore_snapshot(
     raises the errors of `kv.start`.
 
     Args:
-        path: The backup file. All of it is verified first.
+        path: The backup file, or its URI. All of it is verified first.
         name: The new store's name.
         members: Number of members; by default that of the saved store.
         data_dir: Root of the data directories, as in `kv.start`.
@@ -140,13 +148,14 @@ def restore_snapshot(
     Raises:
         BackupRefused: The file is truncated or altered (`BackupDamaged`), not a store's (`BackupForeign`), or of a
             newer format (`BackupNewer`).
+        BucketError: The file's bucket cannot be read, or has no such object.
         AlreadyThere: A store of that name runs, or has data on a live node.
         ConfigError: An option is invalid, or contradicts the file.
         CannotRecover: No node can hold the first member, or the state could not be written there.
         HeadUnreachable: Ray's head does not answer in time.
     """
     check_group(name)
-    with head_timeout(silence_s=start_timeout_s), closing(BackupReader(path)) as reader:
+    with open_backup(path, None) as reader, head_timeout(silence_s=start_timeout_s):
         wanted = _as_in_the_file(config, reader)
         verified(reader.verify())
         options = store_options(
@@ -306,6 +315,16 @@ def _options_of_running(name: str, running: RunningOptions) -> GroupOptions:
 
 
 # -- reading a backup -------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def open_backup(path: str, storage_options: Mapping[str, str] | None) -> Iterator[BackupReader]:
+    """Opens the backup in a file or at a URI. Raises `BackupRefused`, `BucketError`, `ConfigError`."""
+    with (
+        downloaded(path, storage_options) as file,
+        closing(BackupReader(file, path if is_uri(path) else None)) as reader,
+    ):
+        yield reader
 
 
 def settings_of(reader: BackupReader) -> tuple[Limits, SessionLimits]:

@@ -10,7 +10,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
 import click
@@ -18,8 +18,9 @@ import click
 from raft_actors import kv
 from raft_actors.cluster.backup import Backup
 from raft_actors.config import MIB
+from raft_actors.copy.transfers import uploaded
 from raft_actors.errors import MembershipError
-from raft_actors.kv.backup import SAVE_TIMEOUT_S, SavedStore
+from raft_actors.kv.backup import SAVE_TIMEOUT_S, SavedStore, open_backup
 from raft_actors.kv.cli.input_files import dump_lines
 from raft_actors.kv.cli.options import (
     START_TIMEOUT_S,
@@ -30,9 +31,9 @@ from raft_actors.kv.cli.options import (
     start_arguments,
     start_options,
     stdin,
+    storage_option,
 )
 from raft_actors.kv.cli.render import rows_text
-from raft_actors.storage.backups import BackupReader
 
 HOLDING_COLUMNS: Final = ("member", "node", "last_index", "last_term", "snapshot_index", "commit_index", "trouble")
 BACKUP_COLUMNS: Final = ("file", "member", "index", "term", "state_bytes")
@@ -56,8 +57,9 @@ force_option = click.option("--force", is_flag=True, help="Replace FILE if it is
 @command_options
 @click.argument("file", type=click.Path(allow_dash=True, dir_okay=False))
 @force_option
-def save(common: Common, file: str, force: bool) -> None:
-    """Write all of the store to FILE; `-` is stdout.
+@storage_option
+def save(common: Common, file: str, force: bool, storage_options: dict[str, str] | None) -> None:
+    """Write all of the store to FILE, which may be a bucket's URI; `-` is stdout.
 
     Keys, values, versions and sessions, with every write acknowledged before.
     """
@@ -68,17 +70,17 @@ def save(common: Common, file: str, force: bool) -> None:
             with _disk(file), open(path, "rb") as backup:
                 shutil.copyfileobj(backup, sys.stdout.buffer)
         return
-    saved = _save(common, file, force=force)
+    saved = _save(common, file, force=force, storage_options=storage_options)
     row = {"file": file} | {column: getattr(saved, column) for column in BACKUP_COLUMNS[1:]}
     common.show([row], BACKUP_COLUMNS)
 
 
-def _save(common: Common, file: str, *, force: bool = False) -> Backup:
+def _save(common: Common, file: str, **options: Any) -> Backup:
     with common.connected(), _counting() as count:
         return kv.save_snapshot(
             common.name,
             file,
-            force=force,
+            **options,
             timeout_s=common.timeout or SAVE_TIMEOUT_S,
             begun=lambda member: say(f"saving the state of member {member} of store {common.name!r}"),
             progress=count,
@@ -90,7 +92,7 @@ def _save(common: Common, file: str, *, force: bool = False) -> Backup:
 @click.argument("file", type=click.Path(allow_dash=True, dir_okay=False))
 @start_options("as many as were saved")
 def restore(common: Common, file: str, **options: Any) -> None:
-    """Start a new store, named by --name, from FILE.
+    """Start a new store, named by --name, from FILE, which may be a bucket's URI.
 
     All of FILE is checked first; `-` is stdin. Print the store's members.
     """
@@ -113,20 +115,26 @@ def restore(common: Common, file: str, **options: Any) -> None:
 @click.argument("file", default="-", type=click.Path(allow_dash=True, dir_okay=False))
 @force_option
 @click.option("--backup", type=click.Path(dir_okay=False), help="Read this file of `snapshot save` instead of a store.")
-def dump(common: Common, file: str, force: bool, backup: str | None) -> None:
+@storage_option
+def dump(common: Common, file: str, force: bool, backup: str | None, storage_options: dict[str, str] | None) -> None:
     """Write all keys and values, what is in queues, and stored settings, as lines of text.
 
     FILE is stdout unless it is named. `load` takes the lines, also in later versions. They say what was there at one
     point, with every write acknowledged before, exactly; pickled values stay closed. Keys that go with their process
-    are left out.
+    are left out. FILE and --backup may be URIs of a bucket.
     """
+    with uploaded(file, storage_options, replace=force) as local:
+        _dump(common, local, force, backup, storage_options)
+
+
+def _dump(common: Common, file: str, force: bool, backup: str | None, storage_options: dict[str, str] | None) -> None:
     if file != "-" and not force and os.path.lexists(file):
         raise click.ClickException(f"{file} exists: give another name, or --force to replace it")
     with _aside(file) as folder:
         if backup is None:
             backup = os.path.join(folder, "backup")
             _save(common, backup)
-        with closing(BackupReader(backup)) as reader, _disk(file):
+        with open_backup(backup, storage_options) as reader, _disk(file):
             lines = map(str.encode, dump_lines(SavedStore(reader)))
             if file == "-":
                 sys.stdout.buffer.writelines(lines)

@@ -20,6 +20,7 @@ from typing import Any, BinaryIO, Final
 
 import click
 
+from raft_actors.copy.transfers import downloaded
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.backup import QueueName, SettingsName
 from raft_actors.kv.cli.input_files import (
@@ -32,7 +33,7 @@ from raft_actors.kv.cli.input_files import (
     InputItem,
     input_format_of,
 )
-from raft_actors.kv.cli.options import Common, command_options, say, stdin
+from raft_actors.kv.cli.options import Common, command_options, say, stdin, storage_option
 from raft_actors.kv.cli.render import CELL_CHARACTERS_MAX, noted, pages_text, row_text
 from raft_actors.kv.client import Client
 from raft_actors.kv.errors import KVError, StoreRefusal
@@ -262,6 +263,7 @@ def _delimiter(_: click.Context, parameter: click.Parameter, value: str | None) 
 )
 @click.option("--json", "is_json", is_flag=True, help="Values in CSV and text are JSON, not strings.")
 @click.option("--dry-run", is_flag=True, help="Read all of FILE, show how it is understood, and write nothing.")
+@storage_option
 def load(
     common: Common,
     file: str,
@@ -272,8 +274,9 @@ def load(
     blanks: str | None,
     is_json: bool,
     dry_run: bool,
+    storage_options: dict[str, str] | None,
 ) -> None:
-    """Put all keys and values of FILE; `-` is stdin.
+    """Put all keys and values of FILE, which may be a bucket's URI; `-` is stdin.
 
     Of a key that comes twice the last value counts.
 
@@ -295,7 +298,7 @@ def load(
         values_are_json=is_json,
     )
     name = "stdin" if file == "-" else file
-    with _opened(file) as source, ExitStack() as stack:
+    with downloaded(file, storage_options) as local, _opened(local) as source, ExitStack() as stack:
         try:
             reading = InputFile(source, layout, name)
         except FormatUnknown as refusal:

@@ -29,6 +29,7 @@ from raft_actors.exit_codes import NO, No, Question, Questions, preserve_exit_co
 from raft_actors.kv.cli import keys
 from raft_actors.kv.cli.backup import dump, recover, snapshot
 from raft_actors.kv.cli.bench import bench
+from raft_actors.kv.cli.copies import copy
 from raft_actors.kv.cli.demo import demo
 from raft_actors.kv.cli.doctor import Findings, examine
 from raft_actors.kv.cli.load import load
@@ -116,7 +117,7 @@ def main() -> None:
         cli(prog_name="raft-kv")
 
 
-for command in (bench, demo, dump, load, recover, snapshot, top, *keys.COMMANDS):
+for command in (bench, copy, demo, dump, load, recover, snapshot, top, *keys.COMMANDS):
     cli.add_command(command)
 
 

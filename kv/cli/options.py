@@ -206,6 +206,25 @@ def command_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return _all(_options(expose_value=False), invoked)
 
 
+def _storage_options(
+    context: click.Context, parameter: click.Parameter, values: Sequence[str]
+) -> dict[str, str] | None:
+    pairs = [value.partition("=") for value in values]
+    if not all(name and equals for name, equals, _ in pairs):
+        raise click.BadParameter("give NAME=VALUE", context, parameter)  # the word may be a secret, so it is not shown
+    return {name: value for name, _, value in pairs} or None
+
+
+storage_option = click.option(
+    "--storage-option",
+    "storage_options",
+    multiple=True,
+    metavar="NAME=VALUE",
+    callback=_storage_options,
+    help="The bucket's endpoint or region; never a secret.",
+)
+
+
 # -- the options of commands that start a store -----------------------------------------------------------------------
 
 

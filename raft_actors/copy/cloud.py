@@ -118,9 +118,8 @@ class Cloud:
         self._request("write", partial(self._store.put, name, data, use_multipart=False))
 
     def begin_upload(self, name: str, part_bytes: int) -> UploadInParts:
-        writer = self._request(
-            "write", lambda: open_writer(self._store, name, buffer_size=part_bytes, max_concurrency=2)
-        )
+        begin = partial(open_writer, self._store, name, buffer_size=part_bytes, max_concurrency=2)
+        writer = self._request("write", begin)
         return UploadInParts(
             write=lambda data: self._request("write", partial(writer.write, data)),
             complete=lambda: self._request("write", writer.close),

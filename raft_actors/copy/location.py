@@ -58,7 +58,7 @@ def parse_location(uri: str, options: Mapping[str, str] | None = None) -> Locati
     if match and (any(sign in uri for sign in "?#") or any(sign in bucket for sign in "@:")):
         raise ConfigError(f"a URI takes no user, password, port, '?' or '#': {_NO_SECRETS}")
     if scheme == FOLDER:
-        path = _folder(bucket, unquote(path) if match else path)
+        bucket, path = "", _folder(bucket, unquote(path) if match else path)
     else:
         path = _prefix(scheme, bucket, path.strip("/"))
     return Location(scheme, bucket, path, _checked_options(scheme, {} if options is None else options))

@@ -44,6 +44,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("raft_actors.kv.server.*", "raft_actors.kv.recipes.*"),
     ("raft_actors.kv.stand_ins",),
     ("raft_actors.kv.client", "raft_actors.kv.discovery", "raft_actors.kv.admin", "raft_actors.kv.backup"),
+    ("raft_actors.kv.copies",),
     ("raft_actors.kv",),
     ("raft_actors.kv.testing.*", "raft_actors.kv.pytest_plugin"),
     ("raft_actors.analysis.*",),

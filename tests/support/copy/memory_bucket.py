@@ -54,7 +54,7 @@ class MemoryBucket:
             return [Listed(name, len(self.objects[name]), self.modified_s.get(name, 0.0)) for name in sorted(names)]
 
     async def delete(self, names: Sequence[str]) -> None:
-        with self._call("delete", names[0]):
+        with self._call("delete", names[0] if names else ""):
             for name in names:
                 self.objects.pop(name, None)
 

@@ -26,6 +26,7 @@ COMMANDS = {
     *("count", "delete-prefix", "names", "quota"),
     "append",
     "bench",
+    "copy",
     "delete",
     "demo",
     "doctor",

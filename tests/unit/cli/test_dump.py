@@ -13,6 +13,8 @@ from click.testing import CliRunner, Result
 
 from raft_actors import __version__, kv
 from raft_actors.client.sender import GroupClient
+from raft_actors.copy.bucket import complete
+from raft_actors.copy.real_bucket import open_bucket
 from raft_actors.kv.backup import QueueName, SavedStore, SettingsName
 from raft_actors.kv.cli.input_files import BadLine, FileLayout, InputFile, dump_lines
 from raft_actors.kv.cli.load import LoadStopped, put_all
@@ -26,6 +28,7 @@ from tests.support.kv.queues import QueueStore
 from tests.support.kv.store import Store, to_encoded
 from tests.support.kv.waiters import LONG_S
 from tests.support.kv.watched import WatchedServers
+from tests.support.s3 import S3
 
 VALUES = {"a": (1, b"\xff", float("nan")), "b\n": {"z": 1.0, "a": -0.0}, "é": {1}}
 
@@ -182,3 +185,17 @@ class TestAKeyThatExpires:
     def test_a_bad_time_names_its_line(self, text: str, ttl_s: str) -> None:
         with pytest.raises(BadLine, match="in:2: ttl_s="):
             read(text.replace("60.5", ttl_s))
+
+
+def test_a_backup_and_a_dump_lie_in_a_bucket_as_in_a_file(backup: str, s3: S3) -> None:
+    bucket, endpoint = open_bucket(s3.uri, s3.options), f"--storage-option=endpoint={s3.options['endpoint']}"
+    complete(bucket.put("backup", Path(backup).read_bytes()))
+    words = (f"{s3.uri}/dump", "--backup", f"{s3.uri}/backup", endpoint)
+    assert run(*words).exit_code == 0
+    assert complete(bucket.get("dump")) == run("--backup", f"file://{backup}").stdout_bytes
+    assert f"{s3.uri}/dump exists" in run(*words).stderr
+
+    complete(bucket.put("backup", Path(backup).read_bytes()[:-1]))
+    assert f"{s3.uri}/backup is damaged" in run(*words, "--force").stderr
+    loaded = CliRunner().invoke(cli, ["load", f"{s3.uri}/dump", "--dry-run", endpoint])
+    assert f"keys: {len(VALUES)}; nothing was written" in loaded.stderr

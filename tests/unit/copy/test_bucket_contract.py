@@ -8,10 +8,13 @@ import pytest
 
 from raft_actors.copy.bucket import Bucket, complete
 from raft_actors.copy.real_bucket import open_bucket
+from tests.support.copy.memory_bucket import MemoryBucket
 
 
-@pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.s3)])
+@pytest.fixture(params=["memory", "folder", pytest.param("s3", marks=pytest.mark.s3)])
 def bucket(request: pytest.FixtureRequest) -> Bucket:
+    if request.param == "memory":
+        return MemoryBucket()
     if request.param == "folder":
         return open_bucket(str(request.getfixturevalue("tmp_path") / "run 7" / "jobs"))
     s3 = request.getfixturevalue("s3")

@@ -1,0 +1,117 @@
+"""`raft-kv copy` and its Python calls, on a copy in a real folder and with no Ray."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from raft_actors import kv
+from raft_actors.copy import owners
+from raft_actors.copy.bucket import complete
+from raft_actors.copy.real_bucket import open_bucket
+from raft_actors.kv import copies
+from raft_actors.kv.cli.main import cli
+from tests.support.copy import rig
+from tests.support.s3 import S3
+
+
+def write_copy(uri: str, options: dict[str, str] | None = None, *, ended: bool = True) -> rig.Path:
+    """Two owners; the second has a snapshot, and two pieces behind it."""
+    path = rig.Path()
+    path.running(about={"job": "first"}).run(1, ending=True)
+    leader = path.running(about={"job": "second"})
+    leader.snapshot()
+    assert leader.flush(2)
+    assert leader.flush(2)
+    leader.run(11, ending=ended)
+    bucket = open_bucket(f"{uri}/jobs", options)
+    for name, data in path.bucket.objects.items():
+        complete(bucket.put(name, data))
+    return path
+
+
+def run(command: str, path: object, *words: str, stdin: str | None = None) -> Result:
+    given = ["copy", command, str(path), "--name", "jobs", "--format", "json", *words]
+    return CliRunner().invoke(cli, given, input=stdin, catch_exceptions=False)
+
+
+def rows(result: Result) -> list[dict[str, object]]:
+    return json.loads(result.stdout)
+
+
+def test_the_points_and_the_owners_are_listed(tmp_path: Path) -> None:
+    found = write_copy(str(tmp_path)).survey()
+    listed = run("list", tmp_path)
+    assert [row["name"] for row in rows(listed)] == [point.name for point in found.points]
+    assert listed.stderr == f"a start restores the point {found.choose(None).name}\n"
+    assert next((row["number"], row["about"], row["ended"]) for row in rows(run("owners", tmp_path))) == (
+        2,
+        {"job": "second"},
+        True,
+    )
+
+
+@pytest.mark.parametrize("harm", [lambda file: file.write_bytes(file.read_bytes()[:-1]), Path.unlink])
+def test_verify_names_the_object_and_the_latest_point_without_it(tmp_path: Path, harm: object) -> None:
+    path = write_copy(str(tmp_path), ended=False)
+    assert "is sound" in run("verify", tmp_path).stderr
+    newest = path.survey().choose(None)
+    harm(tmp_path / "jobs" / str(newest.pieces[-1]))
+    earlier = path.survey().best(without={str(newest.pieces[-1])}).name
+    result = run("verify", tmp_path)
+    assert result.exit_code == 1
+    assert f"log-{newest.pieces[-1].first:016d}" in result.stderr
+    assert f"a start refuses it: put the objects back, or choose the point {earlier}" in result.stderr
+    assert next(row["name"] for row in rows(result) if not row["is_damaged"]) == earlier
+
+
+def test_delete_asks_first_and_leaves_other_files(tmp_path: Path) -> None:
+    count = len(write_copy(str(tmp_path)).bucket.objects)
+    (tmp_path / "jobs" / "notes").touch()
+    assert run("delete", tmp_path, stdin="n\n").exit_code == 1
+    assert f"the copy is deleted: {count} objects" in run("delete", tmp_path, stdin="y\n").stderr
+    assert [file.name for file in (tmp_path / "jobs").iterdir()] == ["notes"]
+    assert "has no copy there" in run("delete", tmp_path, "--yes").stderr
+    assert "there is no copy at" in run("list", tmp_path).stderr
+
+
+def test_the_copy_of_a_running_store_is_not_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = write_copy(str(tmp_path), ended=False)
+    claim = owners.Claim(
+        open_bucket(f"{tmp_path}/jobs"), path.survey().owner, lambda: path.now_s, path.rng, path.limits
+    )
+
+    class Time:
+        def monotonic(self) -> float:
+            return path.now_s
+
+        def sleep(self, _: float) -> None:
+            path.now_s += 10
+            complete(claim.keep_alive())
+
+    monkeypatch.setattr(copies, "time", Time())
+    result = run("delete", tmp_path, "--yes")
+    assert result.stderr.count("waiting to see whether owner 2 (job second) still runs") == 1
+    assert "end it with `raft-kv --name jobs shutdown`" in result.stderr
+    assert all((tmp_path / "jobs" / name).exists() for name in path.bucket.objects)
+
+
+def test_the_same_in_a_bucket(s3: S3) -> None:
+    write_copy(s3.uri, s3.options)
+    endpoint = f"--storage-option=endpoint={s3.options['endpoint']}"
+    assert "is sound" in run("verify", s3.uri, endpoint).stderr
+    with s3.fault("forbidden"):
+        assert "403 AccessDenied" in run("list", s3.uri, endpoint).stderr
+    assert kv.delete_copy("jobs", s3.uri, storage_options=s3.options) > 0
+    assert complete(open_bucket(s3.uri, s3.options).list()) == []
+
+
+def test_the_calls_import_no_ray(tmp_path: Path) -> None:
+    write_copy(str(tmp_path))
+    script = "import sys; from raft_actors import kv; assert kv.verify_copy('jobs', sys.argv[1]).newest"
+    subprocess.run([sys.executable, "-c", f"{script}; assert 'ray' not in sys.modules", tmp_path], check=True)
