@@ -69,6 +69,7 @@ nav:
       - operations/kubernetes.md
       - operations/membership.md
       - operations/backup.md
+      - operations/buckets.md
       - operations/full-disks.md
       - operations/shell.md
       - operations/monitoring.md

@@ -7,4 +7,7 @@ Who may write:    owners.py, beginning.py (what a start does)
 The way up:       source.py, uploader.py, retention.py
 The way back:     reading.py
 The end:          deleting.py
+
+Real buckets:     location.py (URIs), real_bucket.py, folder.py, cloud.py, calls.py (deadlines), probes.py
+Files at a URI:   transfers.py
 """

@@ -46,8 +46,10 @@ _NO_OBJECT: Final = ("NoSuchKey", "BlobNotFound")
 _NO_BUCKET: Final = ("NoSuchBucket", "ContainerNotFound")
 _BAD_CREDENTIALS: Final = ("ExpiredToken", "InvalidToken", "TokenRefreshRequired")
 _ASKS_FOR_CREDENTIALS: Final = re.compile(
-    r"token request|/latest/api/token|/latest/meta-data/|/v[12]/credentials|Action=AssumeRole", re.IGNORECASE
+    r"token request|token file|/latest/api/token|/latest/meta-data/|/v[12]/credentials|S3 error: .*POST REDACTED",
+    re.IGNORECASE,
 )
+"""obstore has no class for these failures. It redacts one URL of S3, that of the service for roles."""
 
 _first_process: Final = os.getpid()
 

@@ -102,7 +102,9 @@ def _forward(
 ) -> tuple[int, list[tuple[str, str]], bytes]:
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=100)
     try:
-        connection.request(method, path, body, headers)
+        connection.connect()
+        with suppress(ConnectionError):  # a server may refuse before it has read the body
+            connection.request(method, path, body, headers)
         response = connection.getresponse()
         return response.status, response.getheaders(), response.read()
     finally:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -57,7 +58,9 @@ def test_the_points_and_the_owners_are_listed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("harm", [lambda file: file.write_bytes(file.read_bytes()[:-1]), Path.unlink])
-def test_verify_names_the_object_and_the_latest_point_without_it(tmp_path: Path, harm: object) -> None:
+def test_verify_names_the_object_and_the_latest_point_without_it(
+    tmp_path: Path, harm: Callable[[Path], object]
+) -> None:
     path = write_copy(str(tmp_path), ended=False)
     assert "is sound" in run("verify", tmp_path).stderr
     newest = path.survey().choose(None)

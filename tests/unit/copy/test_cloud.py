@@ -10,6 +10,7 @@ import subprocess
 import sys
 import traceback
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -123,7 +124,7 @@ def test_the_endpoint_is_the_option_or_else_the_variable(s3: S3, monkeypatch: py
 
 @pytest.mark.usefixtures("no_retries")
 @pytest.mark.parametrize("scheme", ["s3", "gs", "az"])
-def test_a_node_without_credentials_says_so(scheme: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> None:
+def test_a_node_without_credentials_says_so(scheme: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for name in CREDENTIALS:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -134,6 +135,20 @@ def test_a_node_without_credentials_says_so(scheme: str, monkeypatch: pytest.Mon
         monkeypatch.setenv(name, NOWHERE.removeprefix("http://"))
     with pytest.raises(BucketForbidden, match="no credentials"):
         complete(open_bucket(f"{scheme}://b/x", {"endpoint": NOWHERE}).list())
+
+
+@pytest.mark.usefixtures("no_retries")
+@pytest.mark.parametrize("token_file", [__file__, "/absent"], ids=["no service", "no file"])
+def test_a_role_that_cannot_be_assumed_is_not_blamed_on_the_bucket(
+    token_file: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in CREDENTIALS:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", token_file)
+    monkeypatch.setenv("AWS_ROLE_ARN", "role")
+    monkeypatch.setenv("AWS_ENDPOINT_URL_STS", "https://127.0.0.1:1")
+    with pytest.raises(BucketForbidden, match="no credentials"):
+        complete(open_bucket("s3://b/x", {"endpoint": NOWHERE}).list())
 
 
 @pytest.mark.usefixtures("no_retries")
@@ -164,7 +179,7 @@ def test_a_fork_is_refused_instead_of_hanging(s3: S3, monkeypatch: pytest.Monkey
         complete(bucket.list())
 
 
-def test_without_obstore_a_folder_works_and_a_bucket_names_the_extra(tmp_path: Any) -> None:
+def test_without_obstore_a_folder_works_and_a_bucket_names_the_extra(tmp_path: Path) -> None:
     script = (
         f"import sys; sys.modules['obstore'] = None; from {real_bucket.__name__} import open_bucket\n"
         f"open_bucket({str(tmp_path)!r}); assert 'ray' not in sys.modules; open_bucket('s3://b/x')"

@@ -1,4 +1,4 @@
-"""A file at a URI is whole or absent, replaces nothing unasked, and never lies in memory."""
+"""A file at a URI is whole or absent, and replaces nothing unasked."""
 
 from __future__ import annotations
 
@@ -46,6 +46,7 @@ def test_it_comes_back_and_is_replaced_only_if_asked(s3: S3, data: bytes) -> Non
     with pytest.raises(AlreadyThere, match="--force"), uploaded(f"{s3.uri}/file", s3.options, replace=False):
         pytest.fail("the work is not even begun")
     assert holds(s3, data)
+    assert max(size for _, _, size in s3.requests) <= PART_BYTES
     upload(s3, b"new", replace=True)
     assert holds(s3, b"new")
 
