@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
+.PHONY: help bench-coordination bench-copy demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
 
 help: ## say what there is
 	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
@@ -42,8 +42,6 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 	@echo "installing into $(VENV), once ..." >&2
 	@$(PYTHON) -m venv $(VENV)
 	@$(PIP) install --constraint $(CONSTRAINTS) --editable '.[analysis,cli,s3,dev]'
-	@# The build leaves a list of our files, by which pytest would rewrite the assertions of the product as a plugin's.
-	@rm -rf raft_actors.egg-info
 	@# An editable install is an import hook, which type checkers do not run. They get a folder with the package alone.
 	@mkdir -p $(VENV)/checkout && ln -sfn "$$(pwd)/raft_actors" $(VENV)/checkout/raft_actors
 	@echo "$$(cd $(VENV)/checkout && pwd)" > "$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')/raft_actors.pth"
@@ -201,6 +199,9 @@ bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5 SHAPE= PUBLISH=: another commit a
 
 bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what they are compared with
 	$(BIN)/python -m tests.benchmarks coordination
+
+bench-copy: $(STAMP) ## what a storage_path costs, with an S3 server on this machine; about 4 minutes
+	$(BIN)/python -m tests.benchmarks copy
 
 failover: $(STAMP) ## KILLS=10: from the leader's SIGKILL to the next acknowledged put
 	$(BIN)/python -m tests.benchmarks failover --kills $(KILLS)
