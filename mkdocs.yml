@@ -59,6 +59,7 @@ nav:
       - guide/watches.md
       - guide/rate-limits-and-settings.md
       - guide/asyncio.md
+      - guide/serve-tasks.md
       - guide/optuna.md
       - guide/testing.md
       - guide/state-machine.md
@@ -86,6 +87,7 @@ nav:
           - reference/api/store.md
           - reference/api/client.md
           - reference/api/recipes.md
+          - reference/api/serve.md
           - reference/api/optuna.md
           - reference/api/testing.md
           - reference/api/groups.md

@@ -23,7 +23,7 @@ Begin with `help(kv.start)` and `help(kv.Client)`. The names, by purpose:
   `RateLimiter`.
 - Hand out work and follow changes: `Queue`, `Claim`, `Watch`.
 - Back up and recover: `save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`.
-- Examine or delete the copy at a `storage_path`, without Ray: `inspect_copy`, `verify_copy`, `delete_copy`.
+- Examine or delete a store's copy, without Ray: `inspect_copy`, `verify_copy`, `delete_copy`.
 - Test your own code: the fixtures kv_store and kv_ray_store of pytest; see help("raft_actors.kv.testing").
 - Handle failures: `KVError`, whose `outcome` is "not_done", or "unknown" if the call may have taken effect.
 """

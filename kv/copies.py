@@ -17,7 +17,7 @@ from typing import Final
 from raft_actors.config import CopyOptions
 from raft_actors.copy import deleting
 from raft_actors.copy.bucket import Bucket, complete
-from raft_actors.copy.formats import Unreadable, decode_sign
+from raft_actors.copy.formats import BadObject, decode_sign
 from raft_actors.copy.layout import ClaimName, SignName
 from raft_actors.copy.location import is_uri
 from raft_actors.copy.owners import Waiting, read_owner
@@ -222,7 +222,7 @@ async def _owner(bucket: Bucket, found: Survey, claim: ClaimName) -> CopyOwner:
     owner, objects = await read_owner(bucket, claim.number), found.listing.objects
     sign, ended = SignName(owner.life), False
     if sign in objects:
-        with suppress(Unreadable):
+        with suppress(BadObject):
             ended = decode_sign(sign, await bucket.get(str(sign))).ended
     return CopyOwner(
         number=claim.number,

@@ -18,7 +18,7 @@ from raft_actors.errors import BucketUnreachable
 T = TypeVar("T")
 
 TIMEOUT_S: Final = 60.0
-"""Of one call. A part of a snapshot gets through in that time at 100 kB a second."""
+"""The deadline of one call. A part of a snapshot gets through in that time at 100 kB a second."""
 THREADS_MAX: Final = 32
 """Calls to one bucket that are under way, the abandoned ones included."""
 

@@ -32,7 +32,7 @@ from raft_actors.errors import (
 T = TypeVar("T")
 
 RETRIES: Final = 3
-"""Of a request that met a broken connection or a busy server, within a second or so. Longer trouble is the caller's."""
+"""Repeats of a request that met a broken connection or a busy server. The caller handles longer trouble."""
 
 _STORES: Final[dict[str, Callable[..., S3Store | GCSStore | AzureStore]]] = {
     "s3": S3Store,

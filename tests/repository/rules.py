@@ -51,7 +51,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         "raft_actors.kv.copies",
     ),
     ("raft_actors.kv",),
-    ("raft_actors.optuna.*", "raft_actors.kv.testing.*", "raft_actors.kv.pytest_plugin"),
+    ("raft_actors.serve.*", "raft_actors.optuna.*", "raft_actors.kv.testing.*", "raft_actors.kv.pytest_plugin"),
     ("raft_actors.analysis.*",),
     ("raft_actors.kv.cli.*", "raft_actors.kv.__main__"),
 )
@@ -88,6 +88,7 @@ RAY_AT_THE_RIM = (
     "kv/admin.py",
     "kv/testing/on_ray.py",
     "kv/cli/*",
+    "raft_actors/serve/adapter.py",
 )
 
 SHELLS = (
@@ -310,6 +311,7 @@ BANS = (
             "raft_actors/faults/__init__.py",
             "raft_actors/network/__init__.py",
             "raft_actors/peer/__init__.py",
+            "raft_actors/serve/__init__.py",
             "kv/recipes/__init__.py",
             "kv/testing/__init__.py",
             "kv/__init__.py",

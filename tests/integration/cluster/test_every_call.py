@@ -230,7 +230,8 @@ def test_each_call_of_a_client(running: str, prefix: str) -> None:
 
 
 def test_each_call_of_an_operator(group_name: str, data_dir: str, tmp_path: Path) -> None:
-    called = {f"{kv.__name__}.{name}" for name in ("value_of", "version_of")}  # no Ray has a part in these
+    without_ray = ("value_of", "version_of", "inspect_copy", "verify_copy", "delete_copy")
+    called = {f"{kv.__name__}.{name}" for name in without_ray}
     admin, backup = Noted(kv, called), str(tmp_path / "backup")
 
     async def tour() -> None:

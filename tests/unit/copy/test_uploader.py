@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from raft_actors.copy.bucket import complete
+from raft_actors.core.types import Term
 from raft_actors.errors import BucketError, CopyDamaged, CopyForeign
 from tests.support.copy.memory_bucket import failing
 from tests.support.copy.rig import FakeSnapshot, History, Leader, Path
@@ -134,6 +135,16 @@ def test_a_leader_uploads_nothing_before_it_has_committed_in_its_term() -> None:
     assert not path.names("lives")
 
 
+def test_a_group_without_any_entry_rests_and_ends_in_order() -> None:
+    path = Path()
+    empty = History()
+    empty.term = Term(-1)  # its leader's last entry is then of term 0
+    leader = Leader(path, path.start().cluster_id, empty, commits=False)
+    leader.run(1, ending=True)
+    status = leader.uploader.status
+    assert (status.ended, status.snapshot_pending, status.trouble) == (True, False, None)
+
+
 def test_a_flush_fails_if_a_successor_claims_and_lists_just_before_the_upload() -> None:
     path = Path()
     leader = path.running()
@@ -224,7 +235,7 @@ def test_a_stalled_snapshot_lets_go_of_its_file() -> None:
     assert leader.history.open_count == 0
 
 
-@pytest.mark.parametrize("lost", ["", "lives/", "log-0000000000000004", "part"])
+@pytest.mark.parametrize("lost", ["", "lives/", "owners/", "log-0000000000000004", "part"])
 def test_a_running_store_replaces_what_the_bucket_has_lost(lost: str) -> None:
     path = Path()
     leader = path.running()
@@ -240,6 +251,15 @@ def test_a_flush_into_an_emptied_path_returns_only_with_a_whole_copy() -> None:
     path.bucket.objects.clear()
     assert leader.flush(1)
     assert path.read() == leader.history.entries
+
+
+def test_another_stores_snapshots_stay_though_its_owners_are_lost() -> None:
+    path = Path()
+    path.running()
+    complete(path.bucket.delete(path.names("owners/")))
+    before = path.names()
+    assert not Leader(path, b"c" * 16, History()).flush()
+    assert path.names() == before
 
 
 def test_two_leaders_share_the_claim_of_an_emptied_path() -> None:
@@ -272,7 +292,7 @@ def test_directories_that_were_put_back_flush_nothing(terms_ahead: int, written:
     backup = History(first.history.entries)
     second = first.successor()
     assert second.flush(5)
-    backup.term += terms_ahead  # type: ignore[assignment]
+    backup.term = Term(backup.term + terms_ahead)
     fork = Leader(path, first.cluster_id, backup)
     fork.history.write(written, b"y")
     assert not fork.flush()
