@@ -46,7 +46,7 @@ def missing_tests(document: Path) -> list[str]:
 @cache
 def commands_of(program: str) -> frozenset[str]:
     if program == "make":
-        return frozenset(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+        return frozenset(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     return frozenset((raft_kv if program == "raft-kv" else raft_analysis).commands)
 
 
