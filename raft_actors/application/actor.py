@@ -567,13 +567,14 @@ class ApplicationActor:
     def _flush(self, request: Query, answer: Callable[[QueryAnswer], object]) -> None:
         """Wait for the copy to hold the read index. The commit index of a leader that has been replaced is too low."""
         now_ms = monotonic_ms()
+        until_ms = now_ms + min(HOLD_MS, request.timeout_ms // 2)  # a short flush also learns the cause in time
 
         def known(verdict: application_messages.ReadAnswer | None) -> None:
             if not isinstance(verdict, application_messages.ReadAt):
                 answer(verdict or NO_READ_INDEX)
                 return
             index = min(request.flush_index or verdict.index, verdict.index)
-            if self._flushes.wait(index, len(request.requests), now_ms + HOLD_MS, answer) and self._link is not None:
+            if self._flushes.wait(index, len(request.requests), until_ms, answer) and self._link is not None:
                 self._link.want_upload(index)
 
         self._schedule_check(EXPIRE_S)

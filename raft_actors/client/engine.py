@@ -199,7 +199,7 @@ class ClientEngine:
             late = [each for each in batch.operations if each.number in self._operations]
         knows_leader = self._route.leader is not None
         error_of = partial(outcomes.deadline_passed, now_ms=now_ms, leader_known=knows_leader)
-        if operation.kind is OperationKind.FLUSH and self._uploading is not None:
+        if operation.kind is OperationKind.FLUSH and knows_leader and self._uploading is not None:
             error_of = partial(outcomes.not_flushed, cause=self._uploading.cause)
         self._end([(each, error_of(each)) for each in late], batch)
         if batch is not None and now_ms >= batch.last_deadline_ms:

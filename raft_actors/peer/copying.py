@@ -161,7 +161,8 @@ class CopyControl:
             self._urge(now_ms)
         elif self._leads:
             self._finish_by_ms, self.is_ending = now_ms + FINISH_MS, False
-            self.want(self._state.commit_index, now_ms)
+            self._wanted_index = self._state.commit_index
+            self._urge(now_ms)
             self._stop_if_finished(now_ms)
 
     def want(self, index: LogIndex, now_ms: int) -> None:
@@ -175,10 +176,10 @@ class CopyControl:
         self._closed_until_ms = until_ms
 
     def end(self, now_ms: int) -> None:
-        """Upload all that is committed, and mark the orderly end. Only a leader does."""
+        """If this peer leads, upload its whole log, since any entry may yet be acknowledged; then mark the end."""
         self.has_ended = False
         if self._leads:
-            self.is_ending, self._wanted_index = True, self._state.commit_index
+            self.is_ending, self._wanted_index = True, self._state.log.last.index
             self._urge(now_ms)
 
     def poll(self, now_ms: int) -> None:
@@ -188,7 +189,7 @@ class CopyControl:
             self._announce(self.deposed)
         elif self.flushed_index >= state.commit_index:
             self._current_ms = now_ms
-        elif self.error is None and self._leads and self._backlog_bytes() >= BACKLOG_BYTES:
+        elif self.error is None and self._leads and (self.is_ending or self._backlog_bytes() >= BACKLOG_BYTES):
             self.want(state.commit_index, now_ms)
         is_slow = self._step_began_ms is not None and now_ms - self._step_began_ms >= SLOW_MS
         if is_slow and self.term is not None and self.error is None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import random
 import threading
 import time
@@ -76,7 +77,7 @@ class UploadDaemon:
         with contextlib.suppress(Malformed, _Stopped):
             notice = DEPOSED_NOTICE.decode(data)
             if notice.cluster_id == self._runtime.engine.genesis.cluster_id:
-                self._depose(notice.why)
+                self._depose(notice.why, time.monotonic() + ASK_TIMEOUT_MS / 1000)
                 return b"" if self._is_stored else None
         return None
 
@@ -90,26 +91,18 @@ class UploadDaemon:
 
     def end(self, timeout_s: float, closed_s: float) -> bool:
         """See `Peer.end_copy`."""
-        copy, state, deadline_s = self._copy, self._runtime.engine.state, time.monotonic() + timeout_s
-        now_ms = self._runtime.engine.now_ms
+        copy, now_ms, deadline_s = self._copy, self._runtime.engine.now_ms, time.monotonic() + timeout_s
         with contextlib.suppress(_Stopped):
             self._in_turn(lambda: copy.refuse_writes(now_ms() + round(closed_s * 1000)), deadline_s)
-            leading, last_index = state.leading, state.log.last.index
             if isinstance(self._runtime.read(min(ASK_TIMEOUT_MS, round(timeout_s * 1000))), ReadAt):
-
-                def is_over() -> bool:
-                    return state.leading is not leading or copy.deposed is not None
-
-                self._wait_for(lambda: is_over() or state.commit_index >= last_index, deadline_s)
-                if not is_over() and state.commit_index >= last_index:
-                    self._in_turn(lambda: copy.end(now_ms()), deadline_s)
-                    if not self._wait_for(lambda: is_over() or copy.has_ended, deadline_s):
-                        cause = copy.error or "the upload is under way"
-                        raise FlushFailed(f"the copy did not get the last writes in time: {cause}")
-                    if copy.has_ended:
-                        # A last snapshot only shortens the next start, so one that is late is no failure.
-                        self._wait_for(lambda: not copy.is_ending, deadline_s - ANSWER_S)
-                        return True
+                self._in_turn(lambda: copy.end(now_ms()), deadline_s)
+                if not self._wait_for(lambda: copy.has_ended or not copy.is_ending, deadline_s):
+                    cause = copy.error or "the upload is under way"
+                    raise FlushFailed(f"the copy did not get the last writes in time: {cause}")
+                if copy.has_ended:
+                    # A last snapshot only shortens the next start, so one that is late is no failure.
+                    self._wait_for(lambda: not copy.is_ending, deadline_s - ANSWER_S)
+                    return True
         if copy.deposed is not None:
             raise Deposed(copy.deposed.why)
         return False
@@ -125,7 +118,7 @@ class UploadDaemon:
                 elif (wait_ms := due_ms - self._runtime.engine.now_ms()) > 0:
                     self._runtime.uploader_sleep.wait(min(wait_ms / 1000, threading.TIMEOUT_MAX))
 
-    def _in_turn(self, job: Callable[[], T], deadline_s: float = float("inf")) -> T:
+    def _in_turn(self, job: Callable[[], T], deadline_s: float = math.inf) -> T:
         """Run `job` in the owner's turn. Raises `_Stopped` once the peer stops, or the deadline has passed."""
         results: list[T] = []
         done = threading.Event()
@@ -147,9 +140,9 @@ class UploadDaemon:
                 return False
         return True
 
-    def _depose(self, why: str) -> None:
+    def _depose(self, why: str, deadline_s: float = math.inf) -> None:
         """Refuse first, then write: the disk may hang. If the write fails, the other members repeat their notices."""
-        self._in_turn(lambda: self._copy.depose(why))
+        self._in_turn(lambda: self._copy.depose(why), deadline_s)
         if not self._is_stored and self._storing.acquire(blocking=False):
             try:
                 self._environment.write_deposed(why)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from raft_actors.application import actor as actor_module
 from raft_actors.core.types import LogIndex
 from raft_actors.protocol.application_messages import COPY_STATE, READ_ANSWER, CopyState, Deposed, NotLeader
+from raft_actors.protocol.bundles import RELAY_ID_BYTES, decode_frames, encode_frames
 from raft_actors.protocol.client_messages import (
     CONSISTENCIES,
     QUERY_ANSWER,
@@ -20,7 +22,8 @@ from raft_actors.protocol.client_messages import (
     encode_query,
 )
 from raft_actors.protocol.codec import split_pieces
-from raft_actors.protocol.frames import IpcKind
+from raft_actors.protocol.frames import IpcFrame, IpcKind
+from tests.support.application.builders import apply_request, entry
 from tests.support.application.fake_peer import Connection, until
 from tests.unit.application.running import LONG_MS, Pair, answer_read, decoded, story
 
@@ -95,6 +98,28 @@ def test_the_hold_ends_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
         assert await flushed == Uploading(index=LogIndex(5), cause=None)
 
     monkeypatch.setattr(actor_module, "HOLD_MS", 1)
+    story(scenario)
+
+
+def test_a_relayed_flush_holds_up_no_other_call_of_its_bundle() -> None:
+    read = Query(requests=[b"a"], consistency="linearizable", timeout_ms=LONG_MS)
+    queries = replace(read, flush_index=LogIndex(0)), read
+
+    async def scenario(pair: Pair) -> None:
+        def relayed(*frames: IpcFrame) -> asyncio.Task[list[IpcFrame]]:
+            bundle = bytes(RELAY_ID_BYTES) + encode_frames(frames)
+            return asyncio.create_task(decoded(pair.actor.relayed(bundle), decode_frames))
+
+        peer, _ = await pair.attached()
+        await peer.apply(apply_request(1, entry(b"x"), epoch=pair.actor._epoch))
+        await report(pair, peer, 0)
+        reply = relayed(*(IpcFrame(IpcKind.QUERY, at, encode_query(each)) for at, each in enumerate(queries)))
+        await answer_read(peer, 1)
+        assert [frame.number for frame in await reply] == [1]
+        reply = relayed(IpcFrame(IpcKind.COLLECT, 0, b""))
+        await report(pair, peer, 1)
+        assert [type(QUERY_ANSWER.decode(frame.payload)) for frame in await reply] == [QueryDone]
+
     story(scenario)
 
 

@@ -174,6 +174,17 @@ class TestShutdown:
         assert (bench.copy.refusal(59_999), bench.copy.due_ms()) == (ShuttingDown(), 60_000)
         assert bench.copy.refusal(60_000) is None
 
+    def test_the_end_waits_for_the_whole_log(self, bench: Bench) -> None:
+        bench.commit()
+        bench.state.commit_index = bench.first
+        bench.copy.end(0)
+        bench.upload(flushed_index=bench.first)
+        assert not bench.copy.has_ended
+        bench.state.commit_index += 1
+        bench.pass_time(100)
+        bench.upload()
+        assert bench.copy.has_ended
+
     def test_a_last_snapshot_goes_on_behind_the_mark(self, bench: Bench) -> None:
         bench.copy.refuse_writes(60_000)
         bench.copy.end(0)

@@ -25,6 +25,7 @@ from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.errors import BucketError, Deposed, FlushFailed, PeerFailed
 from raft_actors.peer.environment import Done, PeerOptions
 from raft_actors.peer.peer import Peer
+from raft_actors.peer.snapshots import RELEASE_SHARE
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Epoch, ShuttingDown, Started
 from raft_actors.protocol.batches import join_batches, raw_batch
@@ -33,7 +34,13 @@ from tests.simulation.rig.memory_storage import MemoryStorage
 from tests.support.peer.running import LONG_S, QUICK, Application, wait_for
 from tests.unit.peer.node import ATTACH, Node, genesis, runtime_of, wait_for_state
 
-CONFIG = replace(QUICK, check_quorum_ms=600_000, snapshot_slice_bytes_max=2**20, application_absent_ms_max=600_000)
+CONFIG = replace(
+    QUICK,
+    check_quorum_ms=600_000,
+    snapshot_slice_bytes_max=2**20,
+    snapshot_log_bytes=2**20,
+    application_absent_ms_max=600_000,
+)
 """A leader stays until the test ends it."""
 
 
@@ -207,6 +214,20 @@ def test_a_bucket_that_hangs_holds_back_no_write_no_compaction_and_no_kill(group
     leader.kill()
 
 
+def test_a_snapshot_leaves_in_memory_what_the_copy_lacks(group: Group) -> None:
+    """Else every snapshot of the leader would make a gap, and be uploaded."""
+    leader = group.leader()
+    leader.write()
+    leader.flush()
+    index = leader.write(bytes(CONFIG.snapshot_log_bytes // RELEASE_SHARE))
+    wait_for(lambda: all(each.peer.status()["commit_index"] == index for each in group.members.values()))
+    leader.peer.save_snapshot(LONG_S)
+    runtime_of(leader.peer).query(lambda engine: engine.tick() or True, int(LONG_S * 1000))
+    leader.flush()
+    assert len(group.copy().listing.manifests) == 1
+    wait_for(lambda: runtime_of(leader.peer).engine.state.log.base.index == index)
+
+
 def test_after_a_gap_a_snapshot_goes_up(group: Group) -> None:
     leader = group.leader()
     for _ in range(2):
@@ -226,15 +247,12 @@ def test_a_drained_leader_uploads_what_it_has_committed(group: Group) -> None:
 class TestEnd:
     def test_all_refuse_writes_and_the_leader_uploads_its_whole_log_and_marks_the_end(self, group: Group) -> None:
         leader = group.leader()
-        others = [member for member in group.members.values() if member is not leader]
-        for member in others:
-            member.kill()
-        started = leader.peer.propose(join_batches([raw_batch([b"not committed yet"])]))
-        others[0].start()
-        assert not others[0].peer.end_copy(LONG_S, 3600)
+        follower = next(member for member in group.members.values() if member is not leader)
+        index = leader.write()
+        assert not follower.peer.end_copy(LONG_S, 3600)
         wait_for(lambda: leader.peer.end_copy(LONG_S, 3600))
-        assert (group.copy().newest.last.index, group.copy().sign.ended) == (started.index, True)
-        assert leader.peer.propose(b"") == others[0].peer.propose(b"") == ShuttingDown()
+        assert (group.copy().newest.last.index, group.copy().sign.ended) == (index, True)
+        assert leader.peer.propose(b"") == follower.peer.propose(b"") == ShuttingDown()
 
     def test_it_fails_with_the_cause_and_lapses(self, group: Group) -> None:
         leader, group.gate.failure = group.leader(), BucketError("403 Forbidden")
