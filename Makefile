@@ -32,7 +32,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help bench-coordination bench-copy bench-serve demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
 
 help: ## say what there is
-	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
 
 $(STAMP): pyproject.toml $(CONSTRAINTS)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \

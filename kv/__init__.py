@@ -25,6 +25,7 @@ Begin with `help(kv.start)` and `help(kv.Client)`. The names, by purpose:
   `RateLimiter`.
 - Hand out work and follow changes: `Queue`, `Claim`, `Watch`.
 - Back up and recover: `save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`.
+- Examine or delete a store's copy, without Ray: `inspect_copy`, `verify_copy`, `delete_copy`.
 - Test your own code: the fixtures kv_store and kv_ray_store of pytest; see help("raft_actors.kv.testing").
 - Handle failures: `KVError`, whose `outcome` is "not_done", or "unknown" if the call may have taken effect.
 """
@@ -57,6 +58,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.backup import plan_recovery, recover, restore_snapshot, save_snapshot
     from raft_actors.kv.client import AsyncClient, Client
     from raft_actors.kv.config import Config, Limits
+    from raft_actors.kv.copies import CopyOwner, CopyPoint, CopyReport, delete_copy, inspect_copy, verify_copy
     from raft_actors.kv.discovery import connect
     from raft_actors.kv.durable_actors.decorator import atomic, durable, enqueue, interleaved, once, persisted, stale
     from raft_actors.kv.durable_actors.errors import (
@@ -131,6 +133,9 @@ __all__ = [
     "Config",
     "Conflict",
     "Contender",
+    "CopyOwner",
+    "CopyPoint",
+    "CopyReport",
     "Counter",
     "CounterOverflow",
     "DeadLetter",
@@ -205,9 +210,11 @@ __all__ = [
     "atomic",
     "connect",
     "decode",
+    "delete_copy",
     "delete_durable",
     "durable",
     "enqueue",
+    "inspect_copy",
     "interleaved",
     "list_durable",
     "membership",
@@ -223,6 +230,7 @@ __all__ = [
     "start",
     "status",
     "value_of",
+    "verify_copy",
     "version_of",
 ]
 
@@ -246,6 +254,7 @@ _MODULES: Final = {
     "raft_actors.kv.admin": ("Status", "membership", "shutdown", "start", "status"),
     "raft_actors.kv.protocol.conditions": ("Condition", "MISSING", "value_of", "version_of"),
     "raft_actors.kv.config": ("Config", "Limits"),
+    "raft_actors.kv.copies": ("CopyOwner", "CopyPoint", "CopyReport", "delete_copy", "inspect_copy", "verify_copy"),
     "raft_actors.kv.discovery": ("connect",),
     "raft_actors.kv.durable_actors.decorator": (
         "atomic",

@@ -32,6 +32,7 @@ from raft_actors.analysis.checker.search import Judgement
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.errors import RaftActorsError
 from raft_actors.exit_codes import Question
+from raft_actors.kv.cli.demo_actor import run_tickets
 from raft_actors.kv.cli.demo_jobs import run_jobs
 from raft_actors.kv.cli.demo_kills import own_kills_unreported
 from raft_actors.kv.cli.demo_setup import (
@@ -185,12 +186,13 @@ def run_demo(
             say("reading everything back")
             faults = list(faults_of(store, words, workers))
             jobs = run_jobs(store)
-            faults += jobs.faults()
+            tickets = run_tickets(store)
+            faults += [*jobs.faults(), *tickets.faults()]
         kv.shutdown(name)
     if temporary is not None and not faults:
         shutil.rmtree(temporary)
     is_in_order = show_run(run_path)
-    click.echo(jobs)
+    click.echo(f"{jobs}\n{tickets}")
     return max(show_verdict(words, workers, faults, data_dir), int(not is_in_order))
 
 

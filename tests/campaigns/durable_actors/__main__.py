@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
+from unittest import mock
 
 import psutil
 import ray
@@ -202,6 +203,7 @@ def main() -> int:
     rng = random.Random(options.seed)
     with contextlib.ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="durable-actors-", dir="/var/tmp")))
+        stack.enter_context(mock.patch("ray._private.worker.print_to_stdstream"))  # Ray's reports of the kills
         nodes = stack.enter_context(contextlib.closing(Nodes(root, ("head",), forks=True)))
         kv.start(STORE, data_dir=str(root / "data"), start_timeout_s=TIMEOUT_S).close()
         stack.callback(kv.shutdown, STORE)

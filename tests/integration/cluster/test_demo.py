@@ -47,6 +47,11 @@ def test_the_demo_prints_no_line_of_ray(output: str) -> None:
     assert not re.findall(r".*(?:raylet|A worker died|token|\.cc:\d+|\.py:\d+).*", output)
 
 
+def test_a_durable_actor_that_is_killed_in_its_calls_counts_each_once(output: str) -> None:
+    assert re.search(r"SIGKILL for the actor, process \d+, with [1-9]\d* calls open", output)
+    assert "each call counted once: 200 of 200" in output
+
+
 def test_the_job_of_a_killed_worker_is_done_by_another(output: str) -> None:
     killed = re.search(r"SIGKILL for worker 0, process \d+, which holds job (\d+)", output)
     assert killed, output

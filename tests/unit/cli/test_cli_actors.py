@@ -33,7 +33,7 @@ def test_a_state_is_listed_printed_without_opening_its_pickles_and_deleted(monke
     assert invoke("actors", "app/")[1].split()[4:] == ["app/tracker", "Tracker", "3", "finished", "tasks"]
     assert json.loads(invoke("actors", "--format=json")[1])[0]["fields"] == ["finished", "tasks"]
     fields = json.loads(invoke("actor", "app/tracker")[1])
-    assert (fields["finished"], list(fields["tasks"]["a"])) == (1, ["$pickle"])
+    assert (fields["finished"], list(fields["tasks"]["a"])) == (1, ["kv:pickle"])
     assert "{1}" in invoke("actor", "app/tracker", "--allow-pickle")[1]
     codes = [invoke("actor", "app/tracker", *more)[0] for more in (["--delete"], ["--delete"], [])]
     assert codes == [0, 1, 1]

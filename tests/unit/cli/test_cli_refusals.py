@@ -26,6 +26,7 @@ COMMANDS = {
     *("count", "delete-prefix", "names", "quota", "flush", "actors", "actor"),
     "append",
     "bench",
+    "copy",
     "delete",
     "demo",
     "doctor",
