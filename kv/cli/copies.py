@@ -15,7 +15,6 @@ from typing import Any, Final
 import click
 
 from raft_actors import kv
-from raft_actors.config import MIB
 from raft_actors.kv.cli.options import Commands, Common, command_options, say, storage_option
 
 POINT_COLUMNS: Final = ("name", "owner", "index", "written", "size_bytes", "is_damaged")
@@ -68,7 +67,7 @@ def verify(common: Common, **where: Any) -> None:
         say(flaw)
     if report.flaws:
         raise click.ClickException(f"the copy at {report.uri} is damaged; {_outlook(report)}")
-    say(f"the copy at {report.uri} is sound, and has {report.size_bytes / MIB:.1f} MiB; {_outlook(report)}")
+    say(f"the copy at {report.uri} is sound, and has {report.size_bytes:,} bytes; {_outlook(report)}")
 
 
 @copy.command()
