@@ -142,7 +142,7 @@ class GroupOptions:
             try:
                 ray.remote(lambda: None).options(runtime_env=self.runtime_env)
             except (ValueError, TypeError) as refusal:
-                raise ConfigError(f"runtime_env={self.runtime_env!r}: Ray does not take it ({refusal})") from refusal
+                raise ConfigError(f"runtime_env=...: Ray does not take it ({refusal})") from refusal
 
     @property
     def uses_files(self) -> bool:
@@ -232,6 +232,15 @@ def differences(
             wanted, found = (application.fixed_settings(bytes.fromhex(each or "")) for each in (value, running[name]))
             if wanted != found:
                 lines.append("settings: the size and session limits differ from those which the group was created with")
+        elif name == "runtime_env" and value != running[name]:
+            names = ", ".join(_differing_names(value or {}, running[name] or {})) or "form"
+            lines.append(f"runtime_env: the given and the {found_as} one differ in {names}")
         elif value != running[name]:
             lines.append(f"{name}: given {value!r}, {found_as} {running[name]!r}")
     return lines
+
+
+def _differing_names(given: Mapping[str, Any], running: Mapping[str, Any]) -> list[str]:
+    """Returns the fields and variables in which two environments differ. Their values may be credentials."""
+    one, other = ({**each, "env_vars": None, **(each.get("env_vars") or {})} for each in (given, running))
+    return sorted(name for name in one.keys() | other.keys() if one.get(name) != other.get(name))

@@ -14,6 +14,7 @@ from raft_actors.cluster import actors, lifecycle
 from raft_actors.cluster.actors import from_pieces, packed
 from raft_actors.cluster.keeper import keeper_actor_options
 from raft_actors.cluster.nodes import own_variables, pin_to_address
+from raft_actors.cluster.options import differences
 from raft_actors.cluster.recorder import recorder_options
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError
@@ -179,3 +180,21 @@ def test_code_that_is_installed_nowhere_is_warned_of(
     for machine in installed:
         lifecycle.warn_of_loose_code(machine)
     assert caplog.text == ""
+
+
+def test_no_message_shows_a_variable_of_the_members_which_may_be_a_credential() -> None:
+    def environment(secret: str) -> dict[str, Any]:
+        return {"env_vars": {"AWS_SECRET_ACCESS_KEY": secret, "SAME": "SECRET0"}}
+
+    running = options_of(1, runtime_env=environment("SECRET1"))
+    lines = [
+        *differences({"runtime_env": environment("SECRET2")}, running.public(), running.application),
+        *differences({"runtime_env": {"pip": ["https://u:SECRET3@host/x"]}}, running.public(), running.application),
+    ]
+    assert lines == [
+        "runtime_env: the given and the running one differ in AWS_SECRET_ACCESS_KEY",
+        "runtime_env: the given and the running one differ in AWS_SECRET_ACCESS_KEY, SAME, pip",
+    ]
+    with pytest.raises(ConfigError) as refused:
+        options_of(1, runtime_env={**environment("SECRET1"), "pip": 3})
+    assert "SECRET1" not in str(refused.value)
