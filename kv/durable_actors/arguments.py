@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import pickle
 import uuid
+from collections.abc import Callable
 from numbers import Integral
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
+from raft_actors.kv.durable_actors.fields import as_value
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.workspace import IMMUTABLE
 from raft_actors.kv.errors import ArgumentInvalid, ResultTooLarge
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
+
+T = TypeVar("T")
 
 RESULT_BYTES_MAX: Final = 96 * 1024
 """Ray sends a result of up to 100 KiB with the answer. A larger one stays on the actor's node, and if that is lost, Ray
@@ -35,27 +40,51 @@ def own_id(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str
             )
 
 
-class NotCopied(Exception):
-    """An argument may be changed by the body, and is no plain container."""
+def copy_arguments(arguments: T) -> T | None:
+    """Returns a copy that the body cannot change; None if an argument may change and is no plain container. Such an
+    object may be large, or mean something else as a copy."""
+    try:
+        copied: T = _copy_containers(arguments, _require_constant)
+    except (_MayChange, RecursionError):
+        return None
+    return copied
 
 
-def copy_argument(value: Any) -> Any:
-    """Copies plain containers, and shares what is hashable by its value, such as a handle or a frozen dataclass. Other
-    objects may be large, or mean something else as a copy. Raises `NotCopied`, or `RecursionError` for a cycle."""
+def copy_result(result: Any) -> Any:
+    """Returns a result that is not stored, as it is now: later bodies may run before it leaves the actor."""
+    try:
+        return _copy_containers(result, as_value)
+    except RecursionError:
+        return result
+
+
+def _copy_containers(value: Any, convert_other: Callable[[Any], Any]) -> Any:
     kind = type(value)
     if kind in IMMUTABLE:
         return value
-    if kind is tuple or kind is list or kind is set:
-        return kind(value if IMMUTABLE.issuperset(map(type, value)) else map(copy_argument, value))
     if kind is dict:
-        return {key: copy_argument(entry) for key, entry in value.items()}
-    if inspect.getattr_static(kind, "__hash__") is vars(object)["__hash__"]:
-        raise NotCopied
-    try:
-        hash(value)
-    except TypeError:
-        raise NotCopied from None
-    return value
+        return {key: _copy_containers(entry, convert_other) for key, entry in value.items()}
+    if kind is not tuple and kind is not list and kind is not set:
+        return convert_other(value)
+    if IMMUTABLE.issuperset(map(type, value)):
+        return kind(value)
+    return kind([_copy_containers(element, convert_other) for element in value])
+
+
+class _MayChange(Exception):
+    """An argument is neither constant nor a plain container."""
+
+
+def _require_constant(value: Any) -> Any:
+    """Passes what is hashable by its value, such as a handle or a frozen dataclass, and an array that is read-only."""
+    with contextlib.suppress(TypeError, ValueError):
+        if type(value).__hash__ is not object.__hash__:  # type: ignore[comparison-overlap]
+            hash(value)
+            return value
+    with contextlib.suppress(TypeError, ValueError):
+        if memoryview(value).readonly:
+            return value
+    raise _MayChange
 
 
 def require_small(result: Any, encoded: Encoded) -> None:

@@ -32,6 +32,9 @@ from raft_actors.kv.protocol.encoded import Encoded
 
 CALLS_AT_ONCE: Final = 1000
 """The most calls that share a commit."""
+GATHER_STEPS: Final = 6
+GATHER_STEP_S_MAX: Final = 0.005
+"""A crowd's next commit waits for at most so many steps, each half as long as the last commit took, up to this."""
 FORGOTTEN_AT_ONCE: Final = 16
 """Records that a commit removes, of those that were loaded and of the later ones. It adds one, so a backlog shrinks."""
 LARGE_COMMIT_KEYS: Final = 1000
@@ -85,6 +88,8 @@ class Committer:
         self._undone: list[EndedCall] = []
         """The calls that have left the queue since the last body began, and whose changes are still in memory."""
         self._is_committing = False
+        self._gather_s = 0.0
+        """One step of `_gather`; 0 if the last commit had only one call, so that a single caller never waits."""
 
     # -- for the holder of the turn -----------------------------------------------------------------------------------
 
@@ -140,7 +145,17 @@ class Committer:
 
     def _commit_all(self) -> None:
         while self._has_more():
+            self._gather()
             self._commit_next()
+
+    def _gather(self) -> None:
+        """After a shared commit, waits while further calls keep ending. A commit costs several times what Ray spends on
+        a call, so commits without a pause would take the processor from the calls that could share them."""
+        count = 0
+        for _ in range(GATHER_STEPS if self._gather_s else 0):
+            if count == (count := len(self._queue)):
+                return
+            time.sleep(self._gather_s)
 
     def _has_more(self) -> bool:
         with self._lock:
@@ -151,11 +166,13 @@ class Committer:
         """Decides the fate of at least the first call in the queue."""
         with self._lock:
             calls = list(islice(self._queue, CALLS_AT_ONCE))
+        began_s = time.monotonic()
         try:
             while (refusal := self._try_commit(calls)) is not None and len(calls) > 1:
                 calls = calls[: len(calls) // 2]
             if refusal is not None:
                 self._undo_all({calls[0]: refusal})
+            self._gather_s = min((time.monotonic() - began_s) / 2, GATHER_STEP_S_MAX) if len(calls) > 1 else 0.0
         except HeadChanged as changed:
             self._give_up(calls, CallFate.IN_DOUBT if changed.is_in_doubt else CallFate.UNDONE)
         except (*OUTAGES, UnknownGroup) as outage:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors import ray_host
-from raft_actors.kv.durable_actors.errors import BlockAwaited
+from raft_actors.kv.durable_actors.errors import BlockAwaited, FieldUnavailable
 from raft_actors.kv.durable_actors.fields import INSTANCE, SETTINGS, PersistedField, as_value
 from raft_actors.kv.durable_actors.host import Host, LocalHost
 from raft_actors.kv.durable_actors.instance import Body, DurableInstance
@@ -145,18 +145,35 @@ def _extend_to_subclasses(cls: type[Any]) -> None:
     cls.__init_subclass__ = classmethod(hook)  # type: ignore[assignment]
 
 
-def _adapt_subclass(cls: type) -> None:
+def _adapt_subclass(cls: Any) -> None:
     if ray_host.is_actor_factory(cls):
         return
     if not ray_host.is_actor_class(cls):
         _wrap_methods(cls)
-    elif _is_async(cls):
+        return
+    if cls.__repr__ is not object.__repr__:
+        cls.__repr__ = _without_errors(cls.__repr__)
+    if _is_async(cls):
         # Ray would run a plain method on the event loop, where it could wait neither for its turn nor for its commit.
         methods = {name: each for name, each in _functions(cls).items() if hasattr(each, WRAPPED)}
         plain = {name: each for name, each in methods.items() if not inspect.iscoroutinefunction(each)}
         for name, wrapper in plain.items():
             setattr(cls, name, _suspending(getattr(wrapper, WRAPPED)))
         setattr(cls, PLAIN_METHODS, plain)
+
+
+def _without_errors(describe: Callable[[Any], str]) -> Callable[[Any], str]:
+    """Ray calls `__repr__` at the end of a start, which an exception would fail. But fields are not available then, and
+    the constructor may have been put off."""
+
+    @functools.wraps(describe)
+    def described(self: Any) -> str:
+        try:
+            return describe(self)
+        except (AttributeError, FieldUnavailable):
+            return type(self).__name__
+
+    return described
 
 
 def _functions(cls: type) -> dict[str, Any]:

@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from raft_actors.errors import RaftActorsError, UnknownGroup
-from raft_actors.kv.durable_actors.arguments import NotCopied, copy_argument, own_id, require_small
+from raft_actors.kv.durable_actors.arguments import copy_arguments, copy_result, own_id, require_small
 from raft_actors.kv.durable_actors.committer import CallFate, Committer, EndedCall
 from raft_actors.kv.durable_actors.errors import ActorUnnamed
 from raft_actors.kv.durable_actors.fields import SETTINGS, as_value, copy_kept_dicts, fields_of
 from raft_actors.kv.durable_actors.host import Host
 from raft_actors.kv.durable_actors.loading import Loader
-from raft_actors.kv.durable_actors.owner import OUTAGES, HeadOwner, OutageWait
+from raft_actors.kv.durable_actors.owner import LOG, OUTAGES, HeadOwner, OutageWait
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.turn import BodyTurn
 from raft_actors.kv.durable_actors.waiting import BackgroundThread, Blocking, CallWaiter, current_flow, is_on_event_loop
@@ -106,7 +106,8 @@ class DurableInstance:
         try:
             try:
                 committer = await self._loaded(waiter)
-            except Exception:
+            except Exception as failure:
+                LOG.warning("%s has not loaded its state, and tries at each call: %s", self._class.__name__, failure)
                 return
             try:
                 self._initialise(committer)
@@ -214,7 +215,7 @@ class DurableInstance:
                 if call is None:
                     if arguments is None or (is_in_doubt and call_id is None):
                         raise _undone(is_in_doubt)
-                    (args, kwargs), arguments = arguments, _copied(arguments)
+                    (args, kwargs), arguments = arguments, copy_arguments(arguments)
                     call, ending = await self._run(committer, method, call_id, actor, args, kwargs)
             finally:
                 self._turn.release()
@@ -261,6 +262,8 @@ class DurableInstance:
                 result = decode(encoded)  # what a repeat gets, and no later call can change it
                 require_small(result, encoded)
                 call.record = None if call_id is None else (call_id, encoded)
+            else:
+                result = copy_result(result)
             copy_kept_dicts(body.workspace)
             ending = BodyEnding(result)
         except Exception as failure:  # it may show what the body has seen, so it waits like a result
@@ -328,13 +331,6 @@ class DurableInstance:
             raise _undone(is_in_doubt)
         if refusal is not None:
             raise refusal
-
-
-def _copied(arguments: tuple[Any, Any]) -> tuple[Any, Any] | None:
-    try:
-        return copy_argument(arguments[0]), copy_argument(arguments[1])
-    except (NotCopied, RecursionError):
-        return None
 
 
 def _own_copy(failure: Exception) -> Exception:

@@ -156,7 +156,7 @@ class HeadOwner:
 
     def compare(self) -> None:
         """Raises `HeadChanged` unless the state is still this instance's, and the errors of a read."""
-        if not self.store.commit(compare=self._is_unchanged()).held:
+        if self.store.get_versioned(self.keys.head) != self._written:
             raise HeadChanged
 
     def write(self, changes: Mapping[str, Any], items: Sequence[OutgoingItem] = ()) -> None:

@@ -36,10 +36,8 @@ class LineKiller:
         self._path, self._every = Path(path), every
         self._done = set(self._path.read_text().split())
         self.is_armed = False
-        sys.settrace(self._trace)
-        threading.settrace(self._trace)
 
-    def _trace(self, frame: FrameType, event: str, _: object) -> Any:
+    def trace(self, frame: FrameType, event: str, _: object) -> Any:
         if "/kv/durable_actors/" not in frame.f_code.co_filename:
             return None
         line = f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
@@ -48,21 +46,24 @@ class LineKiller:
             with self._path.open("a") as file:
                 file.write(line + "\n")
             os.kill(os.getpid(), signal.SIGKILL)
-        return self._trace
+        return self.trace
 
 
 class Subject:
-    """The constructor's argument is the file and the step of a `LineKiller`, or None."""
+    lines: tuple[str, int] | None = None
+    """The arguments of a `LineKiller`."""
+    killer: LineKiller | None = None
 
-    killer: LineKiller | None
-
-    def __new__(cls, lines: tuple[str, int] | None = None) -> Any:
+    def __new__(cls) -> Any:
         self = super().__new__(cls)
-        self.killer = lines and LineKiller(*lines)  # before the first load starts a thread
+        if cls.lines is not None:
+            self.killer = LineKiller(*cls.lines)
+            threading.settrace(self.killer.trace)  # before the first load starts a thread
         return self
 
-    def __init__(self, lines: tuple[str, int] | None = None) -> None:
-        pass
+    def __init__(self) -> None:
+        if self.killer is not None:
+            sys.settrace(self.killer.trace)  # in the thread of the calls
 
     def pid(self) -> int:
         return os.getpid()

@@ -45,6 +45,9 @@ def counter_class(store_name: str = STORE, **settings: Any) -> Any:
         count: int = kv.persisted(0)
         things: dict[str, Any] = kv.persisted(dict)
 
+        def __repr__(self) -> str:
+            return f"Counter({self.count})"
+
         def add(self, die_unless: str = "") -> int:
             self.count += 1
             kv.enqueue(self, "counts", self.count)

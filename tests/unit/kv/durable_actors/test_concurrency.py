@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from functools import wraps
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import turn
+from raft_actors.kv.durable_actors import committer, turn
 from tests.support.kv.durable import (
     DurableRig,
     Exited,
@@ -210,6 +212,36 @@ async def test_a_body_that_keeps_others_waiting_is_logged_by_name_once(
     pause.set()
     assert await asyncio.gather(*calls) == [1, 1, 1]
     assert caplog.text.count("Counter.add has kept") == 1
+
+
+@on_a_loop
+async def test_a_result_is_as_it_was_when_its_method_ended(rig: DurableRig) -> None:
+    counter, gate, seen = Counter(), Gate(), list[int]()
+
+    async def append() -> Any:
+        seen.append(counter.count)
+        return {"seen": seen}
+
+    await hold(rig, counter, gate)
+    calls = [begin(name, counter.do, append) for name in "ab"]
+    await settle()
+    gate.open()
+    assert await asyncio.gather(*calls) == [{"seen": [1]}, {"seen": [1, 1]}]
+
+
+@on_a_loop
+async def test_only_a_crowd_waits_for_more_calls(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses = list[float]()
+    monkeypatch.setattr(committer, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
+    counter, gate = Counter(), Gate()
+    assert [await counter.add(), await counter.add()] == [1, 2]
+    calls = [await hold(rig, counter, gate), begin("a", counter.add), begin("b", counter.add)]
+    await settle()
+    gate.open()
+    await asyncio.gather(*calls)
+    assert not pauses
+    assert [await counter.add(), await counter.add()] == [6, 7]
+    assert len(pauses) == 1
 
 
 @kv.durable()

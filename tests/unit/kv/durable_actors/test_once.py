@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import time
+import uuid
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
 from raft_actors import RayNotInitialised, UnknownGroup, kv
@@ -44,7 +46,7 @@ class Counter:
             kv.enqueue(self, queue, self.count)
         return self.count
 
-    def add_all(self, amounts: Any) -> int:
+    def add_all(self, amounts: Any, *_: Any) -> int:
         while amounts:
             self.count += amounts.pop()
         return self.count
@@ -97,7 +99,7 @@ def test_a_call_sends_one_request_whatever_the_size_of_the_state(rig: DurableRig
     encoded, encode = list[Any](), kv.Client.encode
     monkeypatch.setattr(kv.Client, "encode", lambda *args, **options: encoded.append(0) or encode(*args, **options))
     assert (call("a", counter.touch), call("b", counter.get), call("c", counter.peek)) == (None, 0, 0)
-    assert [(request.op, len(request.keys)) for request in rig.sent] == [("commit", 3), ("compare", 0)]
+    assert [(request.op, len(request.keys)) for request in rig.sent] == [("commit", 3), ("get", 0)]
     assert len(encoded) == 2  # the entry and the result
 
 
@@ -289,6 +291,8 @@ def test_a_second_run_gets_the_arguments_as_they_were_or_does_not_happen(store: 
         pass
 
     counter = Counter()
+    kv.delete_durable(store, "it")
+    assert counter.add_all([], uuid.uuid4(), np.frombuffer(bytes(8))) == 0
     kv.delete_durable(store, "it")
     assert counter.add_all([1, 2]) == 3
     for use in (lambda: counter.add_all(Amounts([1, 2])), lambda: use_block(counter)):
