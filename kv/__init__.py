@@ -24,7 +24,7 @@ Begin with `help(kv.start)` and `help(kv.Client)`. The names, by purpose:
 - Coordinate, through methods of the client: `Lock`, `Semaphore`, `Election`, `Barrier`, `Lease`, `Counter`,
   `RateLimiter`.
 - Hand out work and follow changes: `Queue`, `Claim`, `Watch`.
-- Back up and recover: `save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`.
+- Back up and recover: `save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`, `recover_from_copy`.
 - Examine or delete a store's copy, without Ray: `inspect_copy`, `verify_copy`, `delete_copy`.
 - Test your own code: the fixtures kv_store and kv_ray_store of pytest; see help("raft_actors.kv.testing").
 - Handle failures: `KVError`, whose `outcome` is "not_done", or "unknown" if the call may have taken effect.
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
         Timeout,
     )
     from raft_actors.kv.admin import Status, membership, shutdown, start, status
-    from raft_actors.kv.backup import plan_recovery, recover, restore_snapshot, save_snapshot
+    from raft_actors.kv.backup import plan_recovery, recover, recover_from_copy, restore_snapshot, save_snapshot
     from raft_actors.kv.client import AsyncClient, Client
     from raft_actors.kv.config import Config, Limits
     from raft_actors.kv.copies import CopyOwner, CopyPoint, CopyReport, delete_copy, inspect_copy, verify_copy
@@ -223,6 +223,7 @@ __all__ = [
     "plan_recovery",
     "read_durable",
     "recover",
+    "recover_from_copy",
     "restore_snapshot",
     "save_snapshot",
     "shutdown",
@@ -248,7 +249,7 @@ _MODULES: Final = {
         "SessionLost",
         "Timeout",
     ),
-    "raft_actors.kv.backup": ("plan_recovery", "recover", "restore_snapshot", "save_snapshot"),
+    "raft_actors.kv.backup": ("plan_recovery", "recover", "recover_from_copy", "restore_snapshot", "save_snapshot"),
     "raft_actors.kv.client": ("AsyncClient", "Client"),
     "raft_actors.kv.protocol.commands": ("ConditionKind",),
     "raft_actors.kv.admin": ("Status", "membership", "shutdown", "start", "status"),

@@ -99,7 +99,8 @@ def start(
         storage_options: The bucket's `endpoint` and `region`. Never a secret: the nodes have the credentials.
         upload_every_s: Seconds between two uploads of the committed log; 5 by default.
         take_over: Whether to take `storage_path` from an owner that still runs, which then stops serving.
-        restore_point: The name of an earlier point of the copy to restore. Local data is set aside.
+        restore_point: The point of the copy to restore, as `raft-kv copy list` names it, or "newest". Local data is set
+            aside. Give it once: each start with it goes back to that point.
         placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
             their addresses.
         config: Timing, sizes and limits; by default `Config()`.
@@ -108,19 +109,24 @@ def start(
         allow_pickle: Whether the client may pickle and unpickle values.
         replace_after_s: Seconds of silence, at least 5, after which an empty directory replaces a member, on its node
             or on one without a member. At most a minority is replaced, and by default none.
-        must_exist: Whether to refuse to create it if it neither runs nor has data.
+        must_exist: Whether to refuse to create it if it neither runs nor has data or a copy.
         runtime_env: Ray's runtime environment for the members, which do not inherit this job's.
-        start_timeout_s: Seconds that the start may take.
+        start_timeout_s: Seconds that the start may take. The wait for the copy's last owner, and a download that
+            advances, do not count.
         on_progress: Called with a sentence whenever the state of the start changes.
 
     Returns:
-        A client. Its `began` is "created", "resumed" (data existed) or "running".
+        A client. Its `began` is "created", "resumed" (data existed), "restored" (from the copy) or "running".
 
     Raises:
         OptionsDiffer: An explicit option differs from the running one's.
         NothingToResume: `must_exist` is set, and nothing was found. The message lists the places searched.
         StartTimeout: `start_timeout_s` has passed. The message says which member waits for what.
         StartFailed: A node cannot hold a new member, or the keeper or too many members fail. Raised within seconds.
+        BucketError: A member's node cannot use `storage_path`. The message names the node.
+        CopyRefused: A running cluster owns `storage_path` (`PathOwned`), or the copy there is another store's, damaged,
+            of a newer format, or without `restore_point`.
+        Deposed: Another cluster has taken `storage_path` from the members that run.
         ConfigError: An option is invalid.
         VersionDiffers: It runs another version of raft-actors, or its data is of a version that this one cannot read.
         UnsupportedSystem: raft-actors does not run on this system.
@@ -158,6 +164,7 @@ def start(
         "storage_path": storage_path,
         "storage_options": storage_options,
         "upload_every_s": upload_every_s,
+        "restore_point": restore_point,
         "placement": placement,
         "record_dir": record_dir,
         "replace_after_s": replace_after_s,
@@ -260,20 +267,23 @@ def membership(name: str = "default") -> Members:
     return Members(name)
 
 
-def shutdown(name: str = "default", *, delete_data: bool = False) -> None:
+def shutdown(name: str = "default", *, delete_data: bool = False, flush: bool = True) -> None:
     """Stops every member and the keeper cleanly.
 
     A member with a long log first takes a snapshot, for at most 15 s, so that the next start is quick.
 
     Args:
         name: The store's name.
-        delete_data: Whether to delete the members' data, too.
+        delete_data: Whether to delete the members' data, too. A copy at `storage_path` stays.
+        flush: Whether a store with a `storage_path` first refuses writes and uploads all of them, for at most 30 s.
 
     Raises:
+        FlushFailed: The last writes could not be uploaded. The members are stopped, and nothing is deleted.
+        Deposed: The same, because another cluster has taken `storage_path`.
         PeerFailed: Members had recorded failures. They are stopped regardless.
         HeadUnreachable: Ray's head does not answer. With the outcome "unknown" the store may be partly stopped: call
             again.
         UnknownGroup: Nothing of this name runs on the Ray cluster.
     """
     if stand_ins.find(name) is None:  # a test still has to read its store
-        stop_group(name, delete_data=delete_data)
+        stop_group(name, delete_data=delete_data, flush=flush)

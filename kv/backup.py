@@ -1,5 +1,5 @@
 """Saving a store to a file, starting a new store from a file, and recovering from a permanent loss of quorum:
-`save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`.
+`save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`, `recover_from_copy`.
 
 See also: a file's form and checksums (raft_actors/storage/backups.py), how a state gets into a file and out of it
           (raft_actors/cluster/backup.py), how a new cluster is founded (raft_actors/cluster/recovery.py).
@@ -7,6 +7,7 @@ See also: a file's form and checksums (raft_actors/storage/backups.py), how a st
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -18,12 +19,13 @@ from raft_actors.application.settings import SessionLimits
 from raft_actors.client.discovery import RunningOptions, group_options
 from raft_actors.cluster.backup import Backup, OnCount, restore_group, save_group
 from raft_actors.cluster.group import start_and_write
-from raft_actors.cluster.options import GroupOptions, copy_options, data_root
-from raft_actors.cluster.recovery import RecoveryPlan, carry_out
+from raft_actors.cluster.lifecycle import Progress, ignore_progress
+from raft_actors.cluster.options import NEWEST, GroupOptions, copy_options, data_root
+from raft_actors.cluster.recovery import RecoveryPlan, carry_out, stop_without_quorum
 from raft_actors.cluster.recovery import plan_recovery as plan_of
 from raft_actors.config import RaftConfig
 from raft_actors.copy.location import is_uri
-from raft_actors.copy.transfers import downloaded, uploaded
+from raft_actors.copy.transfers import downloaded, local_path, uploaded
 from raft_actors.core.types import MemberId
 from raft_actors.errors import (
     BackupForeign,
@@ -31,6 +33,7 @@ from raft_actors.errors import (
     BackupOlder,
     CannotRecover,
     ConfigError,
+    NoStoragePath,
     UnknownGroup,
     VersionDiffers,
 )
@@ -109,6 +112,10 @@ def restore_snapshot(
     *,
     members: int | None = None,
     data_dir: str | None = None,
+    storage_path: str | os.PathLike[str] | None = None,
+    storage_options: Mapping[str, str] | None = None,
+    upload_every_s: float | None = None,
+    take_over: bool = False,
     placement: Sequence[Mapping[str, str]] | None = None,
     config: Config | None = None,
     record_dir: str | None = None,
@@ -132,6 +139,10 @@ def restore_snapshot(
         name: The new store's name.
         members: Number of members; by default that of the saved store.
         data_dir: Root of the data directories, as in `kv.start`.
+        storage_path: Where the new store keeps its copy, as in `kv.start`. The file's state becomes the newest there.
+        storage_options: The `endpoint` and `region` of the bucket that `path` or `storage_path` names.
+        upload_every_s: Seconds between two uploads; 5 by default.
+        take_over: Whether to take `storage_path` though its owner runs, or it holds another store than the file.
         placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
             their addresses.
         config: The settings, except for size and session limits and the quota, which come from the file.
@@ -150,12 +161,16 @@ def restore_snapshot(
             newer format (`BackupNewer`).
         BucketError: The file's bucket cannot be read, or has no such object.
         AlreadyThere: A store of that name runs, or has data on a live node.
+        BucketError: The first member's node cannot use `storage_path`.
+        CopyRefused: A running cluster owns `storage_path`, or it holds another store.
         ConfigError: An option is invalid, or contradicts the file.
         CannotRecover: No node can hold the first member, or the state could not be written there.
         HeadUnreachable: Ray's head does not answer in time.
     """
     check_group(name)
-    with open_backup(path, None) as reader, head_timeout(silence_s=start_timeout_s):
+    copy_is_in_a_bucket = storage_path is not None and local_path(os.fspath(storage_path)) is None
+    copy = copy_options(storage_path, storage_options if copy_is_in_a_bucket else None, upload_every_s, runtime_env)
+    with open_backup(path, storage_options) as reader, head_timeout(silence_s=start_timeout_s):
         wanted = _as_in_the_file(config, reader)
         verified(reader.verify())
         options = store_options(
@@ -166,6 +181,8 @@ def restore_snapshot(
             placement=placement,
             record_dir=record_dir,
             runtime_env=runtime_env,
+            copy=copy,
+            take_over=take_over,
         )
         restore_group(reader, options, on_bytes=progress)
     client = _started(options, allow_pickle, start_timeout_s, "restored")
@@ -179,7 +196,7 @@ def _started(options: GroupOptions, allow_pickle: bool, timeout_s: float, seeded
 
     If the directory's node has gone meanwhile, the start fails instead of creating an empty store.
     """
-    there = replace(options, must_exist=True)
+    there = replace(options, must_exist=True, take_over=False)
     with head_timeout(timeout_s):
         note_change()  # the directory is seeded
         start_and_write(there, {"data_dir": options.data_dir}, timeout_s, seeded=seeded)
@@ -230,6 +247,10 @@ def recover(
     *,
     force_new_cluster: bool,
     data_dir: str | None = None,
+    storage_path: str | os.PathLike[str] | None = None,
+    storage_options: Mapping[str, str] | None = None,
+    upload_every_s: float | None = None,
+    take_over: bool = False,
     config: Config | None = None,
     allow_pickle: bool = True,
     start_timeout_s: float = START_TIMEOUT_S,
@@ -244,6 +265,10 @@ def recover(
         plan: The result of `plan_recovery`.
         force_new_cluster: Must be True, to accept the losses that `plan.risks()` lists.
         data_dir: Root of the data directories; used only if no part of the store is running.
+        storage_path: Where the store keeps its copy; used only if no part of the store is running.
+        storage_options: The bucket's `endpoint` and `region`; likewise.
+        upload_every_s: Seconds between two uploads; likewise.
+        take_over: Whether to take the store's `storage_path` though another cluster has taken it since.
         config: The settings; used only if no part of the store is running.
         allow_pickle: Whether the client may pickle and unpickle values.
         start_timeout_s: Seconds that the start may take.
@@ -256,6 +281,9 @@ def recover(
         HasQuorum: The store still has a majority.
         CannotRecover: The member's data cannot be found or used.
         AlreadyThere: Another process is starting the store.
+        BucketError: The member's node cannot use the store's `storage_path`. The store is stopped; a second call
+            without `storage_path` recovers it without a copy.
+        CopyRefused: Another cluster has taken the store's `storage_path` since.
     """
     if not force_new_cluster:
         raise ConfigError(
@@ -267,12 +295,53 @@ def recover(
         if running:
             options = _options_of_running(plan.group, running)
         else:
-            options = store_options(plan.group, config or Config(), members=1, data_dir=data_dir)
-        genesis = carry_out(plan, options)
+            copy = copy_options(storage_path, storage_options, upload_every_s)
+            options = store_options(plan.group, config or Config(), members=1, data_dir=data_dir, copy=copy)
+        genesis = carry_out(plan, replace(options, take_over=take_over))
     count = len(genesis.configuration.members)
     placement = options.placement if options.placement is not None and len(options.placement) == count else None
     options = replace(options, members=count, placement=placement, settings=genesis.settings)
     return _started(options, allow_pickle, start_timeout_s, "recovered")
+
+
+def recover_from_copy(
+    name: str = "default",
+    *,
+    allow_pickle: bool = True,
+    start_timeout_s: float = START_TIMEOUT_S,
+    on_progress: Progress = ignore_progress,
+) -> Client:
+    """Stops what is left of a store that lost its quorum for good, and restores it from its `storage_path`.
+
+    The writes since the last upload are lost. The store keeps its options, and its old directories are set aside. The
+    call also raises the errors of `kv.start`; the store is stopped then, and its directories are unchanged.
+
+    Args:
+        name: The store's name.
+        allow_pickle: Whether the client may pickle and unpickle values.
+        start_timeout_s: Seconds that the start may take, as in `kv.start`.
+        on_progress: Called with a sentence whenever the state of the start changes.
+
+    Returns:
+        A client of the restored store.
+
+    Raises:
+        HasQuorum: The store still has a majority.
+        NoStoragePath: The store has no copy.
+        UnknownGroup: No part of the store runs. `kv.start` restores the copy then.
+    """
+    with head_timeout(silence_s=start_timeout_s):
+        if not (running := _running(name)):
+            raise UnknownGroup.of(name)
+        options = _options_of_running(name, running)
+        if options.copy is None:
+            raise NoStoragePath(f"store {name!r} has no storage_path, and so no copy: recover it from a member")
+        stop_without_quorum(name)
+        options = replace(options, restore_point=NEWEST, must_exist=True)
+        began = start_and_write(options, {"members": options.members}, start_timeout_s, on_progress)
+        client = connect(name, allow_pickle=allow_pickle, connect_timeout_s=start_timeout_s)
+    client.began = began
+    return client
 
 
 def _running(name: str) -> RunningOptions:

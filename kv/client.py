@@ -39,7 +39,7 @@ from raft_actors.protocol.client_messages import Consistency
 from raft_actors.recording.recorder import Recorder
 
 if TYPE_CHECKING:
-    from raft_actors.cluster.lifecycle import Began
+    from raft_actors.cluster.options import Began
     from raft_actors.kv.recipes.barrier import AsyncBarrier, Barrier
     from raft_actors.kv.recipes.counter import AsyncCounter, Counter
     from raft_actors.kv.recipes.election import AsyncElection, Election
@@ -120,7 +120,7 @@ class Client:
         if label is not None:
             encode_name(label)
         self.began: Began | None = None
-        """What `kv.start` found: "created" (nothing), "resumed" (data) or "running"; None for other clients."""
+        """What `kv.start` found: "created" (nothing), "resumed" (data), "restored" (a copy), "running"; or None."""
         self._connect_timeout_s = connect_timeout_s
         self._requests = Requests(
             group=self.group, allow_pickle=allow_pickle, limits=limits or Limits(), consistency=consistency

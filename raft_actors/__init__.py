@@ -34,9 +34,10 @@ if TYPE_CHECKING:
     from raft_actors.application.settings import SessionLimits
     from raft_actors.cluster.backup import Backup
     from raft_actors.cluster.group import AsyncGroup, Group, MemberStatus, connect, start
-    from raft_actors.cluster.lifecycle import Began, Progress
+    from raft_actors.cluster.lifecycle import Progress
     from raft_actors.cluster.membership import MemberRow, Members
     from raft_actors.cluster.nodes import RayNode
+    from raft_actors.cluster.options import Began
     from raft_actors.cluster.recovery import Holding, RecoveryPlan
     from raft_actors.config import RaftConfig
     from raft_actors.core.types import EntryId
@@ -178,7 +179,7 @@ _MODULES: Final = {
     "Consistency": "raft_actors.protocol.client_messages",
     "Backup": "raft_actors.cluster.backup",
     "AsyncGroup": "raft_actors.cluster.group",
-    "Began": "raft_actors.cluster.lifecycle",
+    "Began": "raft_actors.cluster.options",
     "Progress": "raft_actors.cluster.lifecycle",
     "MemberRow": "raft_actors.cluster.membership",
     "Members": "raft_actors.cluster.membership",

@@ -182,11 +182,6 @@ class CopyOptions:
     """Names the life under which the start found the group to own the path; None if it could not read the path."""
 
     def __post_init__(self) -> None:
-        if "://" not in self.storage_path and not self.storage_path.startswith(("/", "~", "$")):
-            raise ConfigError(
-                f"storage_path={self.storage_path!r} is a relative path, which may differ from node to node: give a "
-                "URI, or begin it with /, ~ or a $VARIABLE"
-            )
         if type(self.upload_every_s) not in (int, float) or not 0 < self.upload_every_s < math.inf:
             raise ConfigError(f"upload_every_s={self.upload_every_s!r} must be a number of seconds above 0")
 

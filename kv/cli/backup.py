@@ -9,7 +9,7 @@ import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
@@ -26,7 +26,10 @@ from raft_actors.kv.cli.options import (
     START_TIMEOUT_S,
     Commands,
     Common,
+    Talk,
     command_options,
+    copy_arguments,
+    copy_options,
     say,
     start_arguments,
     start_options,
@@ -168,45 +171,60 @@ def _disk(file: str) -> Iterator[None]:
 
 @click.command()
 @command_options
-@click.option("--from", "member", type=click.IntRange(0), required=True, help="The member whose data is kept.")
+@click.option("--from", "member", type=click.IntRange(0), help="The member whose data is kept.")
+@click.option("--from-copy", is_flag=True, help="Restore the copy at the store's storage path instead.")
 @click.option("--force-new-cluster", is_flag=True, help="The others are gone for good.")
 @click.option("--data-dir", help="Root of the data on each node, if nothing of the store runs any more.")
+@copy_options
 @click.option("--allow-unsafe-data-dir", is_flag=True, help="Accept tmpfs and network file systems.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
-def recover(
-    common: Common,
-    member: int,
-    force_new_cluster: bool,
-    data_dir: str | None,
-    allow_unsafe_data_dir: bool,
-    yes: bool,
-) -> None:
+def recover(common: Common, member: int | None, from_copy: bool, yes: bool, **options: Any) -> None:
     """Go on as a new cluster when a majority of the members is lost for good. Says what may be lost, and asks first."""
-    if not force_new_cluster:
+    if from_copy == (member is not None):
+        raise click.UsageError("Give either --from ID or --from-copy.")
+    if from_copy and any(value for name, value in options.items() if name != "force_new_cluster"):
+        raise click.UsageError("--from-copy keeps the store's options; if none of it runs, use `raft-kv start`.")
+    if not from_copy and not options["force_new_cluster"]:
         raise click.ClickException(WITHOUT_FORCE)
     with common.connected():
-        plan = kv.plan_recovery(common.name, member, data_dir=data_dir)
-        rows = [{column: getattr(each, column) for column in HOLDING_COLUMNS} for each in plan.holdings]
-        say(rows_text(rows, "table", HOLDING_COLUMNS))
-        for risk in plan.risks():
-            say(f"- {risk}")
-        if not yes:
-            click.confirm(
-                f"Found a new cluster of store {common.name!r} from member {member}, and refuse its old members?",
-                abort=True,
-                err=True,
-            )
-        kv.recover(
-            plan,
-            force_new_cluster=True,
-            data_dir=data_dir,
-            config=kv.Config(allow_unsafe_data_dir=True) if allow_unsafe_data_dir else None,
-            start_timeout_s=common.timeout or START_TIMEOUT_S,
-        ).close()
-        say(f"store {common.name!r} is recovered, from member {member}, and can be used")
+        if member is None:
+            _recover_from_copy(common, yes)
+        else:
+            _recover_from_member(common, member, yes, options)
+        source = "its copy" if from_copy else f"member {member}"
+        say(f"store {common.name!r} is recovered, from {source}, and can be used")
         _wait_for_members(common)
         found = kv.status(common.name)
     common.show(found.rows(), MEMBER_COLUMNS)
+
+
+def _recover_from_copy(common: Common, yes: bool) -> None:
+    if not yes:
+        question = f"Restore store {common.name!r} from its copy, and lose the writes since the last upload?"
+        click.confirm(question, abort=True, err=True)
+    kv.recover_from_copy(common.name, start_timeout_s=common.timeout or START_TIMEOUT_S, on_progress=Talk()).close()
+
+
+def _recover_from_member(common: Common, member: int, yes: bool, options: Mapping[str, Any]) -> None:
+    plan = kv.plan_recovery(common.name, member, data_dir=options["data_dir"])
+    rows = [{column: getattr(each, column) for column in HOLDING_COLUMNS} for each in plan.holdings]
+    say(rows_text(rows, "table", HOLDING_COLUMNS))
+    for risk in plan.risks():
+        say(f"- {risk}")
+    if not yes:
+        click.confirm(
+            f"Found a new cluster of store {common.name!r} from member {member}, and refuse its old members?",
+            abort=True,
+            err=True,
+        )
+    kv.recover(
+        plan,
+        force_new_cluster=True,
+        data_dir=options["data_dir"],
+        **copy_arguments(options),
+        config=kv.Config(allow_unsafe_data_dir=True) if options["allow_unsafe_data_dir"] else None,
+        start_timeout_s=common.timeout or START_TIMEOUT_S,
+    ).close()
 
 
 def _wait_for_members(common: Common) -> None:

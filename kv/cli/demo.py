@@ -1,4 +1,4 @@
-"""`raft-kv demo`: loads real data, kills the leader, restarts everything, and checks that nothing was lost.
+"""`raft-kv demo`: loads real data, kills the leader, restarts all, deletes the disks, and checks that nothing was lost.
 
 See also: what clients do and what a fault is (demo_setup.py), how the run's numbers are made (analysis).
 
@@ -35,6 +35,7 @@ from raft_actors.exit_codes import Question
 from raft_actors.kv.cli.demo_actor import run_tickets
 from raft_actors.kv.cli.demo_jobs import run_jobs
 from raft_actors.kv.cli.demo_kills import own_kills_unreported
+from raft_actors.kv.cli.demo_loss import folder_for_a_copy, lose
 from raft_actors.kv.cli.demo_setup import (
     DemoClient,
     Killed,
@@ -160,13 +161,13 @@ def run_demo(
         stack.enter_context(ray_running(address))
         stack.enter_context(ended_afterwards(name))
 
-        def start(record_dir: str | None) -> kv.Client:
+        def start(**options: Any) -> kv.Client:
             began_s = time.monotonic()
-            store = kv.start(name, members=members, data_dir=data_dir, record_dir=record_dir)
-            say(f"store {name!r}: {members} members run, data in {data_dir} ({_since(began_s)})")
+            store = kv.start(name, members=members, data_dir=data_dir, **options)
+            say(f"store {name!r} is {store.began}: {members} members run, data in {data_dir} ({_since(began_s)})")
             return store
 
-        with start(record_dir) as store:
+        with start(record_dir=record_dir) as store:
             _load(store, words)
             recorder = find_actor(recorder_name(name))
             run_path: str = ray.get(recorder.directory.remote(), timeout=ASK_S)
@@ -182,13 +183,19 @@ def run_demo(
             _work_through_a_kill(name, workers, seconds, ray.get(recorder.now_ns.remote(), timeout=ASK_S) / 1e9)
         say("every member is shut down, and started again on the same data")
         kv.shutdown(name)
-        with start(None) as store:
-            say("reading everything back")
-            faults = list(faults_of(store, words, workers))
-            jobs = run_jobs(store)
-            tickets = run_tickets(store)
-            faults += [*jobs.faults(), *tickets.faults()]
-        kv.shutdown(name)
+        folder = folder_for_a_copy(data_dir)
+        store = stack.enter_context(start(storage_path=folder))
+        jobs, tickets = run_jobs(store), run_tickets(store)
+        if folder is not None:
+            store.flush(timeout_s=ASK_S)
+            store.close()
+            say(f"the store's processes are killed and its directories deleted; all that is left is a copy in {folder}")
+            lose(name, data_dir)
+            store = stack.enter_context(start(storage_path=folder, take_over=True))  # a dead owner's 30 s are spared
+        say("reading everything back")
+        faults = [*faults_of(store, words, workers), *jobs.faults(), *tickets.faults()]
+        store.close()
+        kv.shutdown(name, flush=False)
     if temporary is not None and not faults:
         shutil.rmtree(temporary)
     is_in_order = show_run(run_path)
@@ -330,8 +337,8 @@ def _since(began_s: float) -> str:
 @click.option("--seed", default=1, show_default=True, help="Seed of the clients' random operations.")
 @click.pass_context
 def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
-    """Load real data, kill the leader half way, restart everything, kill a queue's worker, and check that nothing
-    was lost."""
+    """Load real data, kill the leader half way, restart everything, kill a queue's worker, lose all disks, and check
+    that nothing was lost."""
     address = address or context.find_root().params.get("address")
     try:
         require_linux()  # before a Ray is started for nothing

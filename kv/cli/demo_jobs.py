@@ -1,4 +1,4 @@
-"""The demo's last step: Ray workers take jobs from a queue, one is killed while it holds a job, and no job is lost.
+"""A step of the demo: Ray workers take jobs from a queue, one is killed while it holds a job, and no job is lost.
 
 Never:  a recorded store: a killed client takes the newest rows of its history with it, and the run could not be judged.
 """

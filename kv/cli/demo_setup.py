@@ -87,7 +87,7 @@ def ended_afterwards(name: str) -> Iterator[None]:
         yield
     finally:
         with suppress(UnknownGroup, PeerFailed):  # already shut down, or its failures were already reported
-            kv.shutdown(name)
+            kv.shutdown(name, flush=False)
 
 
 # -- words ------------------------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from ray.exceptions import RayActorError, RayError
 from raft_actors import kv
 from raft_actors._version import __version__
 from raft_actors.cluster.group import MemberStatus
-from raft_actors.cluster.lifecycle import groups, members_of
+from raft_actors.cluster.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
 from raft_actors.cluster.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
@@ -47,9 +47,9 @@ from raft_actors.kv.cli.options import (
 from raft_actors.kv.cli.ray_connection import exiting_promptly
 from raft_actors.kv.cli.render import document_text, rows_text
 from raft_actors.kv.cli.top import top
-from raft_actors.network.actors import find_actor, get
+from raft_actors.network.actors import ask, find_actor, get
 from raft_actors.network.head import note_change
-from raft_actors.network.names import peer_name
+from raft_actors.network.names import keeper_name, peer_name, shell_command
 
 RESTART_TIMEOUT_S: Final = 30.0
 POLL_S: Final = 0.1
@@ -135,7 +135,10 @@ for command in (bench, copy, demo, dump, load, recover, snapshot, top, *actors.C
     help="Automatically replace a member that is silent for this long. [default: never]",
 )
 @click.option("--must-exist", is_flag=True, help="Refuse to begin an empty store where there is no data.")
-def start(common: Common, replace_after_s: float | None, must_exist: bool, **options: Any) -> None:
+@click.option("--restore-point", metavar="NAME", help="Go back to this point of the copy; local data is set aside.")
+def start(
+    common: Common, replace_after_s: float | None, must_exist: bool, restore_point: str | None, **options: Any
+) -> None:
     """Start the store, or attach to it when it runs. Prints its members."""
     with common.connected():
         kv.start(
@@ -143,6 +146,7 @@ def start(common: Common, replace_after_s: float | None, must_exist: bool, **opt
             **start_arguments(common, options),
             replace_after_s=replace_after_s,
             must_exist=must_exist,
+            restore_point=restore_point,
             on_progress=Talk(),
         ).close()
         found = kv.status(common.name)
@@ -174,6 +178,7 @@ def status(common: Common) -> None:
     """The members, as they say themselves. Exit code 1 without a quorum, 2 if that cannot be told."""
     with common.connected():
         found = kv.status(common.name)
+        way_back = "" if found.has_quorum else _way_back(common.name)
     with preserve_exit_code(0 if found.has_quorum else NO):
         common.show(found.rows(), STATUS_COLUMNS)
         if found.keeper_failure:
@@ -183,7 +188,15 @@ def status(common: Common) -> None:
         if sentence := found.copy_trouble or copy_progress(found.members):
             say(sentence)
     if not found.has_quorum:
-        raise No(f"store {common.name!r} has no quorum: see the members' errors, or `raft-kv doctor`")
+        raise No(f"store {common.name!r} has no quorum: see the members' errors, or `raft-kv doctor`{way_back}")
+
+
+def _way_back(name: str) -> str:
+    """The end of the sentence about a store without a quorum: how its copy brings it back, if it has one."""
+    running = ask(keeper_name(name), "options", timeout_s=KEEPER_TIMEOUT_S)
+    if not running or not running.get("storage_path"):
+        return ""
+    return f"; if most of its disks are lost, {shell_command(name, 'recover --from-copy')} restores its copy"
 
 
 @cli.command()
@@ -242,14 +255,15 @@ def _member(name: str, member_id: int) -> MemberStatus:
 
 @cli.command()
 @command_options
-@click.option("--delete-data", is_flag=True, help="Delete the members' data too. Asks first.")
+@click.option("--delete-data", is_flag=True, help="Delete the members' data too, but not a copy. Asks first.")
+@click.option("--no-flush", is_flag=True, help="Do not upload the last writes to the storage path.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
-def shutdown(common: Common, delete_data: bool, yes: bool) -> None:
+def shutdown(common: Common, delete_data: bool, no_flush: bool, yes: bool) -> None:
     """End the store cleanly; its data stays, and `start` resumes it."""
     if delete_data and not yes:
         click.confirm(f"Delete all data of store {common.name!r} for good?", abort=True, err=True)
     with common.connected():
-        kv.shutdown(common.name, delete_data=delete_data)
+        kv.shutdown(common.name, delete_data=delete_data, flush=not no_flush)
     say(f"store {common.name!r} is shut down; its data is {'deleted' if delete_data else 'kept'}")
 
 

@@ -41,6 +41,8 @@ CLOCK_US_MAX: Final = 2**52
 """A time in the year 2112. A later clock reading is wrong, and must not push write numbers close to their limit."""
 LEAP: Final = 2**40
 """More than the number of writes in any one life of a store: 12.7 days in microseconds."""
+GAP: Final = 2**32
+"""More than the writes that a copy can lack: half a day at 100,000 a second. A million restores stay below 2^53."""
 PAUSE_MS: Final = 15_000
 """Log time for which a restored or recovered store grants no permit and no claim: three renewals of any holder."""
 
@@ -293,6 +295,12 @@ def encode_skip(now_us: int, *, from_a_state: bool, pause_ms: int = PAUSE_MS) ->
     """
     life = (LEAP + now_us % LEAP, pause_ms) if from_a_state else (0, 0)
     return _SKIP.pack(Opcode.SKIP, min(now_us, CLOCK_US_MAX), *life)
+
+
+def encode_skips_beyond(floor_us: int, lives: int, *, pause_ms: int) -> list[bytes]:
+    """The first commands of a life that has a copy: write numbers continue `GAP` above the floor, and above the
+    state's newest number by a `GAP` for each of the `lives` since. Leases end as with `encode_skip`."""
+    return [_SKIP.pack(Opcode.SKIP, 0, lives * GAP, pause_ms), _SKIP.pack(Opcode.SKIP, floor_us + GAP, 0, 0)]
 
 
 def encode_get(key: str, *, limits: Limits) -> bytes:

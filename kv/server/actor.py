@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 from raft_actors.application import settings as application_settings
 from raft_actors.application.actor import CALLS_MAX, ApplicationActor
 from raft_actors.application.client_listener import Method, Reply
+from raft_actors.application.machine import Succession
 from raft_actors.application.settings import HostLimits
 from raft_actors.client.operation import ClientSession, Request
 from raft_actors.clock import monotonic_ms
@@ -80,8 +81,11 @@ class KVServer(ApplicationActor):
         return f"KVServer({self._member})"
 
     @staticmethod
-    def first_command() -> bytes:
-        return commands.encode_skip(_now_us(), from_a_state=True)
+    def first_commands(succession: Succession | None) -> list[bytes]:
+        if succession is None:
+            return [commands.encode_skip(_now_us(), from_a_state=True)]
+        pause_ms = commands.PAUSE_MS if succession.has_survivors else 0
+        return commands.encode_skips_beyond(succession.floor_us, succession.lives, pause_ms=pause_ms)
 
     @staticmethod
     def fixed_settings(settings: bytes) -> bytes:

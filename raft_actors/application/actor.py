@@ -22,7 +22,7 @@ import ray
 from raft_actors.application.client_listener import ClientListener, Method, Reply
 from raft_actors.application.flushes import HOLD_MS, Flushes
 from raft_actors.application.host import ApplicationHost, ApplicationStopped
-from raft_actors.application.machine import MachineSource, create_machine
+from raft_actors.application.machine import MachineSource, Succession, create_machine
 from raft_actors.application.peer_link import PeerEnd, PeerLink
 from raft_actors.application.proposals import EndedAttempts
 from raft_actors.application.reads import Known, ReadRounds, settle
@@ -196,9 +196,9 @@ class ApplicationActor:
     # -- hooks for subclasses -----------------------------------------------------------------------------------------
 
     @staticmethod
-    def first_command() -> bytes | None:
-        """The first command in the log of a group founded from an earlier state (ADR 16), or None."""
-        return None
+    def first_commands(succession: Succession | None) -> list[bytes]:
+        """The first commands in the log of a group founded from an earlier state (ADR 16). None: it has no copy."""
+        return []
 
     @staticmethod
     def fixed_settings(settings: bytes) -> bytes:

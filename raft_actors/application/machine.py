@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
 from raft_actors.errors import ConfigError
@@ -136,3 +137,15 @@ def create_machine(source: MachineSource, settings: bytes) -> StateMachine:
     if missing:
         raise ConfigError(f"{type(machine).__name__} is not a state machine: give it the methods {', '.join(missing)}")
     return machine
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Succession:
+    """What a group's copy knows about the lives before a new one (docs/internals/adr/0039)."""
+
+    floor_us: int
+    """A time since 1970 that is not behind the clock, and far beyond the floor of each earlier life."""
+    lives: int
+    """How many lives have begun after the one that the state is from, the new one included."""
+    has_survivors: bool
+    """Whether clients of an earlier life may still run."""

@@ -228,6 +228,8 @@ class Actors:
         self.nodes: list[RayNode] = []
         """Nodes that were alive at the last `refresh`."""
         self.crashes = Crashes()
+        self.copy = options.copy
+        """What new peers get. The keeper adds the life, once it knows it."""
         # Asking for it costs each start of a process half a second, so only where Ray has lowered the keeper's own.
         self._priority = normal_priority() if niceness() > 0 else {}
         # Wrap once: Ray treats each wrapper as a new class and exports it to the cluster before its first actor starts.
@@ -311,7 +313,7 @@ class Actors:
                 data_dir=options.data_dir,
                 allow_unsafe_data_dir=options.allow_unsafe_data_dir,
                 open_storage=options.open_storage,
-                copy=options.copy,
+                copy=self.copy,
             )
             actor_options = {**peer_actor_options(peer), **own_variables(**self._priority), **pin}
             pair.peer = _created(RAFT_PEER, actor_options, peer_options)

@@ -12,14 +12,17 @@ from raft_actors.cluster import placement
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions, differences
 from raft_actors.core.configuration import majority
+from raft_actors.core.entries import Configuration
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import NothingToResume, OptionsDiffer, StartFailed, VersionDiffers
 from raft_actors.storage.inspection import Holds
 
 
-def nothing_to_resume(group: str, reports: Sequence[NodeReport]) -> NothingToResume:
-    """The refusal of `must_exist` where these nodes hold no data."""
+def nothing_to_resume(options: GroupOptions, reports: Sequence[NodeReport]) -> NothingToResume:
+    """The refusal of `must_exist` where these nodes hold no data, and the group's path no copy."""
+    group = options.group
     searched = sorted({f"{report.node.address}:{report.place}" for report in reports})
+    searched += [] if options.copy is None else [options.copy.uri(group)]
     return NothingToResume(
         f"group {group!r} has no data on any live node (looked in {', '.join(searched)}): look at the name, data_dir "
         "and $RAFT_ACTORS_HOME, and whether all disks are mounted and all nodes have joined; to begin an empty one, "
@@ -75,6 +78,22 @@ def judge_version(options: GroupOptions, stored: Sequence[bytes]) -> VersionDiff
         else:
             return None
     return refusal
+
+
+def judge_copy(options: GroupOptions, settings: bytes, configuration: Configuration) -> int:
+    """Returns the number of members of a group that is restored from a copy with these settings and members: as many as
+    before, unless the starter named them. Raises `VersionDiffers`, and `OptionsDiffer` for other settings."""
+    if refusal := judge_version(options, [settings]):
+        raise refusal
+    named = {name: value for name, value in options.expected.items() if name != "members"}
+    if lines := differences(named, {"settings": settings.hex()}, options.application, "stored"):
+        raise OptionsDiffer(
+            f"group {options.group!r} was not started: its copy has other options ({'; '.join(lines)}); leave them out "
+            "to restore it, or give another name or storage_path for a new group",
+            differences=lines,
+        )
+    is_named = "members" in options.expected or options.placement is not None
+    return options.members if is_named else len(configuration.members)
 
 
 def judge_data(options: GroupOptions, contents: Mapping[DirectoryId | None, Holds | str]) -> OptionsDiffer | str | None:

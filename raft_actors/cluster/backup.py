@@ -242,10 +242,12 @@ def restore_group(reader: BackupReader, options: GroupOptions, *, on_bytes: OnCo
         _refuse_data(options, refusal)
         places = tuple(MemberId(number) for number in range(options.members))
         what = f"restoring {reader.path}"
-        ask_seeder(
-            lambda: seeder.begin.remote(encode_header(reader.snapshot_header)[0], places), FOUNDER_TIMEOUT_S, what
-        )
+        header = reader.snapshot_header
         try:
+            ask_seeder(
+                lambda: seeder.claim.remote(header.genesis.cluster_id, may_be_earlier=True), FINISH_TIMEOUT_S, what
+            )
+            ask_seeder(lambda: seeder.begin.remote(encode_header(header)[0], places), FOUNDER_TIMEOUT_S, what)
             under_way: deque[Any] = deque()
             for number, chunk in enumerate(reader.chunks()):
                 under_way.append((seeder.write.remote(number, chunk), len(chunk)))

@@ -25,8 +25,8 @@ from raft_actors.client.shared_client import Requester, shared_caller
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.lifecycle import (
     ASK_TIMEOUT_S,
-    Began,
     Blocked,
+    Deadline,
     Progress,
     each_reason_once,
     ignore_progress,
@@ -38,7 +38,7 @@ from raft_actors.cluster.lifecycle import (
     waited_for,
 )
 from raft_actors.cluster.membership import Members
-from raft_actors.cluster.options import MEMBERS_DEFAULT, GroupOptions, copy_options, data_root, run_root
+from raft_actors.cluster.options import MEMBERS_DEFAULT, Began, GroupOptions, copy_options, data_root, run_root
 from raft_actors.cluster.placement import members_named
 from raft_actors.cluster.plan import SILENT
 from raft_actors.cluster.recorder import start_recorder
@@ -105,7 +105,8 @@ def start(
         storage_options: The bucket's `endpoint` and `region`. Never a secret: the nodes have the credentials.
         upload_every_s: Seconds between two uploads of the committed log; 5 by default.
         take_over: Whether to take `storage_path` from an owner that still runs, which then stops serving.
-        restore_point: The name of an earlier point of the copy to restore. Local data is set aside.
+        restore_point: The point of the copy to restore, as `raft-kv copy list` names it, or "newest". Local data is set
+            aside. Give it once: each start with it goes back to that point.
         placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
             their addresses.
         config: Timing and sizes of consensus; by default `RaftConfig()`.
@@ -117,9 +118,10 @@ def start(
         replace_after_s: Seconds of silence, at least 5, after which an empty directory replaces a member, on its node
             or on one without a member. At most a minority is replaced, and by default none.
         faults: Whether `raft_actors.faults.connect` may cut its links and kill its processes.
-        must_exist: Whether to refuse to create it if it neither runs nor has data.
+        must_exist: Whether to refuse to create it if it neither runs nor has data or a copy.
         runtime_env: Ray's runtime environment for the members, which do not inherit this job's.
-        start_timeout_s: Seconds that the start may take.
+        start_timeout_s: Seconds that the start may take. The wait for the copy's last owner, and a download that
+            advances, do not count.
         on_progress: Called with a sentence whenever the state of the start changes.
 
     Returns:
@@ -130,6 +132,10 @@ def start(
         NothingToResume: `must_exist` is set, and nothing was found. The message lists the places searched.
         StartTimeout: `start_timeout_s` has passed. The message says which member waits for what.
         StartFailed: A node cannot hold a new member, or the keeper or too many members fail. Raised within seconds.
+        BucketError: A member's node cannot use `storage_path`. The message names the node.
+        CopyRefused: A running cluster owns `storage_path` (`PathOwned`), or the copy there is another store's, damaged,
+            of a newer format, or without `restore_point`.
+        Deposed: Another cluster has taken `storage_path` from the members that run.
         ConfigError: An option is invalid.
         VersionDiffers: It runs another version of raft-actors.
         UnsupportedSystem: raft-actors does not run on this system.
@@ -169,6 +175,7 @@ def start(
         "storage_path": storage_path,
         "storage_options": storage_options,
         "upload_every_s": upload_every_s,
+        "restore_point": restore_point,
         "placement": placement,
         "config": config,
         "settings": sessions,
@@ -246,7 +253,7 @@ class Group:
     ) -> None:
         self.name = check_group(name)
         self.began: Began | None = None
-        """What `start` found: "created" (nothing), "resumed" (data) or "running". None if not made by `start`."""
+        """What `start` found: "created" (nothing), "resumed" (data), "restored" (the copy) or "running"; else None."""
         self._consistency = _chosen(consistency, "linearizable")
         self._label = label
         self._faults = faults
@@ -342,17 +349,20 @@ class Group:
         """Lists and changes the group's members: `group.membership.replace(2)`."""
         return Members(self.name)
 
-    def shutdown(self, *, delete_data: bool = False) -> None:
+    def shutdown(self, *, delete_data: bool = False, flush: bool = True) -> None:
         """Stops every member cleanly, and closes this handle.
 
         Args:
-            delete_data: Whether to delete the members' data, too.
+            delete_data: Whether to delete the members' data, too. A copy at `storage_path` stays.
+            flush: Whether a group with a `storage_path` first refuses writes and uploads all of them, for at most 30 s.
 
         Raises:
+            FlushFailed: The last writes could not be uploaded. The members are stopped, and nothing is deleted.
+            Deposed: The same, because another cluster has taken `storage_path`.
             PeerFailed: Members had recorded failures. They are stopped regardless.
         """
         self.close()
-        stop_group(self.name, delete_data=delete_data)
+        stop_group(self.name, delete_data=delete_data, flush=flush)
 
     def close(self) -> None:
         """Close this client's connection; the group keeps running."""
@@ -659,12 +669,12 @@ def start_and_write(
     `passed`: the options as the caller passed them; None means not given, so a running group may have any value.
     `seeded`: "restored" or "recovered" if the group's data was just seeded from an earlier state.
     """
-    deadline_s = time.monotonic() + timeout_s
+    deadline = Deadline(timeout_s)
     public: Mapping[str, Any] = options.public()
     given = {option: public[option] for option, value in passed.items() if value is not None}
-    how = start_group(options, given, timeout_s, on_progress)
+    how = start_group(options, given, deadline, on_progress)
     on_progress("enough members run; a leader is elected, and a first write committed")
-    index = _committed_write(options.group, deadline_s, timeout_s)
+    index = _committed_write(options.group, deadline.at_s, timeout_s)
     _warn(options.group, how)
     if options.record_dir is not None:
         start_recorder(options.group, how, options.members, options.record_dir, options.config.to_dict())

@@ -13,6 +13,7 @@ done (hazards.md#bootstrap). The rules:
 - The genesis is computed from the members' answers, never random: either all members are uninitialised, or the keeper
   reuses the exact record that a member already holds.
 - A keeper that refuses the start (admission.py) does so before it creates a member, says why, and ends.
+- A group with a copy settles its local data with that copy first, and only while it has no member (copy_start.py).
 - An empty directory takes a member's place only if the log marks that place vacant (docs/internals/adr/0013).
 - A member whose node came back under another address follows its directory there. Ray would wait for the old address
   for ever; what is only slow, or paused, is not touched (docs/internals/adr/0007).
@@ -31,9 +32,10 @@ from typing import Any, Final, NoReturn
 import ray
 from ray.exceptions import RayError
 
+from raft_actors import cluster
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.cluster import admission, placement, plan
-from raft_actors.cluster.actors import Actors, kill_if_node_is_gone
+from raft_actors.cluster.actors import Actors, kill_if_node_is_gone, members_with_actors
 from raft_actors.cluster.metrics import MetricsExport
 from raft_actors.cluster.nodes import (
     PROBE_TIMEOUT_S,
@@ -47,7 +49,7 @@ from raft_actors.cluster.nodes import (
     settings_in,
     survey,
 )
-from raft_actors.cluster.options import GroupOptions, StartProgress
+from raft_actors.cluster.options import Began, GroupOptions, StartProgress
 from raft_actors.cluster.placement import Held
 from raft_actors.cluster.plan import Descriptions
 from raft_actors.cluster.reconciler import Reconciler, leaves, make_leave
@@ -55,7 +57,7 @@ from raft_actors.cluster.relays import Relays
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import MemberId
-from raft_actors.errors import RefusedError
+from raft_actors.errors import RaftActorsError, RefusedError
 from raft_actors.failures import Failures, describe
 from raft_actors.network.actors import answer_of, begin, detached, find_actor
 from raft_actors.network.names import faults_name, keeper_name, peer_name, recorder_name, server_name, shell_command
@@ -96,7 +98,11 @@ class Keeper:
         self._actors = Actors(options)
         self._relays = Relays(options.group)
         self._failures = Failures(f"group={options.group}")
-        self._reconciler = Reconciler(options, self._actors, self._failures)
+        self._stop = threading.Event()
+        self._copy = None if options.copy is None else cluster.CopyStart(options, self._stop)
+        self._reconciler = Reconciler(
+            options, self._actors, self._failures, None if self._copy is None else self._copy.why_unfit
+        )
         self._configuration: Configuration | None = None
         """The newest configuration that any member had in force at the last check."""
         self._settings: bytes | None = None
@@ -110,7 +116,7 @@ class Keeper:
         self._is_away = False
         """Whether a member of the group did not answer at the last look."""
         self._started = False
-        self._created = False
+        self._began: Began = "resumed"
         self._trouble: str | None = None
         self._failed: list[MemberId] = []
         self._stopped: list[MemberId] = []
@@ -119,14 +125,13 @@ class Keeper:
         """Exceptions that the members in `_failed` have counted."""
         self._rounds = 0
         self._placement_risks: list[str] = []
-        self._refusal: RefusedError | None = None
+        self._refusal: RaftActorsError | None = None
         self._reports: list[NodeReport] = []
         """What the last survey of all nodes saw."""
         self._surveyed = NEVER
         """The last survey's reason (members and nodes) and time."""
         self._life = os.urandom(8).hex()
         self._wakeup = threading.Event()
-        self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="keeper", daemon=True)
         self._thread.start()
         self._metrics = MetricsExport(options.group, self._failures)
@@ -147,10 +152,14 @@ class Keeper:
 
     def progress(self) -> StartProgress:
         ends = self._stop.is_set()
+        copy = self._copy
+        trouble = (copy and copy.progress) or self._trouble
+        waiting_for = {} if copy and copy.progress and self._configuration is None else self._waiting_for
         return {
-            "started": self._started and not ends,
-            "created": self._created,
-            "placement_risks": self._placement_risks,
+            "started": self._has_started and not ends,
+            "began": self._began,
+            "excused_s": 0.0 if copy is None else copy.excuses.total_s,
+            "warnings": [*self._placement_risks, *(() if copy is None else copy.warnings)],
             "failed": [int(member_id) for member_id in self._failed],
             "stopped": [int(member_id) for member_id in self._stopped],
             "crashes": {int(member_id): why for member_id, why in self._crashes.items()},
@@ -159,9 +168,13 @@ class Keeper:
             "failure_count": self._failures.count + self._failure_count,
             "rounds": self._rounds,
             "refusal": None if self._refusal is None else (self._options.request(), self._refusal),
-            "trouble": SHUTTING_DOWN if ends and self._refusal is None else self._trouble,
-            "waiting_for": {int(member_id): why for member_id, why in sorted(self._waiting_for.items())},
+            "trouble": SHUTTING_DOWN if ends and self._refusal is None else trouble,
+            "waiting_for": {int(member_id): why for member_id, why in sorted(waiting_for.items())},
         }
+
+    @property
+    def _has_started(self) -> bool:
+        return self._started and not (self._copy and self._copy.is_pending)
 
     def fill(self, member_id: int, node: str | None) -> str | None:
         """Fill a vacant place soon, on this node if one is named; returns why it is not filled yet."""
@@ -219,8 +232,10 @@ class Keeper:
                 self._failures.record(CHECKING, failure)
                 if not self._waiting_for and not self._actors.members:  # else a status would have no row to show it in
                     self._waiting_for = dict.fromkeys(self._places(), plan.NOT_MADE)
-            if self._started:
+            if self._has_started:
                 self._wakeup.wait(min(self._reconciler.pause_s, AWAY_INTERVAL_S if self._is_away else float("inf")))
+        if self._copy is not None:
+            self._copy.abandon()
 
     def _reconcile(self) -> None:
         if self._options.record_dir is not None and not self._recorded:
@@ -239,6 +254,8 @@ class Keeper:
             self._bootstrap(descriptions)
         if self._started and not self._stop.is_set():
             self._reconciler.reconcile(descriptions)
+        if self._copy is not None and self._copy.is_pending and self._configuration is not None:
+            self._copy.poll(self._configuration)
 
     def _update_view(self, descriptions: Descriptions) -> None:
         self._configuration = plan.newest_configuration(descriptions) or self._configuration
@@ -288,9 +305,13 @@ class Keeper:
         if not missing or self._was_just_surveyed((missing, empty)):
             return
         reports = self._survey()
+        restored = None
+        if not self._actors.members:
+            if not (self._admits(reports) if self._copy is None else self._prepare(self._copy, reports)):
+                return
+            if self._copy is not None:  # directories have come and gone
+                reports, restored = self._survey(), self._copy.restored
         nodes = [report.node for report in reports]
-        if not self._actors.members and not self._admits(reports):
-            return
         found, several = placement.directories_by_member(reports)
         for member_id, held in several.items():
             if member_id in self._actors.peers:
@@ -306,6 +327,8 @@ class Keeper:
                 self._wait_for(member_id, doubt)
             else:
                 self._create(member_id, placement.pin_of(member_id, node, self._options.placement, nodes))
+        if restored is not None and self._actors.members:
+            self._start_newcomers(restored, reports)
         away = self._actors.displaced - {*found, *several}
         for member_id in away:
             self._wait_for(member_id, "its data directory is on no live node; bring that node back, or its disk")
@@ -315,9 +338,31 @@ class Keeper:
             if not self._actors.are_complete(member_id):
                 self._create(member_id, placement.first_pin(member_id, self._options.placement, reports))
 
-    def _admits(self, reports: list[NodeReport]) -> bool:
-        """Whether the first members may be created now. Raises, and stops this keeper, if they never may."""
-        options = self._options
+    def _start_newcomers(self, restored: GroupOptions, reports: list[NodeReport]) -> None:
+        """Creates the members for a restored group's vacant places, whose processes then start beside the first."""
+        for member_id, node in admission.first_nodes(restored, reports).items():
+            if member_id not in self._actors.members:
+                self._reconciler.expect(member_id, node)
+                self._create(member_id, placement.first_pin(member_id, restored.placement, reports))
+
+    def _prepare(self, copy: cluster.CopyStart, reports: list[NodeReport]) -> bool:
+        """`_admits` for a group with a copy, which may be restored meanwhile."""
+        try:
+            if not copy.prepare(reports, self._admits):
+                return False
+        except RaftActorsError as refusal:
+            self._refuse(refusal)
+        if copy.restored is not None:
+            self._began = "restored"
+        self._actors.copy = copy.for_peers()
+        return True
+
+    def _admits(self, reports: list[NodeReport], restored: GroupOptions | None = None) -> bool:
+        """Whether the first members may be created now. Raises, and stops this keeper, if they never may.
+
+        restored: the options of the group, if it is about to be restored from its copy.
+        """
+        options = restored or self._options
         if full := admission.directories_with_data(reports):
             if ray.get_runtime_context().was_current_actor_reconstructed:
                 return True  # the members may have changed since this keeper's start was admitted
@@ -332,8 +377,8 @@ class Keeper:
             for member_id in self._places() if verdict else ():
                 self._wait_for(member_id, verdict)
             return verdict is None
-        if options.must_exist:
-            self._refuse(admission.nothing_to_resume(options.group, reports))
+        if options.must_exist and restored is None:
+            self._refuse(admission.nothing_to_resume(options, reports))
         nodes = admission.first_nodes(options, reports)
         if unfit := preflight(
             list(nodes.values()),
@@ -437,7 +482,7 @@ class Keeper:
         self._reports = reports
         return reports
 
-    def _refuse(self, refusal: RefusedError) -> NoReturn:
+    def _refuse(self, refusal: RaftActorsError) -> NoReturn:
         """Stops for good, and raises. The starter that is refused, or the group's next starter, kills this keeper."""
         self._refusal = refusal
         self._begin_to_stop()
@@ -458,7 +503,7 @@ class Keeper:
         if record is None and self._configuration is None and plan.are_all_empty(descriptions, self._options.members):
             record = self._new_record(descriptions)
         named, strangers = ([], []) if record is None else plan.empty_ones(record, descriptions)
-        for member_id in strangers:
+        for member_id in set(strangers).intersection(self._places()):  # one at a vacant place is about to join
             self._wait_for(
                 member_id, plan.NOT_NAMED.format(shell_command(self._options.group, f"member replace {member_id}"))
             )
@@ -483,10 +528,23 @@ class Keeper:
         if options.must_exist:  # what was taken for data was an empty folder, such as a new volume
             for member_id in descriptions:
                 self._actors.end(member_id)
-            self._refuse(admission.nothing_to_resume(options.group, self._reports))
-        self._created, self._placement_risks = True, placement.placement_risks(descriptions, self._reports)
+            self._refuse(admission.nothing_to_resume(options, self._reports))
+        genesis = plan.new_genesis(options.group, options.settings, descriptions, options.members)
+        if self._copy is not None and not self._copy.begin_new_group(genesis.cluster_id):
+            self._begin_again(descriptions)
+            return None
+        self._began, self._placement_risks = "created", placement.placement_risks(descriptions, self._reports)
         LOG.warning("group=%s created, with %s members", options.group, options.members)
-        return encode_genesis(plan.new_genesis(options.group, options.settings, descriptions, options.members))
+        return encode_genesis(genesis)
+
+    def _begin_again(self, empty: Descriptions) -> None:
+        """Kills these empty members. Only a round that finds no member at all asks the copy what to do."""
+        for member_id in empty:
+            self._actors.end(member_id)
+        deadline_s = time.monotonic() + STOP_TIMEOUT_S
+        while members_with_actors(self._options.group) and time.monotonic() < deadline_s:
+            self._stop.wait(START_INTERVAL_S)
+        self._surveyed = NEVER
 
     def _were_elsewhere(self, descriptions: Descriptions) -> bool:
         """Whether all members ran on nodes that are gone, whose labels or addresses passed to nodes with empty disks.

@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import cache
 from importlib.metadata import packages_distributions
 from pathlib import Path
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgpack
 import ray
@@ -37,7 +37,7 @@ from raft_actors.cluster.actors import (
     peers_were_made_with,
 )
 from raft_actors.cluster.keeper import Keeper, keeper_actor_options
-from raft_actors.cluster.options import IN_THE_LOG, GroupOptions, StartProgress, differences
+from raft_actors.cluster.options import IN_THE_LOG, Began, GroupOptions, StartProgress, differences
 from raft_actors.cluster.placement import members_named
 from raft_actors.cluster.shutdown import end_keeper
 from raft_actors.core.types import MemberId
@@ -74,9 +74,6 @@ REFUSAL_KEPT_S: Final = 5 * POLL_S
 """Seconds for which a keeper that refuses is left alive, so that concurrent starters read its refusal too."""
 
 
-Began: TypeAlias = Literal["created", "resumed", "running"]
-"""What a start found: nothing, data, or a group that was already running or resuming."""
-
 Progress: TypeAlias = Callable[[str], None]
 """Callback that receives a sentence whenever the progress of a start changes."""
 
@@ -85,8 +82,27 @@ def ignore_progress(_: str) -> None:
     """The default of `on_progress`: ignores the sentence."""
 
 
+class Deadline:
+    """The time at which a start gives up. It moves by the waits that the keeper excuses while the start watches."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self.at_s = time.monotonic() + timeout_s
+        self._excused_s: float | None = None
+
+    def excuse(self, total_s: float) -> None:
+        """total_s: the keeper's count, which begins again when Ray restarts it."""
+        if self._excused_s is not None:
+            self.at_s += max(0.0, total_s - self._excused_s)
+        self._excused_s = total_s
+
+    @property
+    def has_passed(self) -> bool:
+        return time.monotonic() > self.at_s
+
+
 def start_group(
-    options: GroupOptions, given: Mapping[str, Any], timeout_s: float, on_progress: Progress = ignore_progress
+    options: GroupOptions, given: Mapping[str, Any], deadline: Deadline, on_progress: Progress = ignore_progress
 ) -> Began:
     """Creates the group or attaches to it; it may have no leader yet. Logs the placement risks of a new group.
 
@@ -94,15 +110,14 @@ def start_group(
     `StartFailed`, `NothingToResume`, `RayNotInitialised`.
     """
     require_ray()
-    deadline_s = time.monotonic() + timeout_s
     options = replace(options, expected={option: value for option, value in given.items() if option in IN_THE_LOG})
     on_progress("finding or creating its keeper")
     while True:
         try:
-            return _start_or_attach(options, given, deadline_s, timeout_s, on_progress)
+            return _start_or_attach(options, given, deadline, on_progress)
         except _KeeperEnded as ended:
             # The keeper's creator was killed before Ray finished creating it, or a shutdown is under way: retry.
-            if time.monotonic() > deadline_s:
+            if deadline.has_passed:
                 raise StartTimeout(
                     f"group {options.group!r}: its keeper ended while the group was starting ({ended}); try again"
                 ) from ended
@@ -114,15 +129,16 @@ class _KeeperEnded(Exception):
 
 
 def _start_or_attach(
-    options: GroupOptions, given: Mapping[str, Any], deadline_s: float, timeout_s: float, on_progress: Progress
+    options: GroupOptions, given: Mapping[str, Any], deadline: Deadline, on_progress: Progress
 ) -> Began:
-    keeper, existed = _keeper(options, deadline_s)
-    running = _within(keeper.options.remote(), deadline_s, options.group, made_here=not existed)
+    keeper, existed = _keeper(options, deadline.at_s)
+    running = _within(keeper.options.remote(), deadline.at_s, options.group, made_here=not existed)
     check_version(options.group, running["version"])
     first: StartProgress | None = None
     reported, blocked = "", Blocked()
     while True:
-        progress: StartProgress = _within(keeper.progress.remote(), deadline_s, options.group)
+        progress: StartProgress = _within(keeper.progress.remote(), deadline.at_s, options.group)
+        deadline.excuse(progress["excused_s"])
         if progress["refusal"] is not None:
             request, refusal = progress["refusal"]
             time.sleep(REFUSAL_KEPT_S)
@@ -135,14 +151,14 @@ def _start_or_attach(
             _check_options(options, given, running)
         first = first or progress
         if progress["started"]:
-            running = _within(keeper.options.remote(), deadline_s, options.group)
+            running = _within(keeper.options.remote(), deadline.at_s, options.group)
             if running["settings"] is not None:  # otherwise the keeper just restarted and has heard from no member
                 _check_options(options, given, running)
-                if progress["created"] and not (existed and first["started"]):
-                    for risk in progress["placement_risks"]:
-                        LOG.warning("group=%s %s", options.group, risk)
-                    return "created"
-                return "running" if existed else "resumed"
+                if existed and (first["started"] or progress["began"] == "resumed"):
+                    return "running"
+                for warning in progress["warnings"]:
+                    LOG.warning("group=%s %s", options.group, warning)
+                return progress["began"]
         retries = progress["stuck"] or set(progress["failed"]) - {*progress["stopped"], *progress["crashes"]}
         blocked.raise_if_lasting(
             _why_blocked(options.group, progress), progress["failure_count" if retries else "rounds"]
@@ -150,10 +166,10 @@ def _start_or_attach(
         if (now := how_far(progress)) != reported:
             reported = now
             on_progress(now)
-        if time.monotonic() > deadline_s:
+        if deadline.has_passed:
             raise StartTimeout(
-                f"group {options.group!r} did not start within {timeout_s:.0f} s ({now}); it keeps trying: fix the "
-                "cause, or shut it down",
+                f"group {options.group!r} did not start within {deadline.timeout_s:.0f} s ({now}); it keeps "
+                "trying: fix the cause, or shut it down",
                 waiting_for=dict(progress["waiting_for"]),
             )
         time.sleep(POLL_S)

@@ -17,7 +17,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import RaftActorsError, StorageFailed
 from raft_actors.failures import last_line
-from raft_actors.network.actors import answers_of, inherited_environment, wait_for_all, with_variables
+from raft_actors.network.actors import answers_of, inherited_environment, this_node_id, wait_for_all, with_variables
 from raft_actors.network.head import ask_head
 from raft_actors.recording.recorder import boot_id
 from raft_actors.storage.files import Files
@@ -154,6 +154,10 @@ def live_nodes() -> list[RayNode]:
     return sorted(nodes, key=lambda node: (node.address, node.node_id))
 
 
+def this_node() -> RayNode:
+    return next(node for node in live_nodes() if node.node_id == this_node_id())
+
+
 def own_variables(**others: str) -> dict[str, Any]:
     """Returns options that make an actor or task locate data by its own node's environment variables, even if this
     process's job overrides those variables for everything it creates. `others` are set as well."""
@@ -275,12 +279,12 @@ def _inode_of(path: str) -> str:
     return "" if numbers is None else f"{boot_id()} {numbers[0]}:{numbers[1]}"
 
 
-def set_aside_on(node: RayNode, group: str, found: FoundDirectory) -> str | None:
+def set_aside_on(node: RayNode, group: str, found: FoundDirectory, *, for_good: bool = False) -> str | None:
     """Sets a directory aside (storage/inspection.py). Returns its new path, or None if it was replaced meanwhile.
 
     Raises `RayError` when the node does not answer in time.
     """
-    task = run_on(node, _set_aside, group, found, once=True)
+    task = run_on(node, _set_aside, group, found, for_good, once=True)
     aside: str | None = ray.get(task, timeout=PROBE_TIMEOUT_S)
     return aside
 
@@ -329,5 +333,7 @@ def _read_all(group: str, directories: list[FoundDirectory], read: Callable[...,
 
 
 @TASK
-def _set_aside(group: str, found: FoundDirectory) -> str | None:
-    return set_aside(found.path, group=group, member_id=found.member_id, directory_id=found.directory_id)
+def _set_aside(group: str, found: FoundDirectory, for_good: bool) -> str | None:
+    return set_aside(
+        found.path, group=group, member_id=found.member_id, directory_id=found.directory_id, for_good=for_good
+    )

@@ -12,16 +12,17 @@ import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, TypedDict
+from typing import Any, Final, Literal, TypeAlias, TypedDict
 
 import ray
 
+from raft_actors import cluster
 from raft_actors._version import __version__
 from raft_actors.application.machine import MachineSource
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.limits import require_room_for_batches
 from raft_actors.config import UPLOAD_EVERY_S, CopyOptions, RaftConfig
-from raft_actors.errors import ConfigError, RefusedError
+from raft_actors.errors import ConfigError, RaftActorsError
 from raft_actors.network.actors import inherited_environment
 from raft_actors.storage.inspection import root_without
 from raft_actors.storage.interface import OpenStorage
@@ -35,6 +36,11 @@ LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 """Valid values of a node label; excludes Ray's operators, such as `!a` and `in(a, b)`."""
 IN_THE_LOG: Final = frozenset({"members", "settings"})
 """Options that a resumed group takes from its members' logs."""
+NEWEST: Final = "newest"
+"""The `restore_point` that stands for all that the copy holds."""
+
+Began: TypeAlias = Literal["created", "restored", "resumed", "running"]
+"""What a start found: nothing, the copy, data, or a group that was already running or resuming."""
 
 
 class StartProgress(TypedDict):
@@ -42,9 +48,12 @@ class StartProgress(TypedDict):
 
     started: bool
     """Whether all members that can be reached belong to the group, and a majority of its voters runs."""
-    created: bool
-    placement_risks: list[str]
-    """A sentence for each loss that a new group would not survive."""
+    began: Began
+    """What the keeper found; never "running"."""
+    excused_s: float
+    """Seconds so far that do not count towards a start's timeout: waits for the copy's owner, and its download."""
+    warnings: list[str]
+    """A sentence for each loss that a new group would not survive, and for what became of local data and the copy."""
     failed: list[int]
     """Members without which the group cannot start, and which have failed or keep failing."""
     stopped: list[int]
@@ -59,7 +68,7 @@ class StartProgress(TypedDict):
     """Exceptions of the keeper and of the `failed` members so far."""
     rounds: int
     """How often the keeper has looked at the members."""
-    refusal: tuple[dict[str, Any], RefusedError] | None
+    refusal: tuple[dict[str, Any], RaftActorsError] | None
     """The request (`GroupOptions.request`) that this keeper refuses, and why. Such a keeper creates no member."""
     trouble: str | None
     """Why the keeper's last check could not be completed."""
@@ -161,9 +170,10 @@ class GroupOptions:
             "replace_after_s": self.replace_after_s,
             "faults": self.faults,
             "runtime_env": self.runtime_env,
-            "storage_path": self.copy and self.copy.storage_path,
-            "storage_options": self.copy and dict(self.copy.storage_options),
-            "upload_every_s": self.copy and self.copy.upload_every_s,
+            "storage_path": None if self.copy is None else self.copy.storage_path,
+            "storage_options": None if self.copy is None else dict(self.copy.storage_options),
+            "upload_every_s": None if self.copy is None else self.copy.upload_every_s,
+            "restore_point": self.restore_point,
             "settings": self.settings.hex(),
             "version": self.version,
         }
@@ -174,7 +184,6 @@ class GroupOptions:
             **self.public(),
             "must_exist": self.must_exist,
             "take_over": self.take_over,
-            "restore_point": self.restore_point,
             "expected": dict(self.expected),
         }
 
@@ -190,10 +199,12 @@ def copy_options(
         if storage_options is not None or upload_every_s is not None:
             raise ConfigError("storage_options and upload_every_s concern a copy: give its storage_path too")
         return None
-    path = data_root(os.fspath(storage_path), runtime_env) or ""
+    if not isinstance(storage_path, str | os.PathLike):
+        raise ConfigError(f"storage_path must be a URI or a folder's path, not {type(storage_path).__name__}")
+    location = cluster.parse_location(data_root(os.fspath(storage_path), runtime_env) or "", storage_options)
     return CopyOptions(
-        storage_path=re.sub(r"(?<=[^:/])/+$", "", path),
-        storage_options=dict(storage_options or {}),
+        storage_path=location.uri.rstrip("/") or "/",
+        storage_options=location.options,
         upload_every_s=UPLOAD_EVERY_S if upload_every_s is None else upload_every_s,
     )
 

@@ -14,9 +14,9 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 from ray.exceptions import RayError
 
@@ -51,6 +51,9 @@ CHANGE_TIMEOUT_S: Final = 2.0
 CHANGING: Final = "the keeper cannot change the members"
 REFUSED_WEIGHT: Final = 1000
 """A node on which a member could not come up is the last to be tried again."""
+
+WhyUnfit: TypeAlias = Callable[[RayNode, Sequence[RayNode]], str | None]
+"""Says why no member may join on a node, given the nodes of the other members."""
 
 
 def leaves(
@@ -95,7 +98,10 @@ class Reconciler:
     """Reconciles the members of one group with its log. `reconcile` is called by the keeper's thread, `request_node`
     by others."""
 
-    def __init__(self, options: GroupOptions, actors: Actors, failures: Failures) -> None:
+    def __init__(
+        self, options: GroupOptions, actors: Actors, failures: Failures, why_unfit: WhyUnfit | None = None
+    ) -> None:
+        self._why_unfit = why_unfit
         self._failures = failures
         self._options = options
         self._actors = actors
@@ -126,6 +132,10 @@ class Reconciler:
             self._node_requests.pop(member_id, None)
         else:
             self._node_requests[member_id] = node, time.monotonic()
+
+    def expect(self, member_id: MemberId, node: RayNode) -> None:
+        """Notes that the actors for a vacant place are being created on this node."""
+        self._where[member_id] = node.node_id
 
     def reconcile(self, descriptions: Descriptions) -> None:
         """Takes the next steps that the log requires. `descriptions` must predate the membership, which is fetched
@@ -286,10 +296,11 @@ class Reconciler:
     def _home_for(
         self, member_id: MemberId, others: Sequence[MemberId], reports: Sequence[NodeReport]
     ) -> RayNode | None:
-        """Chooses the node for a new member at this place, given where the `others` run."""
+        """Chooses the node for a new member at this place, given where the `others` and the newcomers run."""
         busy = Counter(
             str(self._last_descriptions[each]["node_id"]) for each in others if each in self._last_descriptions
         )
+        busy.update(node_id for each, node_id in self._where.items() if each != member_id and each not in others)
         for node_id, times in self._refused.items():
             busy[node_id] += REFUSED_WEIGHT * times
         return for_vacant_place(member_id, self._requested_node(member_id), self._options.placement, reports, busy)
@@ -297,13 +308,19 @@ class Reconciler:
     def _fill(self, member_id: MemberId, view: Membership, descriptions: Descriptions) -> None:
         """Creates the actors for a vacant place, on an empty directory."""
         reports = self._survey()
-        node = self._home_for(
-            member_id, [line.member_id for line in view.lines if line.directory_id is not None], reports
-        )
+        others = [line.member_id for line in view.lines if line.directory_id is not None]
+        node = self._home_for(member_id, others, reports)
         if node is None:
             requested_node = self._requested_node(member_id)
             which = "can run a member" if requested_node is None else f"is {requested_node}"
             self.notes[member_id] = f"no live node {which}: see `ray status`"
+            return
+        taken = {each["node_id"] for other in others if (each := descriptions.get(other)) is not None}
+        if self._why_unfit and (
+            why := self._why_unfit(node, [each.node for each in reports if each.node.node_id in taken])
+        ):
+            self._refused[node.node_id] += 1
+            self.notes[member_id] = why
             return
         there = next(report.found for report in reports if report.node == node)
         lies_there = next((each for each in there if each.member_id == member_id), None)
@@ -313,7 +330,7 @@ class Reconciler:
             self._refused[node.node_id] += 1
             raise
         if has_room:
-            self._where[member_id] = node.node_id
+            self.expect(member_id, node)
             nodes = [report.node for report in reports]
             self._actors.create(member_id, pin_of(member_id, node, self._options.placement, nodes))
 

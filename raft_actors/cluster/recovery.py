@@ -133,19 +133,25 @@ def carry_out(plan: RecoveryPlan, options: GroupOptions) -> Genesis:
     `HasQuorum` if a quorum is back. Raises `AlreadyThere` if the group is being started, `CannotRecover`,
     `DirectoryLocked`, or an error from reading the old directory; that is then unchanged, and the group is stopped.
     """
-    _refuse_quorum(
-        plan.group, QUORUM_TIMEOUT_S
-    )  # lost members may have returned since the plan, and be electing a leader
-    with suppress(UnknownGroup, PeerFailed):  # failures recorded by the old cluster no longer matter
-        stop_group(plan.group, delete_data=False)
+    stop_without_quorum(plan.group)
     refusal = f"group {plan.group!r} is being started by another process: shut it down, then recover it again"
     with seeder_of(options, plan.member, there(plan.node.node_id), refusal=refusal) as seeder:
         what = f"seeding the new cluster on {plan.node.address}"
+        if plan.chosen is not None:  # otherwise the life has begun, and only the last rename is missing
+            origin = bytes.fromhex(plan.chosen.cluster or "")
+            ask_seeder(lambda: seeder.claim.remote(origin, may_be_earlier=False), FOUND_TIMEOUT_S, what)
         genesis: Genesis = ask_seeder(seeder.recover.remote, FOUND_TIMEOUT_S, what)
         return genesis
 
 
 # -- is there a quorum? ---------------------------------------------------------------------------------------------
+
+
+def stop_without_quorum(group: str) -> None:
+    """Stops what is left of the group. Raises `HasQuorum`: lost members may have returned, and be electing a leader."""
+    _refuse_quorum(group, QUORUM_TIMEOUT_S)
+    with suppress(UnknownGroup, PeerFailed):  # failures recorded by the old cluster no longer matter
+        stop_group(group, delete_data=False, flush=False)
 
 
 def _refuse_quorum(group: str, quorum_timeout_s: float) -> None:

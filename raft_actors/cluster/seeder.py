@@ -17,6 +17,8 @@ from typing import Any, Final
 import ray
 from ray.exceptions import GetTimeoutError, RayActorError, RayError, RayTaskError
 
+from raft_actors import cluster
+from raft_actors.application.machine import Succession
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.cluster.nodes import own_variables
 from raft_actors.cluster.options import GroupOptions, StartProgress
@@ -29,7 +31,7 @@ from raft_actors.network.names import NAMESPACE, keeper_name
 from raft_actors.process import log_to_stderr
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.storage.backups import header_of
-from raft_actors.storage.inspection import member_path, peek_identity, read_settings
+from raft_actors.storage.inspection import FOUNDING_SUFFIX, member_path, peek_identity, read_settings
 from raft_actors.storage.seeding import SeedTarget, SeedWriter, seed_in_place_of, settle
 from raft_actors.storage.wal import FileStorage
 
@@ -45,13 +47,9 @@ class Seeder:
     def __init__(self, options: GroupOptions, member_id: MemberId) -> None:
         log_to_stderr()
         self._options = options
-        self._place = SeedTarget(
-            path=member_path(options.data_dir, options.group, member_id),
-            group=options.group,
-            member_id=member_id,
-            segment_bytes_max=options.config.segment_bytes,
-            allow_unsafe_data_dir=options.allow_unsafe_data_dir,
-        )
+        self._place = seed_target(options, member_id)
+        self._life = None if options.copy is None else cluster.NewLife(options)
+        self._first = first_command(options, None)
         self._seeding: SeedWriter | None = None
         self._written = 0
 
@@ -66,8 +64,9 @@ class Seeder:
         trouble = "its first directory is being founded from a backup or from a member"
         return {
             "started": False,
-            "created": False,
-            "placement_risks": [],
+            "began": "resumed",
+            "excused_s": 0.0,
+            "warnings": [],
             "failed": [],
             "stopped": [],
             "crashes": {},
@@ -83,6 +82,17 @@ class Seeder:
     @ray.method(concurrency_group="admin")
     def stop(self) -> None:
         """Do nothing: a seeder brings no member back. Answers as the keeper's `stop`."""
+
+    # -- for a group with a copy -------------------------------------------------------------------------------------
+
+    def claim(self, origin: bytes, *, may_be_earlier: bool) -> None:
+        """Takes the group's path for a state of the cluster `origin`, as `NewLife.claim_for`. It comes first."""
+        if self._life is not None:
+            self._first = self._life.claim_for(origin, may_be_earlier=may_be_earlier)
+
+    def _begin_life(self, genesis: Genesis) -> None:
+        if self._life is not None:
+            self._life.begin(genesis.cluster_id)
 
     # -- from a backup ------------------------------------------------------------------------------------------------
 
@@ -106,14 +116,17 @@ class Seeder:
         seeding, self._seeding = self._seeding, None
         assert seeding is not None, "an end of nothing that was begun"
         with named_failures(self._place.path), seeding:
-            seeding.finish((), Term(0), self._first())
+            seeding.finish((), Term(0), self._first)
             self._refuse_what_is_there()
+            self._begin_life(seeding.genesis)
             settle(self._place)
 
     def abandon(self) -> None:
         seeding, self._seeding = self._seeding, None
         if seeding is not None:
             seeding.abandon()
+        if self._life is not None:
+            self._life.release()
 
     def _refuse_what_is_there(self) -> None:
         if peek_identity(self._place.path, group=self._place.group, member_id=self._place.member_id) is not None:
@@ -132,7 +145,7 @@ class Seeder:
         interrupted call.
         """
         with named_failures(self._place.path):
-            return seed_in_place_of(self._place, self._open_old, self._first())
+            return seed_in_place_of(self._place, self._open_old, self._first, self._begin_life)
 
     def _open_old(self) -> FileStorage:
         """Checks the version first, for opening a directory writes to it."""
@@ -143,10 +156,23 @@ class Seeder:
             self._options.application.check_settings(settings)
         return _unlocked(place)
 
-    def _first(self) -> Command | None:
-        """Returns the application's first command, which precedes all other commands of the new cluster."""
-        command: bytes | None = self._options.application.first_command()
-        return None if command is None else Command(data=join_batches([raw_batch([command])]))
+
+def seed_target(options: GroupOptions, member_id: MemberId, suffix: str = FOUNDING_SUFFIX) -> SeedTarget:
+    """The member's place on this node."""
+    return SeedTarget(
+        path=member_path(options.data_dir, options.group, member_id),
+        group=options.group,
+        member_id=member_id,
+        segment_bytes_max=options.config.segment_bytes,
+        allow_unsafe_data_dir=options.allow_unsafe_data_dir,
+        suffix=suffix,
+    )
+
+
+def first_command(options: GroupOptions, succession: Succession | None) -> Command | None:
+    """Returns the application's first commands as one entry, which precedes all other commands of the new cluster."""
+    commands: list[bytes] = options.application.first_commands(succession)
+    return Command(data=join_batches([raw_batch(commands)])) if commands else None
 
 
 def _unlocked(place: SeedTarget) -> FileStorage:

@@ -9,7 +9,7 @@ import logging
 import os
 import time
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import ray
 from ray.exceptions import RayActorError, RayError, RayTaskError
@@ -17,10 +17,11 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.shared_client import end_clients
 from raft_actors.cluster.actors import members_with_actors, peers_of, peers_were_made_with
+from raft_actors.cluster.flushing import end_copy
 from raft_actors.cluster.nodes import TASK, live_nodes, run_on
 from raft_actors.cluster.recorder import stop_recorder
 from raft_actors.core.types import MemberId
-from raft_actors.errors import DirectoryLocked, PeerFailed, StorageError, UnknownGroup
+from raft_actors.errors import Deposed, DirectoryLocked, FlushFailed, PeerFailed, StorageError, UnknownGroup
 from raft_actors.network.actors import (
     ANSWERED_S,
     answer_of,
@@ -53,15 +54,17 @@ NAME_WAIT_S: Final = 10.0
 DELETE_ATTEMPTS: Final = 40
 NOT_DELETED: Final = "no data was deleted: no running actor knows its data_dir; delete it by hand"
 
+Unflushed: TypeAlias = FlushFailed | Deposed
+
 
 @head_timeout()
-def stop_group(group: str, *, delete_data: bool, timeout_s: float = 30.0) -> None:
+def stop_group(group: str, *, delete_data: bool, flush: bool = True, timeout_s: float = 30.0) -> None:
     """Shuts every member down with `kill()`. The keeper is stopped first, or it would revive them
     (hazards.md#duplicate-change). It is killed last: while it holds the group's name, no start can succeed and adopt
     members that are shutting down.
 
-    A dead actor is not an error. Raises `UnknownGroup`, `HeadUnreachable`, and `PeerFailed` with the failures that
-    members recorded.
+    A dead actor is not an error. Raises `UnknownGroup`, `HeadUnreachable`, `PeerFailed` with the failures that members
+    recorded, and `FlushFailed` or `Deposed` if `flush` is set and the group's copy lacks writes.
     """
     require_ray()
     check_group(group)
@@ -72,7 +75,8 @@ def stop_group(group: str, *, delete_data: bool, timeout_s: float = 30.0) -> Non
         raise UnknownGroup.of(group)
     note_change()
     try:
-        failures += _end_what_is_kept(group, keeper, delete_data=delete_data, timeout_s=timeout_s)
+        ended, unflushed = _end_what_is_kept(group, keeper, delete_data=delete_data, flush=flush, timeout_s=timeout_s)
+        failures += ended
         if find_actor(keeper_name(group)) in (None, keeper):
             failures += _end_beside(group)  # the next group would adopt a recorder or injector created meanwhile
     finally:
@@ -82,18 +86,29 @@ def stop_group(group: str, *, delete_data: bool, timeout_s: float = 30.0) -> Non
     successor = find_actor(keeper_name(group))
     if successor not in (None, keeper):  # our keeper may have been killed early, so its successor saw dying members
         ray.kill(successor, no_restart=False)
+    if unflushed is not None:
+        cure = "without storage_path to read them" if isinstance(unflushed, Deposed) else "to upload them"
+        raise type(unflushed)(
+            f"group {group!r} is stopped and nothing is deleted, but its copy may lack the last writes ({unflushed}): "
+            f"start it again on these nodes {cure}; a shutdown with flush=False (--no-flush) does without them",
+            **unflushed.details,
+        ) from unflushed
     if failures:
         raise PeerFailed(
             f"group {group!r} ended, and its members had recorded: {'; '.join(failures)}", failures=failures
         )
 
 
-def _end_what_is_kept(group: str, keeper: Any, *, delete_data: bool, timeout_s: float) -> list[str]:
-    """Stops the keeper, if any, kills the members, and deletes their data if requested. Returns the failures.
+def _end_what_is_kept(
+    group: str, keeper: Any, *, delete_data: bool, flush: bool, timeout_s: float
+) -> tuple[list[str], Unflushed | None]:
+    """Stops the keeper, if any, completes the copy, kills the members, and deletes their data if requested. Returns the
+    failures, and why the copy is not complete; nothing is deleted then.
 
     If Ray restarts the keeper meanwhile, it revives the missing members, so all members are killed once more.
     """
-    place = _place_of(group, keeper) if delete_data else None
+    place = _place_of(group, keeper) if delete_data or flush else None
+    storage_path = None if place is None else place.get("storage_path")
 
     def delete() -> list[str]:
         if not delete_data:
@@ -103,13 +118,41 @@ def _end_what_is_kept(group: str, keeper: Any, *, delete_data: bool, timeout_s: 
     life = None if keeper is None else answer_of(keeper.stop.remote(), timeout_s)
     if keeper is not None and life is None:
         end_keeper(group, keeper)
+    unflushed = _flush(group, timeout_s) if flush and storage_path else None
+    if unflushed is not None and life is not None and not _has_its_name(group, keeper):
+        return [], unflushed  # another shutdown has ended the group meanwhile, and the members may be the next group's
+    delete_data = delete_data and unflushed is None
     failures, left = _end_members(group, timeout_s, with_snapshots=not delete_data), delete()
     # If another keeper has the name, another process has ended this group, and the members belong to the next group.
     if life is not None and answer_of(keeper.stop.remote(), timeout_s) != life and _has_its_name(group, keeper):
         end_keeper(group, keeper)
         failures += _end_members(group, timeout_s, with_snapshots=False)
         left = delete()
-    return failures + left
+    if delete_data and storage_path:
+        LOG.warning(
+            "group=%s its copy stays in %s, and a start with that storage_path restores it", group, storage_path
+        )
+    return failures + left, unflushed
+
+
+def _flush(group: str, timeout_s: float) -> Unflushed | None:
+    """Ends the group's writes and uploads them all. Returns why that failed."""
+    if peers := peers_of(group):  # without members the start has not got so far
+        _stamp_log(group)
+        try:
+            end_copy(peers, timeout_s)
+        except (FlushFailed, Deposed) as failure:
+            return failure
+    return None
+
+
+def _stamp_log(group: str) -> list[Any]:
+    """Has the leader log the time. Returns the servers."""
+    found = (find_actor(server_name(group, member_id)) for member_id in members_with_actors(group))
+    servers = [server for server in found if server is not None]
+    stamped = (begin(server, "stamp_log", int(STAMP_S * 1000)) for server in servers)
+    wait_for_all([ref for ref in stamped if ref is not None], STAMP_S)
+    return servers
 
 
 def _has_its_name(group: str, keeper: Any) -> bool:
@@ -136,11 +179,7 @@ def _end_members(group: str, timeout_s: float, *, with_snapshots: bool) -> list[
         began_s, snapshot_s = time.monotonic(), timeout_s * SNAPSHOT_SHARE
         answers_of({each: begin(peers[each], "shorten_replay", snapshot_s) for each in answering}, snapshot_s)
         timeout_s -= min(snapshot_s, time.monotonic() - began_s)
-    found = (find_actor(server_name(group, member_id)) for member_id in members_with_actors(group))
-    servers = [server for server in found if server is not None]
-    stamped = (begin(server, "stamp_log", int(STAMP_S * 1000)) for server in servers)
-    wait_for_all([ref for ref in stamped if ref is not None], STAMP_S)
-    for server in servers:
+    for server in _stamp_log(group):
         ray.kill(server, no_restart=True)
     answers_of({each: begin(peers[each], "await_followers", CATCH_UP_S) for each in answering}, CATCH_UP_S)
     return _kill_peers(peers, answering, timeout_s)
@@ -167,8 +206,8 @@ def _end_faults(group: str) -> None:
 
 
 def _place_of(group: str, keeper: Any) -> RunningOptions | None:
-    """Returns options with the group's `data_dir`. Asks the keeper, waiting for it if it is restarting, and otherwise
-    the members. Returns None if none of them answers."""
+    """Returns options with the group's `data_dir` and `storage_path`. Asks the keeper, waiting for it if it is
+    restarting, and otherwise the members. Returns None if none of them answers."""
     deadline_s = time.monotonic() + ASK_TIMEOUT_S
     while keeper is not None and time.monotonic() < deadline_s:
         options: RunningOptions | None = answer_of(keeper.options.remote(), ASK_TIMEOUT_S)
@@ -176,7 +215,9 @@ def _place_of(group: str, keeper: Any) -> RunningOptions | None:
             return options
         time.sleep(POLL_S)
     made_with = peers_were_made_with(group, ASK_TIMEOUT_S)
-    return None if made_with is None else {"data_dir": made_with.data_dir}
+    if made_with is None:
+        return None
+    return {"data_dir": made_with.data_dir, "storage_path": made_with.copy.storage_path if made_with.copy else None}
 
 
 def _answering(peers: Mapping[MemberId, Any]) -> list[MemberId]:

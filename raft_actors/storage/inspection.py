@@ -5,6 +5,7 @@ Never:  recovering a log while a peer may be writing it; whether a place is safe
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import shutil
@@ -45,7 +46,11 @@ ASIDE_SUFFIX: Final = ".aside"
 """Suffix of the directory that a member had before; it is never opened again."""
 FOUNDING_SUFFIX: Final = ".founding"
 """Suffix of a directory that is being seeded (seeding.py) and has not come into its place."""
-_BESIDE: Final = "|".join(map(re.escape, (ASIDE_SUFFIX, FOUNDING_SUFFIX)))
+RESTORING_SUFFIX: Final = ".restoring"
+"""Suffix of a directory that is being seeded from the copy. It is never taken for an interrupted recovery."""
+_BESIDE: Final = "|".join(
+    (*map(re.escape, (FOUNDING_SUFFIX, RESTORING_SUFFIX)), rf"{re.escape(ASIDE_SUFFIX)}(?:-\w+)?")
+)
 
 MOUNTS: Final = Path("/proc/self/mountinfo")
 """Linux lists a line for each mount: `id parent device root point options [tags] - type source options` (proc(5))."""
@@ -247,16 +252,21 @@ def delete_directory(path: str, *, group: str, member_id: MemberId) -> bool:
     return True
 
 
-def set_aside(path: str, *, group: str, member_id: MemberId, directory_id: DirectoryId | None) -> str | None:
+def set_aside(
+    path: str, *, group: str, member_id: MemberId, directory_id: DirectoryId | None, for_good: bool = False
+) -> str | None:
     """Renames the directory at `path` so that an empty one can take its place. Returns the new path.
 
     Does nothing and returns None unless the directory exists and has `directory_id` (None: no readable identity).
     Ignores the lock: its holder no longer counts, may hang forever, and keeps its open files under any name. Deletes
-    the directory set aside earlier, so at most one is kept. Raises OSError.
+    the directory set aside earlier, so at most one is kept.
+
+    for_good: the directory may hold writes that exist nowhere else. It gets a name of its own, which no later call
+    deletes. Raises OSError.
     """
     if not os.path.isdir(path) or peek_identity(path, group=group, member_id=member_id) != directory_id:
         return None
-    aside = path + ASIDE_SUFFIX
+    aside = path + ASIDE_SUFFIX + (f"-{os.urandom(8).hex()}" if for_good else "")
     with suppress(FileNotFoundError):
         shutil.rmtree(aside)
     os.rename(path, aside)
@@ -279,8 +289,9 @@ def delete_beside(path: str) -> None:
 
     Raises OSError.
     """
-    for suffix in (ASIDE_SUFFIX, FOUNDING_SUFFIX):
-        with suppress(FileNotFoundError):
-            shutil.rmtree(path + suffix)
+    for beside in glob.glob(glob.escape(path) + ".*"):
+        if re.fullmatch(_BESIDE, beside.removeprefix(path)):
+            with suppress(FileNotFoundError):
+                shutil.rmtree(beside)
     with suppress(OSError):
         os.rmdir(os.path.dirname(path))

@@ -45,10 +45,11 @@ class SeedTarget:
     member_id: MemberId
     segment_bytes_max: int
     allow_unsafe_data_dir: bool
+    suffix: str = FOUNDING_SUFFIX
 
     @property
     def beside(self) -> str:
-        return self.path + FOUNDING_SUFFIX
+        return self.path + self.suffix
 
     def open(self, path: str, files: Files | None = None) -> FileStorage:
         """Raises what `FileStorage.open` does."""
@@ -219,7 +220,12 @@ def settle(place: SeedTarget) -> None:
 # -- from the directory that lies there -------------------------------------------------------------------------------
 
 
-def seed_in_place_of(place: SeedTarget, open_old: Callable[[], FileStorage], first: Command | None = None) -> Genesis:
+def seed_in_place_of(
+    place: SeedTarget,
+    open_old: Callable[[], FileStorage],
+    first: Command | None = None,
+    before_renames: Callable[[Genesis], None] = lambda _: None,
+) -> Genesis:
     """Seeds a new cluster's directory from the old directory, then sets the old one aside. Returns the new genesis.
 
     `open_old` opens the old directory; see `SeedWriter.finish` for `first`. A retry completes an interrupted call.
@@ -234,6 +240,7 @@ def seed_in_place_of(place: SeedTarget, open_old: Callable[[], FileStorage], fir
         raise CannotRecover(f"member {place.member_id} of group {place.group!r} has no data directory at {place.path}")
     with closing(open_old()) as storage:
         genesis = _found_from(place, storage, first)
+        before_renames(genesis)
         directory_id = storage.recovered.incarnation.directory_id
         set_aside(place.path, group=place.group, member_id=place.member_id, directory_id=directory_id)
         settle(place)

@@ -310,6 +310,7 @@ BANS = (
         instead="import it at the top",
         allowed_in=(
             "raft_actors/__init__.py",
+            "raft_actors/cluster/__init__.py",
             "raft_actors/faults/__init__.py",
             "raft_actors/network/__init__.py",
             "raft_actors/peer/__init__.py",

@@ -58,6 +58,10 @@ def test_the_job_of_a_killed_worker_is_done_by_another(output: str) -> None:
     assert re.search(rf"no job lost: all 100 are done; worker [12] did job {killed[1]} of the killed worker", output)
 
 
+def test_a_store_without_processes_and_disks_comes_back_from_a_folder(output: str) -> None:
+    assert re.search(r"directories deleted; .*\n(.*\n)*store .* is restored: 3 members run(.*\n)+nothing lost", output)
+
+
 def test_a_death_that_the_demo_did_not_cause_is_reported(ray_cluster: None, capsys: pytest.CaptureFixture[str]) -> None:
     @ray.remote(num_cpus=0)
     class Worker:

@@ -257,6 +257,8 @@ def test_each_call_of_an_operator(group_name: str, data_dir: str, tmp_path: Path
         assert kv.start(group_name, data_dir=data_dir, config=other_quota).quota().state_bytes_max == 1
         assert any(each.state_bytes and each.state_bytes_max == 1 for each in kv.status(group_name).members)
         await admin.save_snapshot(group_name, backup)
+        with pytest.raises(kv.NoStoragePath):  # test_restoring.py has a store with one
+            await admin.recover_from_copy(group_name)
         await admin.shutdown(group_name)
         plan = await admin.plan_recovery(group_name, 2, data_dir=data_dir)
         await admin.recover(plan, force_new_cluster=True, data_dir=data_dir, config=CONFIG)

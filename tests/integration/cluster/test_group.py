@@ -130,7 +130,7 @@ class TestTheKeeperBringsMembersBack:
         (pid,) = [row["pid"] for row in _actors_by_name("raft:tally:keeper")]
         kill_process(pid)
         progress = eventually(lambda: ray.get(keeper.progress.remote(), timeout=10))  # type: ignore[attr-defined]
-        assert not progress["created"], "a keeper that comes back finds the group, it does not make another one"
+        assert progress["began"] == "resumed", "a keeper that comes back finds the group, it does not make another one"
         self.end_for_good(group, 2)
 
     def test_a_silent_keeper_opens_no_door_for_faults(self, group: raft_actors.Group) -> None:

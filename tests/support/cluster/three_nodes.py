@@ -23,11 +23,15 @@ from ray.cluster_utils import Cluster
 from ray.core.generated.autoscaler_pb2 import DrainNodeReason
 
 from raft_actors import kv
-from raft_actors.errors import StartTimeout
+from raft_actors.cluster.nodes import live_nodes
+from raft_actors.cluster.probing import name_of, why_unfit
+from raft_actors.config import CopyOptions
+from raft_actors.errors import BucketError, StartTimeout
 from tests.support.cluster.world import (
     FAST,
     FOR_WORKERS,
     REPOSITORY,
+    actors_of,
     all_running,
     eventually,
     forkservers,
@@ -167,10 +171,30 @@ def refused() -> StartTimeout | None:
     return None
 
 
+def probes(root: Path) -> dict[str, Any]:
+    """What becomes of a `storage_path` that each node has for itself."""
+    refusal = None
+    try:
+        kv.start(NAME, **OPTIONS, storage_path="$NODE_DATA/copy")
+    except BucketError as failure:
+        refusal = str(failure)
+    witness, newcomer, _ = live_nodes()
+    paths = {"shared": f"{root}/shared", "own": "$NODE_DATA/copy", "broken": "/dev/null/copy"}
+    return {
+        "a folder that is not shared": refusal,
+        "a newcomer": {
+            kind: why_unfit(newcomer, witness, CopyOptions(storage_path=path), NAME) for kind, path in paths.items()
+        },
+        "the newcomer's name": name_of(newcomer),
+        "left by the probes": [*map(str, root.rglob("*")), *actors_of(NAME)],
+    }
+
+
 def main(root: Path) -> dict[str, Any]:
     """The story; what is returned is what the tests judge."""
     saw: dict[str, Any] = {}
     nodes = Nodes(root, RACKS, forks=True)
+    saw |= probes(root)
     with kv.start(NAME, **OPTIONS) as store:
         store.put_many({f"k{number}": number for number in range(100)})
         eventually(lambda: all_running(NAME))

@@ -115,7 +115,7 @@ def nothing_left_of(group: str) -> Iterator[str]:
         yield group
     finally:
         with contextlib.suppress(UnknownGroup, PeerFailed):
-            stop_group(group, delete_data=False)
+            stop_group(group, delete_data=False, flush=False)
         eventually(lambda: not actors_of(group), within_s=10.0)
 
 

@@ -17,6 +17,7 @@ FOLDERS = ("raft_actors", "kv", "analysis")
 LAZY_FACADES = frozenset(
     {
         "raft_actors",
+        "raft_actors.cluster",
         "raft_actors.faults",
         "raft_actors.network",
         "raft_actors.kv.testing",

@@ -14,13 +14,16 @@ from typing import Any
 import pytest
 
 from raft_actors.cluster import keeper
+from raft_actors.cluster.copy_start import CopyStart
 from raft_actors.cluster.keeper import Keeper
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.plan import ALIVE, blocking_failures, newest_configuration, of_the_present_cluster, record_of
+from raft_actors.config import CopyOptions
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import VACANT, DirectoryId, MemberId
 from raft_actors.errors import NothingToResume
 from raft_actors.protocol.entries import cluster_id_of, decode_genesis, encode_genesis, successor_cluster_id
+from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
 
@@ -107,6 +110,25 @@ def our_logger_stays_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keeper, "log_to_stderr", lambda: None)
 
 
+def test_empty_members_go_if_the_keeper_holds_no_claim_of_their_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The keeper was restarted, and the path may hold a copy by now: an empty group would bury it."""
+    monkeypatch.setattr(keeper, "members_with_actors", lambda _: [])
+    looking = HandDriven({member_id: empty(member_id) for member_id in MEMBERS})
+    looking._copy = CopyStart(
+        replace(looking._options, copy=CopyOptions(storage_path="/copy"), open_storage=FileStorage.open), looking._stop
+    )
+    assert (looking.look(), looking.ended) == ({}, list(MEMBERS))
+
+
+def test_a_keeper_that_finds_a_member_leaves_the_copy_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would wait for its own group, or depose it."""
+    looking = HandDriven(dict.fromkeys(MEMBERS))
+    looking._copy = SimpleNamespace(prepare=lambda *_: pytest.fail("it has asked the copy"))
+    looking._actors = SimpleNamespace(members=[0], nodes=[], displaced={0}, are_complete=lambda _: False)
+    looking._begin(looking.says)
+    assert "on no live node" in looking._waiting_for[MemberId(0)]
+
+
 def test_all_empty_make_the_group_of_just_these_directories() -> None:
     handed = HandDriven({number: empty(number) for number in MEMBERS}).look()
     assert handed == dict.fromkeys(MEMBERS, ALL)
@@ -128,7 +150,7 @@ def test_two_that_were_wiped_make_none_beside_one_that_has_the_record() -> None:
     looking = HandDriven({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: empty(1, 1), MEMBERS[2]: empty(2, 1)})
     assert looking.look() == {}, "the record names other directories"
     progress = looking.progress()
-    assert (progress["created"], progress["started"]) == (False, False)
+    assert (progress["began"], progress["started"]) == ("resumed", False)
     assert "`raft-kv --name g member replace 1`" in progress["waiting_for"][1]
 
 
@@ -142,7 +164,7 @@ def test_data_that_came_with_a_node_is_opened_before_a_new_group_is_made() -> No
     looking = HandDriven({number: empty(number) for number in MEMBERS})
     looking.lies_there[MEMBERS[1]] = directory_id(1, 1)
     assert (looking.look(), looking.ended) == ({}, [MEMBERS[1]])
-    assert not looking.progress()["created"]
+    assert looking.progress()["began"] != "created"
     looking.lies_there.clear()
     assert looking.look() == dict.fromkeys(MEMBERS, ALL)
 
@@ -168,7 +190,7 @@ def test_a_keeper_that_knows_a_group_makes_no_other_one() -> None:
     looking.look()
     looking.says[MEMBERS[0]] = empty(0, 1)
     assert looking.look() == {}
-    assert not looking.progress()["created"]
+    assert looking.progress()["began"] != "created"
 
 
 def test_a_node_that_does_not_answer_may_hold_the_only_data_there_is(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -172,6 +172,26 @@ def test_a_replaced_member_stays_where_it_was_however_often(play: Any) -> None:
         assert group.look() == {0: A.address, 1: B.address, 2: C.address}
 
 
+def test_places_that_are_filled_at_once_get_different_machines(play: Any) -> None:
+    """As after a restore. Two members of three on one machine would not survive its loss."""
+    group = play(A, B, C)
+    for member in (1, 2):
+        group.vacate(member)
+        group.end(member)
+    assert group.look() == {0: A.address, 1: B.address, 2: C.address}
+
+
+def test_no_member_joins_on_a_node_that_cannot_use_the_storage_path(play: Any) -> None:
+    group = play(A, B, C)
+    group.nodes.append(D)
+    group.reconciler._why_unfit = lambda node, others: "no mount" if node == C and others == [A, B] else None
+    group.vacate(2)
+    group.reconciler.request_node(MemberId(2), C.address)
+    assert (group.look(), group.reconciler.notes) == ({0: A.address, 1: B.address}, {2: "no mount"})
+    group.reconciler.request_node(MemberId(2), None)
+    assert group.look()[2] == D.address
+
+
 class TestUnasked:
     def test_a_lost_voter_is_replaced_on_a_machine_that_is_free(self, play: Any) -> None:
         group = play(A, B, C)

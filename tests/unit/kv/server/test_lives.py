@@ -6,8 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
+from raft_actors.application.machine import Succession
 from raft_actors.kv.errors import VersionMismatch
-from raft_actors.kv.protocol.commands import encode_skip
+from raft_actors.kv.protocol.commands import GAP, PAUSE_MS, encode_skip
+from raft_actors.kv.server.actor import KVServer
 from raft_actors.kv.server.keyspace import NUMBER_MAX
 from raft_actors.kv.server.machine import KVMachine
 from tests.support.kv.store import Store
@@ -113,3 +115,24 @@ def test_an_ordinary_start_changes_no_number() -> None:
     machine.restore(map(memoryview, store.snapshot()))
     store.machine = machine
     assert store.put("a", 2) == version + 1
+
+
+class TestALifeWithACopy:
+    @staticmethod
+    def first_version(floor_us: int, lives: int = 1, *, has_survivors: bool = False) -> int:
+        """Of a life that goes on from a state whose newest number is `NOW_US`."""
+        store = created(NOW_US)
+        for command in KVServer.first_commands(Succession(floor_us=floor_us, lives=lives, has_survivors=has_survivors)):
+            store.apply(command)
+        assert store.machine._leases.pause_ms(store.machine.now_ms) == PAUSE_MS * has_survivors
+        return store.put("a", 1)
+
+    @pytest.mark.parametrize("ahead_us", [-(10**15), -1, 0, 1, GAP, 10**15])
+    def test_begins_a_gap_above_both_its_floor_and_the_copy(self, ahead_us: int) -> None:
+        assert self.first_version(NOW_US + ahead_us) == max(NOW_US, NOW_US + ahead_us) + GAP + 1
+
+    def test_begins_above_a_life_that_uploaded_nothing_whatever_the_clocks(self) -> None:
+        assert self.first_version(0, lives=2) == self.first_version(0, lives=1) + GAP
+
+    def test_pauses_grants_for_holders_that_may_live(self) -> None:
+        self.first_version(NOW_US, has_survivors=True)

@@ -1,0 +1,34 @@
+"""The demo's last step: the store's processes and disks are lost, and it comes back from a folder."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+
+import ray
+
+from raft_actors.cluster.lifecycle import members_of
+from raft_actors.cluster.nodes import live_nodes
+from raft_actors.cluster.shutdown import NAME_WAIT_S, POLL_S, end_keeper
+from raft_actors.core.types import MemberId
+from raft_actors.network.actors import find_actor
+from raft_actors.network.names import keeper_name, peer_name, server_name
+from raft_actors.storage.inspection import member_path
+
+
+def folder_for_a_copy(data_dir: str) -> str | None:
+    """Returns a storage path beside the data; None on a cluster of several machines, which need not share it."""
+    return os.path.join(data_dir, "copy") if len({node.address for node in live_nodes()}) == 1 else None
+
+
+def lose(name: str, data_dir: str) -> None:
+    """Kills the store's actors without warning, and deletes its directories on this machine."""
+    end_keeper(name, find_actor(keeper_name(name)))  # first, or it would bring the others back
+    actors = [find_actor(naming(name, member)) for member in members_of(name) for naming in (peer_name, server_name)]
+    for actor in filter(None, actors):
+        ray.kill(actor)
+    deadline_s = time.monotonic() + NAME_WAIT_S
+    while members_of(name) and time.monotonic() < deadline_s:
+        time.sleep(POLL_S)
+    shutil.rmtree(os.path.dirname(member_path(data_dir, name, MemberId(0))))

@@ -1,0 +1,400 @@
+"""The keeper's part in the start of a group that has a `storage_path` (docs/internals/adr/0039).
+
+Never:  a call to the bucket: the keeper's node may lack the credentials or the mount. `NewLife` runs beside a member.
+        A decision while any member has an actor: the group is running then, and would be deposed by its own keeper.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import ray
+from ray.exceptions import RayTaskError
+
+from raft_actors.cluster import admission, placement, probing
+from raft_actors.cluster.actors import ask_members
+from raft_actors.cluster.new_life import Decision, NewLife
+from raft_actors.cluster.nodes import (
+    PROBE_TIMEOUT_S,
+    TASK,
+    NodeReport,
+    RayNode,
+    contents_of,
+    live_nodes,
+    pin_in_words,
+    set_aside_on,
+    there,
+)
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.placement import Held
+from raft_actors.cluster.plan import Undecided
+from raft_actors.config import CopyOptions
+from raft_actors.copy.beginning import Action, LocalData
+from raft_actors.core.configuration import majority
+from raft_actors.core.entries import Configuration
+from raft_actors.core.types import MemberId
+from raft_actors.errors import BucketError, BucketUnfit, ObstoreMissing, RaftActorsError
+from raft_actors.network.actors import answer_of, begin
+from raft_actors.network.head import ask_head
+from raft_actors.storage.inspection import Holds
+
+LOG: Final = logging.getLogger("raft_actors.keeper")
+
+MINORITY_S: Final = 30.0
+"""How long a start that finds a minority's data waits for the nodes with the rest."""
+STALLED_S: Final = 90.0
+"""A step that reports nothing new for so long counts towards the start's timeout again. A bucket's call ends sooner."""
+STEP_S_MAX: Final = 600.0
+"""After so long without news, the step's process is killed, and the start begins again."""
+POLL_S: Final = 0.1
+ASK_S: Final = 1.0
+RELEASE_S: Final = 5.0
+
+Admits: TypeAlias = Callable[[list[NodeReport], GroupOptions | None], bool]
+"""`Keeper._admits`: judges the directories that would be opened, or the nodes of a group that would be restored."""
+
+
+class LocalState(NamedTuple):
+    """The directories with data that a start has found."""
+
+    directories: Mapping[bytes | None, list[Held]]
+    """By cluster id; None for those that cannot be read."""
+    clusters: list[LocalData]
+    is_opaque: bool
+    """So many directories cannot be read that they may be the group, or be in use. Their members will say why."""
+
+
+def local_state(held: Sequence[Held], contents: Sequence[Holds | str], members: int) -> LocalState:
+    """Sorts directories by cluster. `contents`: what each holds, or why it could not be read."""
+    directories: dict[bytes | None, list[Held]] = {}
+    newest: dict[bytes, Holds] = {}
+    for each, holds in zip(held, contents, strict=True):
+        if isinstance(holds, Holds) and holds.cluster is not None:
+            cluster_id = bytes.fromhex(holds.cluster)
+            directories.setdefault(cluster_id, []).append(each)
+            newest[cluster_id] = max(holds, newest.get(cluster_id, holds), key=lambda holds: holds.last)
+        else:
+            directories.setdefault(None, []).append(each)
+    unreadable = directories.get(None, [])
+    clusters = []
+    for cluster_id, holds in newest.items():
+        assert holds.configuration is not None, "a directory of a cluster has a configuration"
+        voters = {line.directory_id for line in holds.configuration.voters()}
+        present = voters.intersection(found.directory_id for _, found in (*directories[cluster_id], *unreadable))
+        clusters.append(
+            LocalData(
+                cluster_id=cluster_id,
+                has_majority=len(present) >= majority(len(voters)),
+                last_index=None if unreadable else holds.last.index,
+            )
+        )
+    is_opaque = len(unreadable) >= majority(members) and not any(each.has_majority for each in clusters)
+    return LocalState(directories, clusters, is_opaque)
+
+
+class Excuses:
+    """Adds up the time in which a start advances, and so does not count towards its timeout."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.total_s = 0.0
+        self._clock = clock
+        self._seen: set[Hashable] = set()
+        self._noted_s = self._advanced_s = clock()
+
+    def begin(self) -> None:
+        """Begins a step. The time since the last one is not excused."""
+        self._noted_s = self._advanced_s = self._clock()
+        self._seen.clear()
+
+    def note(self, state: Hashable) -> float:
+        """Notes how far the step is, and returns the seconds since it last advanced. A repeated state is no advance."""
+        now_s = self._clock()
+        if state not in self._seen:
+            self._seen.add(state)
+            self._advanced_s = now_s
+        if now_s - self._advanced_s < STALLED_S:
+            self.total_s += now_s - self._noted_s
+        self._noted_s = now_s
+        return now_s - self._advanced_s
+
+
+class CopyStart:
+    """Settles a group's local data with its copy before the first member exists. Only the keeper's thread calls it."""
+
+    def __init__(self, options: GroupOptions, stop: threading.Event) -> None:
+        assert options.copy is not None, "a copy's start without a path"
+        self._options, self._copy, self._stop = options, options.copy, stop
+        self._helper: Any = None
+        """The `NewLife` actor. It dies with the keeper, and outlives `prepare` only to hold a new group's claim."""
+        self._probed: set[str] = set()
+        """Ids of the nodes that have just passed the start's probe."""
+        self._demands: dict[MemberId, Any] = {}
+        self._waited_for: str | None = None
+        """What the last attempt waited for. It is shown on, so that the progress does not flicker."""
+        self._minority_until_s: float | None = None
+        self.excuses: Final = Excuses()
+        self.progress: str | None = None
+        """What the start waits for; None if it is not the copy."""
+        self.decision: Decision | None = None
+        self.warnings: list[str] = []
+        self.is_pending = False
+        """Whether the new life may not be reported as started yet."""
+
+    @property
+    def restored(self) -> GroupOptions | None:
+        """The options of the group, if `prepare` has restored it."""
+        if self.decision is None or self.decision.action is not Action.RESTORE:
+            return None
+        return replace(self._options, members=self.decision.members)
+
+    def for_peers(self) -> CopyOptions:
+        """The options of the copy, with the life that `prepare` has found or begun."""
+        return replace(self._copy, life=None if self.decision is None else self.decision.life)
+
+    # -- before the members exist -------------------------------------------------------------------------------------
+
+    def prepare(self, reports: list[NodeReport], admits: Admits) -> bool:
+        """Claims the path if a new life begins, and leaves in place only the directories that the members shall open.
+
+        Returns False if `admits` says to wait. Raises `Undecided`, and the refusal of the start.
+        """
+        self.abandon()
+        self.progress = self._waited_for or f"checking {self._copy.uri(self._options.group)}"
+        self._waited_for = None
+        try:
+            return self._prepare(reports, admits)
+        except BaseException:
+            self.abandon()
+            raise
+        finally:
+            self.progress = None
+
+    def _prepare(self, reports: list[NodeReport], admits: Admits) -> bool:
+        options = self._options
+        held = admission.directories_with_data(reports)
+        local = local_state(held, contents_of(held, options.group, PROBE_TIMEOUT_S), options.members)
+        if local.is_opaque and options.restore_point is None:
+            return admits(reports, None)
+        resumable = [
+            each for data in local.clusters if data.has_majority for each in local.directories[data.cluster_id]
+        ]
+        nodes = _distinct([node for node, _ in resumable]) or self._first_nodes(options, reports)
+        preview = self._preview(nodes, local, may_resume=bool(resumable))
+        restored = None
+        if preview.action is Action.RESTORE:
+            if held and not resumable and options.restore_point is None:
+                self._wait_for_a_majority(reports)
+            restored = replace(options, members=preview.members)
+            if (first := self._first_nodes(restored, reports)) != nodes:
+                preview = self._preview(first, local, may_resume=False)
+        elif preview.action is Action.CREATE and options.restore_point is not None:
+            raise admission.nothing_to_resume(options, reports)
+        elif preview.action is Action.CREATE and held:  # there is no copy to replace what cannot be read
+            self.abandon()
+            return admits(reports, None)
+        outdated = outdated_directories(local, preview)
+        if not admits(_without(reports, outdated), restored):
+            return False
+        decision = self._call("claim")
+        if (decision.action, decision.cluster_id) != (preview.action, preview.cluster_id):
+            raise Undecided(f"the copy at {self._copy.uri(options.group)} has changed meanwhile")
+        self._carry_out(decision, outdated)
+        return True
+
+    def _carry_out(self, decision: Decision, outdated: Sequence[Held]) -> None:
+        """The life's record comes before every rename (hazards.md#copy-ahead)."""
+        if decision.action is Action.RESTORE:
+            self._call("begin", self._call("download"))
+        elif decision.action is Action.ADOPT:
+            self._call("begin", decision.cluster_id)
+        self._warn(*decision.warnings)
+        for node, found in outdated:
+            if aside := set_aside_on(node, self._options.group, found, for_good=True):
+                self._warn(f"the old data of member {found.member_id} is kept in {node.address}:{aside}")
+        if decision.action is Action.RESTORE:
+            self._call("settle")
+        if decision.action is not Action.CREATE:
+            self._end_helper()
+        self.decision = decision
+        self.is_pending = decision.needs_flush or decision.action is Action.RESTORE
+        self.excuses.begin()
+
+    def begin_new_group(self, cluster_id: bytes) -> bool:
+        """Ties the claim to the new group, before its genesis is handed out. False: there is no claim, because the
+        keeper was restarted or another start has taken the path; the empty members must go, and the start begin again.
+        """
+        if self._helper is None:
+            return False
+        try:
+            self._call("begin", cluster_id)
+        except (RaftActorsError, ray.exceptions.RayError) as failure:
+            LOG.warning("group=%s begins again: %s", self._options.group, failure)
+            self.abandon()
+            return False
+        finally:
+            self.progress = None
+        self._end_helper()
+        return True
+
+    def abandon(self) -> None:
+        """Releases a claim that no life has come of."""
+        if self._helper is not None:
+            answer_of(begin(self._helper, "release"), RELEASE_S)
+            self._end_helper()
+
+    def _preview(self, nodes: Sequence[RayNode], local: LocalState, *, may_resume: bool) -> Decision:
+        """Probes the nodes, and decides on the first one. Local data resumes if the bucket fails for all of them."""
+        self.abandon()
+        self._helper = self._new_helper(nodes[0])
+        try:
+            self._call("probe", nodes)
+        except BucketError as failure:
+            is_first = failure.details.get("node") == probing.name_of(nodes[0])
+            if not (may_resume and is_first) or isinstance(failure, BucketUnfit | ObstoreMissing):
+                raise
+            if probing.any_passes(nodes[1:], self._copy, self._options.group):
+                raise
+            decision: Decision = self._call("preview", local.clusters)
+            if decision.action is not Action.RESUME:
+                raise
+            if decision.is_checked:
+                self._warn(f"the local data resumes, and its copy catches up once this is mended: {failure}")
+            return decision
+        self._probed = {node.node_id for node in nodes}
+        decision = self._call("preview", local.clusters)
+        return decision
+
+    def _first_nodes(self, options: GroupOptions, reports: list[NodeReport]) -> list[RayNode]:
+        """Returns the nodes of a new group, once all are there: each must pass the probe, and may bring data."""
+        nodes = admission.first_nodes(options, reports)
+        absent = [member_id for member_id in map(MemberId, range(options.members)) if member_id not in nodes]
+        if not absent:
+            return _distinct(list(nodes.values()))
+        pins = {member_id: placement.first_pin(member_id, options.placement, reports) for member_id in absent}
+        for member_id, pin in pins.items():
+            if member_id not in self._demands:
+                self._demands[member_id] = _ask_for_a_node(pin)
+        self.progress = "; ".join(
+            f"member {each} waits for a node with {pin_in_words(pin)}" for each, pin in pins.items()
+        )
+        self._wait_for_nodes(reports, time.monotonic() + MINORITY_S, is_excused=False)
+        raise Undecided(self.progress)
+
+    def _wait_for_a_majority(self, reports: list[NodeReport]) -> None:
+        if self._minority_until_s is None:
+            self._minority_until_s = time.monotonic() + MINORITY_S
+        if time.monotonic() < self._minority_until_s:
+            self.progress = f"only a minority's data is here; the other nodes get {MINORITY_S:.0f} s to bring the rest"
+            self._wait_for_nodes(reports, self._minority_until_s, is_excused=True)
+            raise Undecided(self.progress)
+
+    def _wait_for_nodes(self, reports: list[NodeReport], until_s: float, *, is_excused: bool) -> None:
+        """Returns when a node has joined or left, or at `until_s`."""
+        self._waited_for = self.progress
+        known = {report.node.node_id for report in reports}
+        self.excuses.begin()
+        while time.monotonic() < until_s and {node.node_id for node in live_nodes()} == known:
+            if self._stop.wait(5 * POLL_S):
+                return
+            if is_excused:
+                self.excuses.note(None)
+
+    def _call(self, step: str, *arguments: Any) -> Any:
+        """Has the helper take a step, and shows its progress. Raises the step's own error."""
+        ref = getattr(self._helper, step).remote(*arguments)
+        self.excuses.begin()
+        while not ray.wait([ref], timeout=POLL_S)[0]:
+            if self._stop.is_set():
+                raise Undecided("it is being shut down")
+            sentence = answer_of(begin(self._helper, "progress"), ASK_S)
+            self.progress = sentence or self.progress
+            if self.excuses.note(self.progress) > STEP_S_MAX:
+                raise TimeoutError(f"no progress for {STEP_S_MAX:.0f} s: {self.progress or 'Ray starts no process'}")
+        try:
+            return ray.get(ref)
+        except RayTaskError as failure:
+            raise failure.cause if isinstance(failure.cause, RaftActorsError) else failure from None
+
+    def _new_helper(self, node: RayNode) -> Any:
+        maker = ray.get_runtime_context().get_actor_id() or ""  # the same after Ray has restarted the keeper
+        where = there(node.node_id)
+        return ask_head(lambda: RayNewLife.options(**where).remote(self._options, maker), once=True)
+
+    def _end_helper(self) -> None:
+        ray.kill(self._helper)
+        self._helper = None
+
+    def _warn(self, *sentences: str) -> None:
+        for sentence in sentences:
+            if sentence not in self.warnings:
+                LOG.warning("group=%s %s", self._options.group, sentence)
+                self.warnings.append(sentence)
+
+    # -- once they run ------------------------------------------------------------------------------------------------
+
+    def poll(self, configuration: Configuration) -> None:
+        """Ends `is_pending` once the life counts in the copy, and all members of a restored group vote."""
+        assert self.decision is not None, "a life is pending that was never decided"
+        answers = ask_members(self._options.group, [line.member_id for line in configuration.members], ASK_S)
+        rows: list[Mapping[str, Any]] = [each.peer for each in answers if each.peer is not None]
+        self.progress = why_pending(self.decision, configuration, rows)
+        self.is_pending = self.progress is not None
+        self.excuses.note(tuple((row.get("state"), row.get("snapshot"), row.get("snapshot_index")) for row in rows))
+        if not self.is_pending:
+            self._probed.clear()
+
+    def why_unfit(self, node: RayNode, members_nodes: Sequence[RayNode]) -> str | None:
+        """Returns why no member may join on this node, where the others run on `members_nodes`; None if one may."""
+        if not members_nodes or node in members_nodes or (self.is_pending and node.node_id in self._probed):
+            return None
+        return probing.why_unfit(node, members_nodes[0], self._copy, self._options.group)
+
+
+def why_pending(decision: Decision, configuration: Configuration, rows: Sequence[Mapping[str, Any]]) -> str | None:
+    """Returns what a new life lacks before a start may return. `rows`: the statuses of its peers."""
+    if any(row.get("deposed") for row in rows):  # the starter's first write gets that error
+        return None
+    if decision.needs_flush and not any(row.get("copy_index") for row in rows):
+        errors = [f" ({row['copy_error']})" for row in rows if row.get("copy_error")]
+        return "its first snapshot is being uploaded" + "".join(errors[:1])
+    joining = [line.member_id for line in configuration.members if not line.voter]
+    if decision.action is Action.RESTORE and joining:
+        return f"the copy is restored, and its state is being sent to {placement.members_named(joining)}"
+    return None
+
+
+def outdated_directories(local: LocalState, decision: Decision) -> list[Held]:
+    """Returns the directories to set aside: all for a restore, else those of the clusters that do not go on."""
+    if decision.action is Action.RESTORE:
+        return [each for held in local.directories.values() for each in held]
+    if not decision.is_checked or not any(each.has_majority for each in local.clusters):
+        return []
+    kept = None, decision.cluster_id
+    return [each for cluster_id, held in local.directories.items() if cluster_id not in kept for each in held]
+
+
+def _without(reports: Sequence[NodeReport], held: Sequence[Held]) -> list[NodeReport]:
+    gone = {found for _, found in held}
+    return [replace(report, found=tuple(each for each in report.found if each not in gone)) for report in reports]
+
+
+def _distinct(nodes: Sequence[RayNode]) -> list[RayNode]:
+    return list({node.node_id: node for node in nodes}.values())
+
+
+def _ask_for_a_node(pin: Mapping[str, Any]) -> Any:
+    """Begins a task that does nothing. While it waits for a node, Ray's autoscaler sees that one is needed."""
+    return ask_head(lambda: _demand.options(**pin).remote(), once=True)
+
+
+@TASK
+def _demand() -> None:
+    """Does nothing."""
+
+
+RayNewLife: Any = ray.remote(num_cpus=0, max_concurrency=2)(NewLife)

@@ -1,0 +1,86 @@
+"""Runs the probe of a `storage_path` (copy/probes.py) on the members' nodes. No other node needs access to it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+import ray
+from ray.exceptions import RayError, RayTaskError
+
+from raft_actors.cluster.nodes import TASK, RayNode, run_on
+from raft_actors.config import CopyOptions
+from raft_actors.copy.bucket import Bucket, complete
+from raft_actors.copy.probes import answer_probe, check_answers, on_node, place_probe, remove_probes
+from raft_actors.copy.real_bucket import open_bucket
+from raft_actors.errors import BucketError
+from raft_actors.network.actors import answers_of
+
+CALL_S: Final = 15.0
+"""The deadline of one call to the bucket. A probe is a few bytes."""
+PROBE_S: Final = 4 * CALL_S
+"""The time that a node gets for its part."""
+
+
+def name_of(node: RayNode) -> str:
+    """Names a node in a refusal. Several nodes may have one address."""
+    return f"{node.address} ({node.node_id[:8]})"
+
+
+def probe_from(here: RayNode, others: Sequence[RayNode], copy: CopyOptions, group: str) -> None:
+    """Runs on `here`, and checks that it shares the path with the others. Leaves nothing there.
+
+    Raises `BucketError`, which names the node, or `RayError` if a node does not answer.
+    """
+    probe_id, bucket = os.urandom(8).hex(), _open(here, copy, group)
+    try:
+        complete(place_probe(bucket, probe_id, name_of(here)))
+        try:
+            ray.get([run_on(node, _answer, node, copy, group, probe_id) for node in others], timeout=PROBE_S)
+        except RayTaskError as failure:
+            raise failure.cause if isinstance(failure.cause, BucketError) else failure from None
+        complete(check_answers(bucket, probe_id, name_of(here), [name_of(node) for node in others]))
+    except BaseException:
+        with suppress(BucketError):
+            complete(remove_probes(bucket, probe_id, name_of(here)))
+        raise
+    complete(remove_probes(bucket, probe_id, name_of(here)))
+
+
+def any_passes(nodes: Sequence[RayNode], copy: CopyOptions, group: str) -> bool:
+    """Whether one of these nodes can use the path by itself."""
+    refs = {node.node_id: run_on(node, _probe, node, (), copy, group) for node in nodes}
+    return None in answers_of(refs, PROBE_S, "silent").values()
+
+
+def why_unfit(node: RayNode, witness: RayNode, copy: CopyOptions, group: str) -> str | None:
+    """Returns why a member that joins on `node` could not use the path that the member on `witness` uses.
+
+    If the witness fails too, the trouble is the bucket's, and must not keep a group from replacing a member.
+    """
+    with suppress(RayError):
+        failure: BucketError | None = ray.get(run_on(witness, _probe, witness, [node], copy, group), timeout=PROBE_S)
+        if failure is not None and failure.details.get("node") == name_of(node):
+            return str(failure)
+    return None
+
+
+def _open(node: RayNode, copy: CopyOptions, group: str) -> Bucket:
+    with on_node(name_of(node)):
+        return open_bucket(copy.uri(group), copy.storage_options, timeout_s=CALL_S)
+
+
+@TASK
+def _probe(here: RayNode, others: Sequence[RayNode], copy: CopyOptions, group: str) -> BucketError | None:
+    try:
+        probe_from(here, others, copy, group)
+    except BucketError as failure:
+        return failure
+    return None
+
+
+@TASK
+def _answer(here: RayNode, copy: CopyOptions, group: str, probe_id: str) -> None:
+    complete(answer_probe(_open(here, copy, group), probe_id, name_of(here)))

@@ -1,0 +1,111 @@
+"""The beginning and the end of a life of a store with a `storage_path`, on real processes."""
+
+from __future__ import annotations
+
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+from raft_actors import kv
+from raft_actors.cluster.actors import peers_of
+from raft_actors.cluster.flushing import end_copy
+from raft_actors.cluster.shutdown import stop_group
+from raft_actors.core.types import MemberId
+from raft_actors.errors import FlushFailed, HasQuorum, OptionsDiffer
+from tests.support.cluster.shell import Shell
+from tests.support.cluster.world import FAST, PATIENCE_S, actors_of, eventually, keeper_of
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
+
+CONFIG = kv.Config(raft=FAST)
+STARTERS = 4
+QUOTA_BYTES = 10**7
+
+
+def owner_of(name: str) -> int | None:
+    return eventually(lambda: max(member.copy_owner or 0 for member in kv.status(name).members))
+
+
+def test_a_store_outlives_its_disks(
+    group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    options: dict[str, Any] = {"data_dir": data_dir, "storage_path": tmp_path / "copy", "start_timeout_s": PATIENCE_S}
+    with kv.start(group_name, members=1, config=CONFIG, upload_every_s=3600, **options) as store:
+        assert store.began == "created"
+        store.set_quota(QUOTA_BYTES)
+        store.queue("jobs").put("job")
+        claim, lease = store.queue("jobs").claim(ttl_s=3600), store.lease(ttl_s=3600)
+        assert claim is not None
+        store.put("leased", 1, lease=lease)
+        version = store.put("k", "only the shutdown uploads this")
+        kv.shutdown(group_name, delete_data=True)
+    assert f"its copy stays in {tmp_path}/copy" in caplog.text
+    assert not list(Path(data_dir).iterdir())
+
+    with pytest.raises(OptionsDiffer, match="its copy has other options"):
+        kv.start(group_name, config=kv.Config(limits=kv.Limits(key_bytes_max=10)), **options)
+    assert not actors_of(group_name)
+
+    sentences: list[str] = []
+    options |= {"members": 2, "config": CONFIG, "must_exist": True, "on_progress": sentences.append}
+    with ThreadPoolExecutor(STARTERS) as starters:
+        store, *others = starters.map(lambda _: kv.start(group_name, **options), range(STARTERS))
+    assert {each.began for each in (store, *others)} == {"restored"}
+    assert any("its state is being sent to member 1" in each for each in sentences), sentences
+    assert [line.row()["is"] for line in kv.membership(group_name).list()] == ["voter", "voter"]
+    assert store.get_versioned("k") == kv.Versioned("only the shutdown uploads this", version)
+    assert store.put("k", "flushed") > version + 2**32
+    assert (store.quota().state_bytes_max, store.get("leased"), store.queue("jobs").qsize()) == (QUOTA_BYTES, None, 1)
+
+    ray.kill(keeper_of(group_name), no_restart=False)
+    eventually(lambda: ray.get(keeper_of(group_name).progress.remote())["began"] == "resumed")
+    assert kv.start(group_name, take_over=True, **options).began == "running"
+    store.flush(timeout_s=PATIENCE_S)
+    assert owner_of(group_name) == 2
+
+
+def test_a_store_gets_a_copy_loses_it_for_a_while_and_is_recovered(
+    group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder, away, backup = tmp_path / "copy", tmp_path / "away", str(tmp_path / "backup")
+    options: dict[str, Any] = {"data_dir": data_dir, "config": CONFIG, "start_timeout_s": PATIENCE_S}
+    kv.start(group_name, members=1, **options).put("k", "before the copy")
+    kv.save_snapshot(group_name, backup)
+    kv.shutdown(group_name)
+    options["storage_path"] = folder
+    store = kv.start(group_name, **options)
+    assert (store.began, owner_of(group_name)) == ("resumed", 1)
+    store.flush(timeout_s=PATIENCE_S)
+
+    folder.rename(away)
+    folder.write_text("no folder")
+    store.put("k", "not uploaded")
+    with pytest.raises(FlushFailed, match="nothing is deleted"):
+        stop_group(group_name, delete_data=True, timeout_s=1.5)
+    assert not actors_of(group_name)
+    assert kv.start(group_name, **options).get("k") == "not uploaded"
+    assert "the local data resumes" in caplog.text
+    folder.unlink()
+    away.rename(folder)
+    kv.shutdown(group_name)
+
+    plan = kv.plan_recovery(group_name, 0, data_dir=data_dir)
+    assert kv.recover(plan, force_new_cluster=True, **options).get("k") == "not uploaded"
+    assert owner_of(group_name) == 2
+    kv.shutdown(group_name, delete_data=True)
+    assert kv.restore_snapshot(backup, group_name, **options).get("k") == "before the copy"
+    assert owner_of(group_name) == 3
+
+    shell = Shell(group_name)
+    with pytest.raises(HasQuorum):
+        kv.recover_from_copy(group_name)
+    end_copy(peers_of(group_name), PATIENCE_S)  # spares this test the wait for a dead owner
+    shutil.rmtree(Path(data_dir, group_name))
+    ray.kill(peers_of(group_name)[MemberId(0)])
+    eventually(lambda: "recover --from-copy" in shell.run("status").stderr)
+    assert [row["state"] for row in shell.rows("recover", "--from-copy", "--yes")] == ["running"]
+    assert (shell.out("get", "k"), owner_of(group_name)) == ("before the copy", 4)

@@ -1,0 +1,427 @@
+"""A keeper settles local data with the copy: the real steps on real directories and a bucket in memory, without Ray."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raft_actors.application.actor import ApplicationActor
+from raft_actors.application.machine import Succession
+from raft_actors.cluster import copy_start, lifecycle, new_life, nodes, probing
+from raft_actors.cluster.copy_start import STALLED_S, CopyStart, Excuses, local_state, why_pending
+from raft_actors.cluster.new_life import SESSION, Decision, NewLife
+from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
+from raft_actors.cluster.options import NEWEST, GroupOptions, copy_options
+from raft_actors.cluster.plan import Undecided
+from raft_actors.config import CopyOptions
+from raft_actors.copy.beginning import Action
+from raft_actors.core.entries import Configuration, Member
+from raft_actors.core.types import GENESIS_ID, LogIndex, MemberId
+from raft_actors.errors import (
+    BucketError,
+    BucketForbidden,
+    BucketUnfit,
+    ConfigError,
+    CopyDamaged,
+    CopyForeign,
+    NothingToResume,
+    OptionsDiffer,
+)
+from raft_actors.storage.inspection import Holds, inspect_directory, set_aside
+from raft_actors.storage.wal import FileStorage
+from tests.simulation.rig.disks import directory_id
+from tests.support.copy import rig
+from tests.unit.cluster.options import options_of
+
+NODES = [RayNode(node_id=name * 8, address=name, labels={"rack": name}) for name in "abc"]
+DEAD_S = 60
+FIRST = MemberId(0)
+
+
+class Died(BaseException):
+    """The keeper's process has ended, and its helper with it."""
+
+
+class Site:
+    """A path that holds an ended life, and nodes of which the first has a disk."""
+
+    def __init__(self, root: Path) -> None:
+        self.root, self.nodes = root, list(NODES)
+        self.path = rig.Path()
+        self.old = self.path.running(about={SESSION: "old"})
+        self.path.now_s += DEAD_S
+        self.session = "new"
+        self.successions: list[Succession | None] = []
+        self.probed: list[Sequence[RayNode]] = []
+        self.probe_failure: BucketError | None = None
+        self.steps_left = -2
+        """Steps until the keeper dies; -1: it is dead."""
+
+    def options(self, **others: Any) -> GroupOptions:
+        class Application(ApplicationActor):
+            first_commands = staticmethod(lambda succession: self.successions.append(succession) or [b"first"])
+
+        place = {"data_dir": str(self.root), "allow_unsafe_data_dir": True, "open_storage": FileStorage.open}
+        copy = CopyOptions(storage_path="/copy")
+        return options_of(**{"members": 3, **place, "application": Application, "copy": copy, **others})
+
+    def life(self, options: GroupOptions, maker: str = "") -> NewLife:
+        life = NewLife(options, maker)
+        life._bucket, life.probe = self.path.bucket, self.probe
+        return life
+
+    def probe(self, probed: Sequence[RayNode]) -> None:
+        self.probed.append(probed)
+        if self.probe_failure is not None:
+            raise self.probe_failure
+
+    def step(self) -> None:
+        self.steps_left -= 1
+        if self.steps_left == -1:
+            raise Died
+
+    def set_aside(self, _: RayNode, group: str, found: FoundDirectory, *, for_good: bool) -> str | None:
+        self.step()
+        return set_aside(found.path, group=group, member_id=FIRST, directory_id=found.directory_id, for_good=for_good)
+
+    def start(self, maker: str = "keeper", **others: Any) -> InProcess:
+        start = InProcess(self, self.options(**others), maker)
+        assert start.prepare(self.reports(), lambda *_: True)
+        return start
+
+    def reports(self) -> list[NodeReport]:
+        first = nodes._probe._function(self.nodes[0], str(self.root), "g")
+        assert first.trouble is None
+        return [first, *(NodeReport(node=node, found=(), trouble=None) for node in self.nodes[1:])]
+
+    def holds(self) -> Holds:
+        return inspect_directory(str(self.root / "g" / "0"), group="g", member_id=FIRST)
+
+    def aside(self) -> list[Path]:
+        return list(self.root.glob("g/0.aside-*"))
+
+    def owner_of_the_directory(self) -> int | None:
+        record = self.path.survey().listing.life_of(bytes.fromhex(self.holds().cluster or ""))
+        return None if record is None else record.life.number
+
+    def another_life(self) -> rig.Leader:
+        """Another cluster takes the path, writes, and dies."""
+        leader = self.path.running(take_over=True)
+        self.path.now_s += DEAD_S
+        return leader
+
+
+class InProcess(CopyStart):
+    """Its helper is a plain object."""
+
+    def __init__(self, site: Site, options: GroupOptions, maker: str) -> None:
+        super().__init__(options, threading.Event())
+        self.site, self.maker = site, maker
+        self.waits: list[bool] = []
+
+    def _new_helper(self, node: RayNode) -> Any:
+        return self.site.life(self._options, self.maker)
+
+    def _call(self, step: str, *arguments: Any) -> Any:
+        self.site.step()
+        return getattr(self._helper, step)(*arguments)
+
+    def abandon(self) -> None:
+        if self._helper is not None:
+            if self.site.steps_left != -1:  # the dead release nothing
+                self._helper.release()
+            self._end_helper()
+
+    def _end_helper(self) -> None:
+        self._helper._ended.set()
+        self._helper = None
+
+    def _wait_for_nodes(self, reports: list[NodeReport], until_s: float, *, is_excused: bool) -> None:
+        self.waits.append(is_excused)
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
+    site = Site(tmp_path)
+
+    def contents_of(held: Sequence[Any], group: str, _: float) -> list[Holds]:
+        return [inspect_directory(found.path, group=group, member_id=found.member_id) for _, found in held]
+
+    monkeypatch.setattr(copy_start, "contents_of", contents_of)
+    monkeypatch.setattr(copy_start, "set_aside_on", site.set_aside)
+    monkeypatch.setattr(copy_start, "_demand", SimpleNamespace(options=lambda **_: SimpleNamespace(remote=object)))
+    monkeypatch.setattr(new_life, "about_this_cluster", lambda: {SESSION: site.session})
+    monkeypatch.setattr(new_life, "this_node", lambda: NODES[0])
+    monkeypatch.setattr(probing, "any_passes", lambda *_: False)
+    return site
+
+
+class TestARestore:
+    def test_seeds_the_whole_copy_under_a_new_owner_and_is_resumed_next_time(self, site: Site) -> None:
+        start = site.start()
+        assert (bool(start.restored), start.is_pending, site.owner_of_the_directory()) == (True, True, 2)
+        assert site.holds().last.index == len(site.old.history.entries) + 1
+        before = site.holds()
+        assert not site.start("another keeper").restored
+        assert (site.holds(), site.path.survey().listing.highest_owner) == (before, 2)
+
+    @pytest.mark.parametrize("same_keeper", [True, False])
+    @pytest.mark.parametrize("steps", range(7))
+    def test_that_dies_at_any_step_is_completed_by_the_next(self, site: Site, steps: int, same_keeper: bool) -> None:
+        site.start("first")
+        (site.root / "g" / "0.aside").mkdir()  # of a member that was once replaced
+        outdated, newest = site.holds(), site.another_life()
+        site.steps_left = steps
+        with pytest.raises(Died):
+            site.start()
+        site.steps_left = -2
+        site.path.now_s += 0 if same_keeper else DEAD_S
+        site.start("keeper" if same_keeper else "next")
+        assert site.owner_of_the_directory() == site.path.survey().listing.highest_owner
+        assert site.holds().last.index == len(newest.history.entries) + 1
+        assert [inspect_directory(str(each), group="g", member_id=FIRST) for each in site.aside()] == [outdated]
+
+    def test_names_its_life_before_its_directory(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+        def refuse(*_: object) -> None:
+            raise BucketError("gone")
+
+        monkeypatch.setattr(NewLife, "begin", refuse)
+        with pytest.raises(BucketError):
+            site.start()
+        assert not (site.root / "g" / "0").exists()
+
+    def test_never_deletes_what_an_earlier_one_has_set_aside(self, site: Site) -> None:
+        for _ in range(3):
+            start = site.start()
+            site.another_life()
+        assert len(site.aside()) == 2
+        assert any(str(each) in warning for each in site.aside() for warning in start.warnings)
+
+    def test_of_a_damaged_copy_leaves_the_local_data_and_frees_the_path(self, site: Site) -> None:
+        site.start()
+        before = site.holds()
+        site.another_life()
+        name = site.path.names("log-")[-1]
+        site.path.bucket.objects[name] += b"damage"
+        with pytest.raises(CopyDamaged, match=name):
+            site.start()
+        assert (site.holds(), [each.name for each in (site.root / "g").iterdir()]) == (before, ["0"])
+        began_s = site.path.now_s
+        site.path.plan(replaces=True)
+        assert site.path.now_s == began_s
+
+    def test_of_a_chosen_point_happens_once_for_each_keeper(self, site: Site) -> None:
+        point = site.path.survey().points[-1]
+        start = site.start(restore_point=point.name)
+        assert start.decision is not None
+        assert (start.decision.needs_flush, site.holds().last.index) == (True, point.last.index + 1)
+        assert not site.start(restore_point=point.name).restored
+        site.path.now_s += DEAD_S
+        assert site.start("another keeper", restore_point=NEWEST).restored
+        assert site.holds().last.index == len(site.old.history.entries) + 1
+
+    @pytest.mark.parametrize(
+        ("options", "count"), [({}, 1), ({"expected": {"members": 3}}, 3), ({"placement": ({},) * 3}, 3)]
+    )
+    def test_has_as_many_members_as_before_unless_they_are_named(self, site: Site, options: Any, count: int) -> None:
+        site.start(**options)
+        configuration = site.holds().configuration
+        assert configuration is not None
+        assert (len(configuration.members), site.probed[-1]) == (count, NODES[:count])
+
+    @pytest.mark.parametrize(
+        ("session", "options", "has_survivors"),
+        [("new", {}, False), ("old", {}, True), ("new", {"take_over": True}, True)],
+    )
+    def test_pauses_grants_if_holders_may_live(
+        self, site: Site, session: str, options: Any, has_survivors: bool
+    ) -> None:
+        site.session = session
+        site.start(**options)
+        assert [each and each.has_survivors for each in site.successions] == [has_survivors]
+
+    def test_counts_the_lives_since_its_last_entry(self, site: Site) -> None:
+        site.start()
+        site.path.now_s += DEAD_S
+        site.start("next", restore_point=NEWEST)
+        assert [each and each.lives for each in site.successions] == [1, 2]
+
+    def test_waits_for_the_nodes_that_placement_names(self, site: Site) -> None:
+        del site.nodes[2]
+        with pytest.raises(Undecided, match="member 2 waits for a node with rack=c"):
+            site.start(placement=tuple(node.labels for node in NODES))
+        assert site.path.survey().listing.highest_owner == 1
+
+    def test_over_a_minority_first_waits_for_the_other_nodes(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+        site.start()
+        minority = replace(site.holds(), configuration=voters(3))
+        monkeypatch.setattr(copy_start, "contents_of", lambda *_: [minority])
+        start = InProcess(site, site.options(), "keeper")
+        with pytest.raises(Undecided, match="minority"):
+            start.prepare(site.reports(), lambda *_: True)
+        assert (start.waits, site.aside()) == ([True], [])
+        start._minority_until_s = 0.0
+        assert start.prepare(site.reports(), lambda *_: True)
+        assert (bool(start.restored), len(site.aside())) == (True, 1)
+
+
+class TestARefusal:
+    @pytest.mark.parametrize("cause", ["settings", "probe", "nodes"])
+    def test_changes_nothing(self, site: Site, cause: str) -> None:
+        def admits(*_: object) -> bool:
+            if cause == "nodes":
+                raise ConfigError("unfit")
+            return True
+
+        site.probe_failure = BucketForbidden("no") if cause == "probe" else None
+        options = site.options(take_over=True, expected={"settings": "00"} if cause == "settings" else {})
+        before = dict(site.path.bucket.objects)
+        with pytest.raises({"settings": OptionsDiffer, "probe": BucketForbidden, "nodes": ConfigError}[cause]):
+            InProcess(site, options, "keeper").prepare(site.reports(), admits)
+        assert (site.path.bucket.objects, list(site.root.iterdir())) == (before, [])
+
+    def test_of_the_newest_point_of_no_copy_creates_no_group(self, site: Site) -> None:
+        site.path = rig.Path()
+        with pytest.raises(NothingToResume, match="/copy/g"):
+            site.start(restore_point=NEWEST)
+
+    @pytest.mark.parametrize(
+        ("kind", "node", "others_pass", "resumes"),
+        [
+            (BucketForbidden, 0, False, True),
+            (BucketForbidden, 0, True, False),
+            (BucketForbidden, 1, False, False),
+            (BucketUnfit, 0, False, False),
+        ],
+    )
+    def test_of_local_data_is_for_a_node_not_for_the_bucket(
+        self, site: Site, monkeypatch: pytest.MonkeyPatch, kind: Any, node: int, others_pass: bool, resumes: bool
+    ) -> None:
+        site.start()
+        site.probe_failure = kind("no rights", node=probing.name_of(NODES[node]))
+        monkeypatch.setattr(probing, "any_passes", lambda *_: others_pass)
+        with contextlib.nullcontext() if resumes else pytest.raises(kind):
+            assert "no rights" in site.start().warnings[0]
+
+
+class TestAStateFromElsewhere:
+    @pytest.mark.parametrize(
+        ("origin", "is_backup", "take_over", "claims"),
+        [
+            ("newest", False, False, True),
+            ("earlier", True, False, True),
+            ("earlier", False, False, False),
+            ("foreign", True, False, False),
+            ("foreign", True, True, True),
+        ],
+    )
+    def test_takes_only_its_own_path(
+        self, site: Site, origin: str, is_backup: bool, take_over: bool, claims: bool
+    ) -> None:
+        ids = {"earlier": site.old.cluster_id, "newest": site.another_life().cluster_id, "foreign": bytes(16)}
+        life = site.life(site.options(take_over=take_over))
+        with contextlib.nullcontext() if claims else pytest.raises(CopyForeign, match="take_over"):
+            life.claim_for(ids[origin], may_be_earlier=is_backup)
+        life.release()
+        assert site.path.survey().listing.highest_owner == 2 + claims
+
+
+def test_a_new_group_has_no_genesis_without_its_claim(site: Site) -> None:
+    site.path = rig.Path()
+    assert not InProcess(site, site.options(), "restarted").begin_new_group(bytes(16))
+    late, start = site.start("late"), site.start(take_over=True)
+    assert not late.begin_new_group(bytes(16))
+    assert start.begin_new_group(b"c" * 16)
+    assert site.path.survey().listing.life_of(b"c" * 16) is not None
+
+
+def voters(count: int, *, joining: int = 0) -> Configuration:
+    lines = (
+        Member(member_id=MemberId(at), directory_id=directory_id(at), voter=at < count) for at in range(count + joining)
+    )
+    return Configuration(members=tuple(lines))
+
+
+@pytest.mark.parametrize(
+    ("clusters", "majorities", "is_opaque"),
+    [
+        ("aa", {"a"}, False),
+        ("ab", set(), False),
+        ("aab", {"a"}, False),
+        ("a?", {"a"}, False),
+        ("?", set(), False),
+        ("??", set(), True),
+    ],
+)
+def test_directories_that_cannot_be_read_may_be_the_majority(
+    clusters: str, majorities: set[str], is_opaque: bool
+) -> None:
+    """One letter for each member's directory: its cluster."""
+    held = [
+        (NODES[at], FoundDirectory(member_id=MemberId(at), directory_id=directory_id(at), empty=False, path="/data"))
+        for at in range(len(clusters))
+    ]
+    holds = Holds(cluster=None, last=GENESIS_ID, snapshot_index=LogIndex(0), configuration=voters(3), stopped=None)
+    contents = ["locked" if each == "?" else replace(holds, cluster=each.encode().hex()) for each in clusters]
+    local = local_state(held, contents, 3)
+    assert {each.cluster_id.decode() for each in local.clusters if each.has_majority} == majorities
+    assert local.is_opaque == is_opaque
+
+
+@pytest.mark.parametrize(
+    ("action", "needs_flush", "joining", "row", "why"),
+    [
+        (Action.RESTORE, False, 2, {}, "members 1 and 2"),
+        (Action.RESTORE, False, 0, {}, None),
+        (Action.ADOPT, True, 0, {"copy_index": 0, "copy_error": "full"}, "uploaded (full)"),
+        (Action.RESUME, True, 2, {"copy_index": 7}, None),
+        (Action.ADOPT, True, 0, {"deposed": "by 3"}, None),
+    ],
+)
+def test_a_start_returns_once_its_life_counts(
+    action: Action, needs_flush: bool, joining: int, row: Any, why: Any
+) -> None:
+    decision = Decision(
+        action=action, cluster_id=None, is_checked=True, life=None, needs_flush=needs_flush, warnings=(), members=3
+    )
+    found = why_pending(decision, voters(1, joining=joining), [row])
+    assert found is None if why is None else why in str(found)
+
+
+def test_only_a_step_that_advances_is_excused() -> None:
+    now_s = 0.0
+    excuses = Excuses(lambda: now_s)
+    for state in ("a", "b", "a", "b", "a"):
+        now_s += 0.6 * STALLED_S
+        excuses.note(state)
+    assert excuses.total_s == pytest.approx(3 * 0.6 * STALLED_S)
+
+
+def test_a_start_gains_the_time_that_is_excused_while_it_waits() -> None:
+    deadline = lifecycle.Deadline(60)
+    before_s = deadline.at_s
+    for total_s in (100, 130, 0, 5):  # the keeper was restarted
+        deadline.excuse(total_s)
+    assert deadline.at_s == pytest.approx(before_s + 35)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [("copy",), ("ftp://host/copy",), (7,), ("/copy", None, 0), (None, None, 5), ("s3://b/x", {"secret_key": "hush"})],
+)
+def test_bad_options_are_refused_by_the_starter(arguments: Any) -> None:
+    with pytest.raises(ConfigError) as refusal:
+        copy_options(*arguments)
+    assert "hush" not in str(refusal.value)
+
+
+def test_spellings_of_one_path_are_one_option() -> None:
+    assert copy_options("/shared/x/") == copy_options(Path("/shared/x")) == copy_options("file:///shared/x")
+    assert copy_options("s3://b/x/") == copy_options("s3://b/x")
