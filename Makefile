@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination bench-copy bench-serve demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
+.PHONY: help bench-coordination bench-copy bench-serve demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks lost-clusters clean
 
 help: ## say what there is
 	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
@@ -49,7 +49,7 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 
 ##@ use
 
-demo: $(STAMP) ## the main job: load data, kill the leader, restart everything, lose nothing
+demo: $(STAMP) ## the main job: load data, kill the leader, restart everything, delete the disks, lose nothing
 	$(BIN)/raft-kv demo
 
 gallery: $(STAMP) ## the manual's pictures anew, of a store that is hurt four times; a minute
@@ -186,6 +186,9 @@ power-cuts: $(STAMP) ## CUTS=2000: real power cuts of ext4 on a loop device, as 
 full-disks: $(STAMP) ## three members on small loop-mounted disks that fill up, as root; says why where it cannot
 	$(BIN)/python -m tests.campaigns.full_disks
 
+lost-clusters: $(STAMP) ## ROUNDS=10: every process of a Ray cluster killed under load, its disks deleted; a minute each
+	$(BIN)/python -m tests.campaigns.lost_clusters $(if $(ROUNDS),--rounds $(ROUNDS))
+
 .PHONY: durable-actors bench-durable-actors
 durable-actors: $(STAMP) ## CALLS=10000: durable actors, their node and the leader are killed and paused; each call counts once
 	$(BIN)/python -m tests.campaigns.durable_actors $(addprefix --calls=,$(CALLS))
@@ -204,7 +207,7 @@ bench-against: $(STAMP) ## BASE=HEAD~1 TURNS=5 SHAPE= PUBLISH=: another commit a
 bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what they are compared with
 	$(BIN)/python -m tests.benchmarks coordination
 
-bench-copy: $(STAMP) ## what a storage_path costs, with an S3 server on this machine; about 4 minutes
+bench-copy: $(STAMP) ## what a storage_path costs, with an S3 server on this machine; about 6 minutes
 	$(BIN)/python -m tests.benchmarks copy
 
 bench-durable-actors: $(STAMP) ## a durable actor's calls beside those of a plain one, in turns

@@ -107,7 +107,7 @@ def durable_actors(turns: int, record: Path | None) -> None:
 @click.option("--seconds", default=5.0, show_default=True, type=click.FloatRange(0.1), help="A turn of puts.")
 @_record_option
 def copy(keys: int, turns: int, seconds: float, record: Path | None) -> None:
-    """What a storage_path costs, with an S3 server on this machine; about 4 minutes."""
+    """What a storage_path costs, with an S3 server on this machine; about 6 minutes."""
     with local_s3() as server, _ray():
         _report("copy", run_copy(server, keys, turns, seconds, _say), record)
 

@@ -1,6 +1,6 @@
 """What a `storage_path` costs a running store, with an S3 server on this machine.
 
-Here:   `run_copy`: three ratios, each of two sides that are up together and take turns.
+Here:   `run_copy`: four ratios, each of two sides that are up together and take turns.
 Never:  tables (figures.py), the command line (__main__.py).
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
+import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -22,6 +23,7 @@ import psutil
 from raft_actors import kv
 from raft_actors.copy.bucket import complete
 from raft_actors.copy.real_bucket import open_bucket
+from raft_actors.kv.cli.demo_setup import ended_afterwards, fresh_directory, fresh_name
 from tests.benchmarks.figures import Figure, median_ratio, timed_ms
 from tests.benchmarks.stores import fresh_store
 from tests.support.s3 import BUCKET, CREDENTIALS, S3, options_for, s3_server
@@ -31,6 +33,7 @@ KEYS_PER_CALLER: Final = 40
 VALUE: Final = "x" * 100
 SMALL_PUTS: Final = 1_000
 BYTES_TURNS: Final = 3
+START_TURNS: Final = 3
 FLUSHES_PER_TURN: Final = 40
 BATCH: Final = 10_000
 TIMEOUT_S: Final = 120.0
@@ -69,7 +72,39 @@ def run_copy(server: Server, keys: int, turns: int, seconds: float, progress: Ca
         with fresh_store("plain") as plain:
             figures += _puts(store, plain, server, turns, seconds)
     progress(f"bytes uploaded, with {keys:,} keys and without")
-    return figures + _bytes(server, keys)
+    figures += _bytes(server, keys)
+    progress(f"starts with {keys:,} keys, from the copy and from local disks")
+    return figures + run_starts(server, keys)
+
+
+def run_starts(server: Server, keys: int, turns: int = START_TURNS) -> list[Figure]:
+    """One store ends in order again and again, and keeps its disks every second time."""
+    name, directory = fresh_name("starts"), fresh_directory("starts")
+    options = {"storage_path": f"s3://{BUCKET}/starts", "storage_options": options_for(server.endpoint)}
+    start = partial(kv.start, name, data_dir=str(directory), start_timeout_s=TIMEOUT_S, **options)
+    seconds: dict[str | None, list[float]] = {"resumed": [], "restored": []}
+    try:
+        with ended_afterwards(name):
+            with start() as store:
+                _fill(store, keys)
+            for delete_data in (False, True) * turns:
+                kv.shutdown(name, delete_data=delete_data)
+                began_s = time.monotonic()
+                with start() as store:
+                    assert store.get(f"key/{keys - 1:09}", timeout_s=TIMEOUT_S) == keys - 1
+                    seconds[store.began].append(time.monotonic() - began_s)
+    finally:
+        shutil.rmtree(directory)
+    resumed, restored = seconds.values()
+    return [
+        Figure(name=f"resume of {keys:,} keys from local disks, until a get", value=median(resumed), unit="s"),
+        Figure(name="start from the copy, against that", value=median_ratio(restored, resumed), at_most=2.5),
+    ]
+
+
+def _fill(store: kv.Client, keys: int) -> None:
+    for first in range(0, keys, BATCH):
+        store.put_many({f"key/{at:09}": at for at in range(first, min(first + BATCH, keys))}, timeout_s=TIMEOUT_S)
 
 
 def _puts(copied: kv.Client, plain: kv.Client, server: Server, turns: int, seconds: float) -> list[Figure]:
@@ -136,8 +171,7 @@ def _bytes(server: Server, keys: int) -> list[Figure]:
         fresh_store("large", storage_path=of_large.uri, storage_options=of_large.options) as large,
         fresh_store("empty", storage_path=of_empty.uri, storage_options=of_empty.options) as empty,
     ):
-        for first in range(0, keys, BATCH):
-            large.put_many({f"key/{at:09}": at for at in range(first, min(first + BATCH, keys))}, timeout_s=TIMEOUT_S)
+        _fill(large, keys)
         turns = [(_uploaded(large, of_large), _uploaded(empty, of_empty)) for _ in range(BYTES_TURNS)]
     large_bytes, empty_bytes = map(sum, zip(*turns, strict=True))
     return [
