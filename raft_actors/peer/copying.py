@@ -229,6 +229,7 @@ class CopyControl:
         if self.term is None or (due_ms := self.due_ms()) is None or now_ms < due_ms:
             return None
         self._due_ms, self._step_began_ms = None, now_ms
+        self.is_ending = self.is_ending and now_ms < self._closed_until_ms  # a group that takes writes has not ended
         self.has_ended = self.has_ended and self.is_ending
         return UploadOrder(
             term=self.term,
@@ -243,7 +244,9 @@ class CopyControl:
         self._schedule(progress.due_ms)
         if self.term is None:
             return
-        self._owner, self._current_ms = progress.owner, max(self._current_ms, progress.current_ms)
+        self._owner = progress.owner
+        if progress.flushed_index:  # until then a new uploader knows nothing of the lag
+            self._current_ms = max(self._current_ms, progress.current_ms)
         if self.is_ending and progress.has_ended and progress.flushed_index >= self._wanted_index:
             self.has_ended, self.is_ending = True, progress.needs_snapshot and progress.error is None
             if not self.is_ending:

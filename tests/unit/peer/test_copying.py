@@ -177,6 +177,7 @@ class TestShutdown:
     def test_the_end_waits_for_the_whole_log(self, bench: Bench) -> None:
         bench.commit()
         bench.state.commit_index = bench.first
+        bench.copy.refuse_writes(60_000)
         bench.copy.end(0)
         bench.upload(flushed_index=bench.first)
         assert not bench.copy.has_ended
@@ -184,6 +185,13 @@ class TestShutdown:
         bench.pass_time(100)
         bench.upload()
         assert bench.copy.has_ended
+
+    def test_an_end_that_has_failed_is_not_marked_once_writes_go_on(self, bench: Bench) -> None:
+        bench.copy.refuse_writes(60_000)
+        bench.copy.end(0)
+        bench.upload(error="403", has_ended=False)
+        bench.pass_time(60_000)
+        assert not bench.begin().ends
 
     def test_a_last_snapshot_goes_on_behind_the_mark(self, bench: Bench) -> None:
         bench.copy.refuse_writes(60_000)

@@ -259,8 +259,8 @@ class TestEnd:
         runtime_of(leader.peer).want_upload(leader.write())
         wait_for(lambda: leader.reported.error)
         with pytest.raises(FlushFailed, match="403 Forbidden"):
-            wait_for(lambda: leader.peer.end_copy(0.2, 0))
-        leader.write()
+            wait_for(lambda: leader.peer.end_copy(0.2, 0.5))
+        wait_for(lambda: isinstance(leader.peer.propose(join_batches([])), Started))
 
 
 class TestDeposed:
