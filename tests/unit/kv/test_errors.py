@@ -26,7 +26,7 @@ ALL = [
     item for item in (getattr(kv, name) for name in kv.__all__) if inspect.isclass(item) and issubclass(item, Exception)
 ]
 REFUSALS = [cls for cls in ALL if issubclass(cls, StoreRefusal) and cls is not StoreRefusal]
-UNKNOWN = {"AnswerMalformed", "SessionLost", "Timeout"}
+UNKNOWN = {"FlushFailed", "AnswerMalformed", "SessionLost", "Timeout"}
 
 
 def example(cls: type[RaftActorsError]) -> RaftActorsError:
