@@ -181,10 +181,11 @@ class Starter:
             if len(majorities) != 1 or self._replaces or self._point is not None:
                 raise
             warning = f"the local data resumes, and its owner is checked once the path can be read: {trouble}"
-            return StartPlan(
+            self._preview = StartPlan(
                 action=Action.RESUME, survey=None, cluster_id=majorities[0].cluster_id, warnings=(warning,)
             )
-        self._preview = self._decide(found)
+        else:
+            self._preview = self._decide(found)
         return self._preview
 
     async def poll(self, now_us: int) -> StartPlan | Waiting:

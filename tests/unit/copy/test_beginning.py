@@ -101,8 +101,12 @@ class TestTheDecision:
         for local in ([], [replace(STRANGER[0], has_majority=False)]):
             with pytest.raises(BucketError):
                 path.plan(local=local)
-        plan = path.plan(local=STRANGER)
-        assert (plan.action, len(plan.warnings), path.names()) == (Action.RESUME, 1, [])
+        path.bucket.calls.clear()
+        starter = path.starter(local=STRANGER)
+        plan = complete(starter.preview())
+        assert (plan.action, len(plan.warnings)) == (Action.RESUME, 1)
+        assert complete(starter.poll(NOW_US)) == plan
+        assert path.bucket.calls == [("list", "")], "a bucket that hangs delays the start only once"
 
 
 class TestLives:
