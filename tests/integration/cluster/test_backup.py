@@ -40,6 +40,7 @@ from raft_actors.storage.inspection import member_path, set_aside
 from raft_actors.storage.seeding import SeedTarget, SeedWriter
 from raft_actors.storage.wal import FileStorage
 from tests.support.cluster.world import FAST, Load, actors_of, all_running, eventually, nothing_left_of
+from tests.support.s3 import S3
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -83,7 +84,7 @@ def run(name: str, *words: str, stdin: str | None = None) -> Result:
 
 class TestSaveAndRestore:
     def test_what_was_acknowledged_before_is_in_it_and_goes_on_in_another_store(
-        self, store: kv.Client, tmp_path: Path, other: str
+        self, store: kv.Client, tmp_path: Path, other: str, s3: S3
     ) -> None:
         """Under load, from a follower; the restored one has the same versions, and a life of its own, in which no
         number of an earlier one is given again, whoever kept it."""
@@ -112,7 +113,10 @@ class TestSaveAndRestore:
             old = again.put("new", 2, if_version=held["new"][1])
             assert old == held["new"][1] + 1, "an ordinary start skips no number"
         kv.shutdown(other, delete_data=True)
-        said = run(other, "snapshot", "restore", str(file), "--members", "2", "--data-dir", data_dir)
+        saved = kv.save_snapshot(NAME, f"{s3.uri}/backup", storage_options=s3.options)
+        in_bucket = (saved.path, f"--storage-option=endpoint={s3.options['endpoint']}")
+        assert f"{s3.uri}/backup exists" in run(NAME, "snapshot", "save", *in_bucket).stderr
+        said = run(other, "snapshot", "restore", *in_bucket, "--members", "2", "--data-dir", data_dir)
         assert said.exit_code == 0, said.output
         assert f"store '{other}' is restored, with {saved.state_bytes:,} bytes of state, and can be used" in said.stderr
         assert [member.state for member in kv.status(other).members] == ["running"] * 2
