@@ -36,7 +36,7 @@ class JournalBackend(BaseJournalBackend):
     """
 
     def __init__(self, store: kv.Client, name: str = "default", *, timeout_s: float = 60.0) -> None:
-        if not (isinstance(store, kv.Client) and type(name) is str):
+        if not all((isinstance(store, kv.Client), isinstance(name, str))):
             raise ConfigError(f"{store!r:.80} and {name!r:.80} must be a client, such as kv.connect('jobs'), and a str")
         if type(timeout_s) not in (int, float) or not 0 < timeout_s <= TIMEOUT_S_MAX:
             raise ConfigError(f"timeout_s={timeout_s!r:.80} must be seconds above 0, at most {TIMEOUT_S_MAX}")
