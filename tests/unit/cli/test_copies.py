@@ -85,7 +85,7 @@ def test_delete_asks_first_and_leaves_other_files(tmp_path: Path) -> None:
 
 def test_the_copy_of_a_running_store_is_not_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write_copy(str(tmp_path), ended=False)
-    claim = owners.Claim(
+    claim = owners.Ownership(
         open_bucket(f"{tmp_path}/jobs"), path.survey().owner, lambda: path.now_s, path.rng, path.limits
     )
 
