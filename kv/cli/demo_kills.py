@@ -1,6 +1,6 @@
 """Kills a process on purpose, and keeps Ray's report of that death out of the output.
 
-Never:  which process is killed, and when (demo.py, demo_jobs.py); hiding any other report.
+Never:  which process is killed, and when (demo.py, demo_jobs.py, demo_actor.py); hiding any other report.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from raft_actors.network.head import ask_head
 
 KILL_TIMEOUT_S: Final = 30.0
 DEATH_REPORT: Final = re.compile(r"A worker died or was killed .* Worker PID: (\d+)")
+RETRY_REPORT: Final = re.compile(r"Task Tickets\.take failed\. There are infinite retries remaining")
+"""What Ray says of each open call of the durable actor that is killed (demo_actor.py)."""
 
 _killed_pids: Final[deque[int]] = deque(maxlen=100)
 """The latest processes that this one killed. Ray's report follows a kill within seconds."""
@@ -52,8 +54,9 @@ def own_kills_unreported() -> Iterator[None]:
     print_report = ray_driver.print_to_stdstream
 
     def print_unless_expected(report: Mapping[str, Any], *args: Any, **options: Any) -> None:
-        death = DEATH_REPORT.search(" ".join(report["lines"]))
-        if death is None or int(death[1]) not in _killed_pids:
+        text = " ".join(report["lines"])
+        death = DEATH_REPORT.search(text)
+        if (death is None or int(death[1]) not in _killed_pids) and not RETRY_REPORT.search(text):
             print_report(report, *args, **options)
 
     ray_driver.print_to_stdstream = print_unless_expected

@@ -31,8 +31,10 @@ def own_id(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str
     match bound.arguments[method.once_by]:
         case str(text):
             return method.name + "/" + text
-        case Integral() | uuid.UUID() as value:
+        case uuid.UUID() as value:
             return f"{method.name}/{value}"
+        case Integral() as number:
+            return f"{method.name}#{int(number)}"
         case other:
             raise ArgumentInvalid(
                 f"{method.once_by} is the id of a call of {method.name}, and cannot be a {type(other).__name__}: pass "

@@ -27,6 +27,7 @@ from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.waiting import BackgroundThread, CallWaiter, new_future
 from raft_actors.kv.durable_actors.workspace import Changes, Memory
 from raft_actors.kv.errors import KVError
+from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded
 
@@ -36,9 +37,9 @@ GATHER_STEPS: Final = 6
 GATHER_STEP_S_MAX: Final = 0.005
 """A crowd's next commit waits for at most so many steps, each half as long as the last commit took, up to this."""
 FORGOTTEN_AT_ONCE: Final = 16
-"""Records that a commit removes, of those that were loaded and of the later ones. It adds one, so a backlog shrinks."""
-LARGE_COMMIT_KEYS: Final = 1000
-"""A commit with more keys removes no records, which might take it beyond the store's limit."""
+"""The most records that a commit removes. It adds one, so a backlog shrinks."""
+OWN_KEYS: Final = 2
+"""The keys of a commit besides the fields: the head and the record."""
 
 
 class CallFate(Enum):
@@ -93,14 +94,19 @@ class Committer:
 
     # -- for the holder of the turn -----------------------------------------------------------------------------------
 
-    def find(self, call_id: str) -> EndedCall | None:
-        """Returns the call with this id, if it is in the queue or is remembered."""
+    def find(self, call_id: str) -> tuple[EndedCall, Encoded] | None:
+        """Returns the call that a repeat waits for, and its result; None if the id is new. For a committed call that is
+        a comparison, because a restore or a deletion may have taken its record away."""
         with self._lock:
-            if (result := self._remembered.result_of(call_id)) is None:
-                return self._open.get(call_id)
-        call = EndedCall(record=(call_id, result))
-        call.fate.set_result(CallFate.COMMITTED)
-        return call
+            if (call := self._open.get(call_id)) is not None:
+                assert call.record is not None, "it was found by its id"
+                return call, call.record[1]
+            result = self._remembered.result_of(call_id)
+        if result is None:
+            return None
+        self.begin_body()
+        self.end_body(comparison := EndedCall(), is_stale=False)
+        return comparison, result
 
     def last_call(self) -> EndedCall | None:
         with self._lock:
@@ -188,13 +194,14 @@ class Committer:
         try:
             if any(call.writes for call in calls):
                 changes = self._merge(calls)
-                if len(changes) <= LARGE_COMMIT_KEYS:
-                    expired = self._remembered.expired(time.monotonic(), FORGOTTEN_AT_ONCE)
-                    changes.update((self._records_prefix + each.name, MISSING) for each in expired)
+                items = [item for call in calls for item in call.items]
+                room = max(0, CALL_KEYS_MAX - OWN_KEYS - len(changes) - len(items))
+                expired = self._remembered.expired(time.monotonic(), min(room, FORGOTTEN_AT_ONCE))
+                changes.update((self._records_prefix + each.name, MISSING) for each in expired)
                 if results := dict(call.record for call in calls if call.record is not None):
                     record = self._remembered.next_record(results, time.monotonic())
                     changes[self._records_prefix + record.name] = record.encode()
-                self.owner.write(changes, [item for call in calls for item in call.items])
+                self.owner.write(changes, items)
             else:
                 self.owner.compare()
         except OUTAGES as outage:

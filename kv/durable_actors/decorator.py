@@ -38,6 +38,8 @@ MARKS: Final = "_kv_durable_marks"
 """The attribute of a function that holds its marks, as fields of `Method`."""
 WRAPPED: Final = "_kv_durable_method"
 """The attribute of a wrapper that holds its `Method`."""
+FORWARDS: Final = "_kv_durable_forwards"
+"""The attribute of an inherited method's wrapper that holds that method."""
 PLAIN_METHODS: Final = "_kv_durable_plain_methods"
 """The attribute of Ray's subclass that holds the plain methods which it has replaced by coroutine functions."""
 
@@ -54,6 +56,7 @@ def durable(
     timeout_s: float = 30.0,
     allow_pickle: bool = True,
     keep_calls: int = 10_000,
+    keep_bytes: int = 16 * 1024 * 1024,
     keep_s: float = 300.0,
     keep_after_start_s: float = 3600.0,
 ) -> Callable[[C], C]:
@@ -73,12 +76,13 @@ def durable(
         timeout_s: Seconds after which a call that has sent nothing fails if the store is down.
         allow_pickle: Whether fields, results and items may be pickled and unpickled.
         keep_calls: The last so many calls that changed something are remembered.
-        keep_s: So are all such calls of the last so many seconds.
+        keep_bytes: Fewer are, if their ids and results have more than so many bytes together.
+        keep_s: All such calls of the last so many seconds are remembered, whatever their number and size.
         keep_after_start_s: The calls that an instance finds at its start are remembered for so many seconds.
 
     Raises:
-        ConfigError: An argument is invalid, the class has a public generator method, or the decorator stands above
-            `@ray.remote`.
+        ConfigError: An argument is invalid, the class has a public generator method, hides an inherited field or is a
+            dataclass with a persisted field, or the decorator stands above `@ray.remote`.
 
     Example:
         @ray.remote(max_restarts=-1, max_task_retries=-1)
@@ -100,6 +104,7 @@ def durable(
         timeout_s=timeout_s,
         allow_pickle=allow_pickle,
         keep_calls=keep_calls,
+        keep_bytes=keep_bytes,
         keep_s=keep_s,
         keep_after_start_s=keep_after_start_s,
     )
@@ -191,21 +196,51 @@ def _is_async(cls: type) -> bool:
 
 
 def _wrap_methods(cls: type[Any]) -> None:
-    for name, function in _functions(cls).items():
-        if hasattr(function, WRAPPED):
+    _require_fields_usable(cls)
+    for name, present in {**_functions(cls), "__init__": cls.__init__}.items():
+        definition = _definition(cls, name)
+        if hasattr(present, WRAPPED) and getattr(present, FORWARDS, present) is definition:
             continue
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            if name.startswith("_") and name != "__call__":
-                continue  # a helper, which runs as a part of the call that iterates over it
+        function = definition if vars(cls).get(name) is definition else _forwarder(cls, name, definition)
+        if name == "__init__":
+            setattr(cls, name, _constructor(function))
+        elif not (inspect.isgeneratorfunction(definition) or inspect.isasyncgenfunction(definition)):
+            marks = getattr(definition, MARKS, {})
+            method = Method(name=name, function=function, is_async=inspect.iscoroutinefunction(definition), **marks)
+            setattr(cls, name, _suspending(method) if method.is_async else _blocking(method))
+        elif name == "__call__" or not name.startswith(
+            "_"
+        ):  # a helper runs as a part of the call that iterates over it
             raise ConfigError(
                 f"{cls.__name__}.{name} is a generator, whose items would leave before their commit: return a list, or "
                 "begin its name with _ if only other methods use it"
             )
-        marks = getattr(function, MARKS, {})
-        method = Method(name=name, function=function, is_async=inspect.iscoroutinefunction(function), **marks)
-        setattr(cls, name, _suspending(method) if method.is_async else _blocking(method))
-    if not hasattr(cls.__init__, WRAPPED):
-        cls.__init__ = _constructor(_no_constructor if cls.__init__ is object.__init__ else cls.__init__)
+
+
+def _require_fields_usable(cls: type) -> None:
+    for name in {name for base in cls.__mro__ for name, each in vars(base).items() if isinstance(each, PersistedField)}:
+        if not isinstance(inspect.getattr_static(cls, name), PersistedField):
+            raise ConfigError(f"{cls.__name__}.{name} hides a persisted field: declare it with kv.persisted too")
+        if name in getattr(cls, "__dataclass_fields__", ()):
+            raise ConfigError(f"the constructor of a dataclass would reset the field {name}: leave out @dataclass")
+
+
+def _definition(cls: type, name: str) -> Any:
+    """Returns the method that the class would have without forwarders."""
+    members = (vars(base)[name] for base in cls.__mro__ if name in vars(base))
+    return next(member for member in members if not hasattr(member, FORWARDS))
+
+
+def _forwarder(cls: type, name: str, definition: Any) -> Callable[..., Any]:
+    """Stands for an inherited method. It goes through `super`, so that a subclass with further bases keeps its
+    order."""
+
+    @functools.wraps(_no_constructor if definition is object.__init__ else definition)
+    def forward(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return getattr(super(cls, self), name)(*args, **kwargs)
+
+    setattr(forward, FORWARDS, definition)
+    return forward
 
 
 def _no_constructor(self: object) -> None:

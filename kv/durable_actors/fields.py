@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any, Final, Self
 
-from raft_actors.kv.durable_actors.errors import FieldReadOnly, FieldUnavailable
+from raft_actors.kv.durable_actors.errors import FieldUnavailable
 from raft_actors.kv.durable_actors.layout import FieldKind, entry_path
 from raft_actors.kv.durable_actors.workspace import Workspace
 from raft_actors.kv.errors import ArgumentInvalid
@@ -55,10 +55,21 @@ class PersistedField:
         workspace.require_writable()
         if self.kind == "value":
             workspace.put(self.name, as_value(value))
-        elif value is not (view := self.__get__(actor)):  # `|=` assigns the field to itself
-            entries = checked_entries(self.name, value)
-            view.clear()
-            view.update(entries)
+            return
+        reference = workspace.views.get(self.name)
+        old = reference and reference()
+        if old is not None and old is value:  # `|=` assigns the field to itself
+            return
+        entries = checked_entries(self.name, value)
+        if old is not None:  # as in `batch, self.pending = self.pending, {}`
+            old._workspace = workspace.copy_of(self.name, read_only=None)
+            del workspace.views[self.name]
+        view = PersistedDict(workspace, self.name)
+        view.clear()
+        view.update(entries)
+        workspace.assigned.pop(self.name, None)
+        if isinstance(value, dict):
+            workspace.assigned[self.name] = value, dict(value)
 
 
 def fields_of(cls: type) -> dict[str, PersistedField]:
@@ -102,12 +113,8 @@ class PersistedDict(MutableMapping[str, Any]):
     def __init__(self, workspace: Workspace, field: str) -> None:
         self._workspace = workspace
         self._field = field
-        self._kept: dict[str, Any] | None = None
-        """The entries at the call's end, if this object has outlived it."""
 
     def __getitem__(self, key: Any) -> Any:
-        if self._kept is not None:
-            return self._kept[key]
         self._workspace.require_open()
         value = self._workspace.get(entry_path(self._field, key)) if isinstance(key, str) else MISSING
         if value is MISSING:
@@ -115,45 +122,32 @@ class PersistedDict(MutableMapping[str, Any]):
         return value
 
     def __contains__(self, key: object) -> bool:
-        if self._kept is not None:
-            return key in self._kept
         self._workspace.require_open()
         return isinstance(key, str) and self._workspace.has(entry_path(self._field, key))
 
     def __len__(self) -> int:
-        if self._kept is not None:
-            return len(self._kept)
         self._workspace.require_open()
         return self._workspace.count(self._field)
 
     def __iter__(self) -> Iterator[str]:
-        if self._kept is not None:
-            return iter(self._kept)
         self._workspace.require_open()
         return self._workspace.keys(self._field)
 
     def __reversed__(self) -> Iterator[str]:
-        if self._kept is not None:
-            return reversed(self._kept)
         self._workspace.require_open()
         return self._workspace.keys(self._field, reverse=True)
 
     def __setitem__(self, key: str, value: Any) -> None:
-        self._put(_checked_key(self._field, key), as_value(value))
+        self._workspace.put_entry(self._field, _checked_key(self._field, key), as_value(value))
 
     def __delitem__(self, key: str) -> None:
         if key not in self:
             raise KeyError(key)
-        self._put(key, MISSING)
-
-    def _put(self, key: str, value: Any) -> None:
-        if self._kept is not None:
-            raise FieldReadOnly(f"this is a copy from an earlier call, which nothing saves: change self.{self._field}")
-        self._workspace.put_entry(self._field, key, value)
+        self._workspace.put_entry(self._field, key, MISSING)
 
     def clear(self) -> None:
         for key in list(self):  # the inherited method would decode every entry
-            self._put(key, MISSING)
+            self._workspace.put_entry(self._field, key, MISSING)
 
     def copy(self) -> dict[str, Any]:
         return dict(self)
@@ -169,8 +163,7 @@ class PersistedDict(MutableMapping[str, Any]):
         return self
 
     def __repr__(self) -> str:
-        is_usable = self._workspace.is_open or self._kept is not None
-        return repr(dict(self)) if is_usable else f"<the field {self._field} of a call that has ended>"
+        return repr(dict(self)) if self._workspace.is_open else f"<the field {self._field} of a call that has ended>"
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
         return dict, (dict(self),)
@@ -179,6 +172,7 @@ class PersistedDict(MutableMapping[str, Any]):
 def copy_kept_dicts(workspace: Workspace) -> None:
     """Turns the dict fields that something still refers to, such as a result, into copies. The method has returned, so
     its variables are gone, and only a call that hands out a whole dict pays for all its entries."""
-    for reference in workspace.views.values():
+    for field, reference in workspace.views.items():
         if (view := reference()) is not None:
-            view._kept = dict(view)
+            refusal = f"this is a copy from an earlier call, which nothing saves: change self.{field}"
+            view._workspace = workspace.copy_of(field, refusal)

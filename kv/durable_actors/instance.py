@@ -12,7 +12,7 @@ from contextvars import ContextVar, Token
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from raft_actors.errors import RaftActorsError, UnknownGroup
+from raft_actors.errors import Deposed, RaftActorsError, UnknownGroup
 from raft_actors.kv.durable_actors.arguments import copy_arguments, copy_result, own_id, require_small
 from raft_actors.kv.durable_actors.committer import CallFate, Committer, EndedCall
 from raft_actors.kv.durable_actors.errors import ActorUnnamed
@@ -26,6 +26,11 @@ from raft_actors.kv.durable_actors.waiting import BackgroundThread, Blocking, Ca
 from raft_actors.kv.durable_actors.workspace import Workspace, unavailable
 from raft_actors.kv.errors import Conflict, KVError, UseAio
 from raft_actors.kv.protocol.values import decode
+
+MAY_ONLY_READ: Final = (
+    " may read persisted fields, but neither change them nor enqueue: give the first value to kv.persisted, and make "
+    "changes in an ordinary method"
+)
 
 
 class BodyEnding(NamedTuple):
@@ -101,7 +106,8 @@ class DurableInstance:
 
     async def start(self, waiter: CallWaiter) -> None:
         """Loads the state and runs the class's constructor. Ray would never restart an actor whose constructor has
-        raised, so a failure to load, or an outage, is left for the calls to meet."""
+        raised, so a failure to load is left for the calls to meet. So is an error of ours
+        in the class's constructor, unless it is a mistake that shows at the first start."""
         await self._acquire(waiter, "__init__")
         try:
             try:
@@ -111,8 +117,9 @@ class DurableInstance:
                 return
             try:
                 self._initialise(committer)
-            except (*OUTAGES, UnknownGroup):
-                return
+            except RaftActorsError as failure:
+                if not isinstance(failure, (*OUTAGES, UnknownGroup, Deposed)) and not self._host.is_restarted():
+                    raise
         finally:
             self._turn.release()
 
@@ -163,7 +170,7 @@ class DurableInstance:
 
     def _initialise(self, committer: Committer) -> None:
         if self._init is not None:
-            body = self._begin_body(committer, read_only="__init__")
+            body = self._begin_body(committer, read_only="__init__" + MAY_ONLY_READ)
             try:
                 self._init()
                 body.workspace.changes()
@@ -211,23 +218,23 @@ class DurableInstance:
             await self._acquire(waiter, method.name)
             try:
                 committer = await self._ready_again(waiter, is_in_doubt) if fate else await self._ready(waiter)
-                call, ending = None if call_id is None else committer.find(call_id), None
-                if call is None:
-                    if arguments is None or (is_in_doubt and call_id is None):
-                        raise _undone(is_in_doubt)
+                found = None if call_id is None else committer.find(call_id)
+                if found is not None:
+                    call, ending = found[0], BodyEnding(decode(found[1], self._settings.allow_pickle))
+                elif arguments is None or (is_in_doubt and call_id is None):
+                    raise _undone(is_in_doubt)
+                else:
                     (args, kwargs), arguments = arguments, copy_arguments(arguments)
                     call, ending = await self._run(committer, method, call_id, actor, args, kwargs)
             finally:
                 self._turn.release()
             fate = await committer.wait(waiter, call)
-            if fate is CallFate.COMMITTED:
-                if ending is None:
-                    assert call.record is not None, "it was found by its id"
-                    return BodyEnding(decode(call.record[1], self._settings.allow_pickle))
+            was_committed = found is not None and not call.writes  # then it must not fail as not done
+            if fate is CallFate.COMMITTED or (was_committed and isinstance(fate, Exception)):
                 return ending
             if isinstance(fate, Exception):
                 raise _own_copy(fate)
-            is_in_doubt |= fate is CallFate.IN_DOUBT and call.writes
+            is_in_doubt |= was_committed or (fate is CallFate.IN_DOUBT and call.writes)
 
     async def _ready_again(self, waiter: CallWaiter, is_in_doubt: bool) -> Committer:
         """Like `_ready`, after a call was undone. The queue runs empty first, so no other call undoes it again."""
@@ -252,7 +259,7 @@ class DurableInstance:
         kwargs: dict[str, Any],
     ) -> tuple[EndedCall, BodyEnding]:
         """Runs the body, and puts the call into the queue. The caller has the turn."""
-        body = self._begin_body(committer, "a stale method" if method.is_stale else None)
+        body = self._begin_body(committer, "a stale method" + MAY_ONLY_READ if method.is_stale else None)
         try:
             result = method.function(actor, *args, **kwargs)
             result = as_value(await result if method.is_async else result)

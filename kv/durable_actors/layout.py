@@ -145,6 +145,10 @@ class CallsRecord(NamedTuple):
     def name(self) -> str:
         return f"{self.number:016x}"
 
+    @property
+    def size_bytes(self) -> int:
+        return sum(len(call_id) + result.size_bytes for call_id, result in self.results.items())
+
     def encode(self) -> list[Any]:
         return [self.age_ms, self.start_ms, {call_id: result.data for call_id, result in self.results.items()}]
 

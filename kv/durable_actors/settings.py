@@ -25,6 +25,7 @@ class DurableSettings:
     timeout_s: float
     allow_pickle: bool
     keep_calls: int
+    keep_bytes: int
     keep_s: float
     keep_after_start_s: float
 
@@ -37,7 +38,7 @@ class DurableSettings:
             raise ConfigError(f"key={self.key!r:.80} must be a str that is not empty, or a function that returns one")
         if not (self.migrate is None or callable(self.migrate)):
             raise ConfigError(f"migrate={self.migrate!r:.80} must be a function of the fields and their version")
-        for name in ("version", "keep_calls"):
+        for name in ("version", "keep_calls", "keep_bytes"):
             if type(value := getattr(self, name)) is not int or not 1 <= value < 2**63:
                 raise ConfigError(f"{name}={value!r:.80} must be a whole number above 0")
         for name in ("keep_s", "keep_after_start_s"):

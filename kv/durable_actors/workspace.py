@@ -54,7 +54,7 @@ class Workspace:
     """What one body has taken from the fields, and what it has put there."""
 
     def __init__(self, memory: Memory, owner: HeadOwner, *, allow_pickle: bool, read_only: str | None) -> None:
-        """`read_only` names the place in which nothing may change, for the error; None: the body may write."""
+        """`read_only`: the error's message if nothing may change; None: the body may write."""
         self._memory = memory
         self._owner = owner
         self._allow_pickle = allow_pickle
@@ -67,6 +67,11 @@ class Workspace:
         """The paths of each dict that are not in memory."""
         self._removed: Counter[str] = Counter()
         """How many paths of each dict are in memory, but removed."""
+        self._places: dict[str, range] = {}
+        """Where each dict's paths lie in memory, without the removed ones at both ends: draining it is not
+        quadratic."""
+        self.assigned: Final[dict[str, tuple[dict[str, Any], dict[str, Any]]]] = {}
+        """The dict that was assigned to a field, and its entries at that moment."""
         self.items: Final[list[OutgoingItem]] = []
         self.views: Final[dict[str, Callable[[], Any]]] = {}
         """A weak reference to the object that stands for each dict field."""
@@ -79,10 +84,7 @@ class Workspace:
     def require_writable(self) -> None:
         self.require_open()
         if self._read_only is not None:
-            raise FieldReadOnly(
-                f"{self._read_only} may read persisted fields, but neither change them nor enqueue: give the first "
-                "value to kv.persisted, and make changes in an ordinary method"
-            )
+            raise FieldReadOnly(self._read_only)
 
     def has(self, path: str) -> bool:
         return self._objects[path] is not MISSING if path in self._objects else path in self._memory.values
@@ -111,6 +113,8 @@ class Workspace:
         self.put(path, value)
         if path in self._memory.values:
             self._removed[field] += was_there - is_there
+            if is_there and not was_there:
+                self._places.pop(field, None)
         elif is_there:
             self._added.setdefault(field, set()).add(path)
         elif was_there:
@@ -121,7 +125,13 @@ class Workspace:
 
     def keys(self, field: str, *, reverse: bool = False) -> Iterator[str]:
         """Yields a dict's keys in order. It skips those that are removed meanwhile, and those that are added."""
-        places = self._memory.places(field)
+        self.require_open()
+        places = self._places[field] if field in self._places else self._memory.places(field)
+        while places and not self.has(self._memory.paths[places[0]]):
+            places = places[1:]
+        while places and not self.has(self._memory.paths[places[-1]]):
+            places = places[:-1]
+        self._places[field] = places
         stored = map(self._path_at, reversed(places) if reverse else places)
         for path in heapq.merge(stored, sorted(self._added.get(field, ()), reverse=reverse), reverse=reverse):
             if self.has(path):
@@ -131,12 +141,29 @@ class Workspace:
         self.require_open()  # after the call, the paths may have moved
         return self._memory.paths[place]
 
+    def copy_of(self, field: str, read_only: str | None) -> Workspace:
+        """Returns a workspace that nothing commits, with the present entries of one dict. It decodes none."""
+        places, prefix = self._memory.places(field), entry_path(field, "")
+        memory = Memory({path: self._memory.values[path] for path in self._memory.paths[places.start : places.stop]})
+        copy = Workspace(memory, self._owner, allow_pickle=self._allow_pickle, read_only=None)
+        for path, value in self._objects.items():
+            if path.startswith(prefix):
+                copy.put_entry(field, path.removeprefix(prefix), value)
+        copy._read_only = read_only
+        return copy
+
     def enqueue(self, queue: Any, item: Any, key: str | None, delay_s: float) -> None:
         self.require_writable()
         self.items.append(OutgoingItem(queue, self._owner.encode(item, allow_handles=True), key, delay_s))
 
     def changes(self) -> Changes:
         """Returns what differs from memory. Raises `FieldReadOnly`, and the errors of encoding."""
+        for field, (given, entries) in self.assigned.items():
+            if given.keys() != entries.keys() or any(given[key] is not value for key, value in entries.items()):
+                raise FieldReadOnly(
+                    f"the field {field} has copied the dict that was assigned to it, and would miss its later changes: "
+                    f"fill the dict first, or change self.{field}"
+                )
         changes: Changes = {}
         for path, value in list(self._objects.items()):  # encoding a dict field takes its entries
             encoded = None if value is MISSING else self._owner.encode(value)

@@ -15,6 +15,7 @@ import pytest
 import ray
 
 from raft_actors import ConfigError, kv
+from raft_actors.kv.durable_actors import workspace
 
 pytestmark = pytest.mark.usefixtures("kv_store")
 
@@ -119,6 +120,71 @@ def test_a_dict_field_behaves_like_a_dict_in_key_order() -> None:
     for count in range(120):
         tracker = Tracker() if count % 20 == 0 else tracker
         tracker.do(step)
+
+
+def test_a_dict_that_is_replaced_keeps_its_entries_and_one_that_was_assigned_may_not_change() -> None:
+    class Two(Tracker):
+        other: dict[str, Any] = kv.persisted({"b": 2})
+
+    def swap_and_drain(self: Any) -> Any:
+        self.tasks["c"] = 3
+        self.tasks, self.other = self.other, self.tasks
+        batch, self.other = self.other, {}
+        return batch.pop("c"), batch, self.tasks, self.other
+
+    def fill_afterwards(self: Tracker) -> None:
+        self.tasks = tasks = {}
+        tasks["z"] = 1
+
+    two = Two()
+    two.finish("a")
+    assert two.do(swap_and_drain) == (3, {"a": {"state": "done"}}, {"b": 2}, {})
+    with pytest.raises(kv.FieldReadOnly, match="assigned"):
+        two.do(fill_afterwards)
+
+
+def test_draining_or_keeping_a_dict_costs_no_more_than_its_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    tracker, steps = Tracker(), list[int]()
+    tracker.do(lambda self: self.tasks.update(dict.fromkeys(map(str, range(200)), 0)))
+    has, decode = workspace.Workspace.has, kv.decode
+    monkeypatch.setattr(workspace, "decode", lambda *args: steps.append(0) or decode(*args))
+    tracker.do(lambda self: setattr(self, "kept", self.tasks))
+    assert not steps
+    monkeypatch.setattr(workspace.Workspace, "has", lambda *args: steps.append(0) or has(*args))
+    tracker.do(lambda self: [(self.tasks.popitem(), self.tasks.pop(next(reversed(self.tasks)))) for _ in range(100)])
+    assert len(steps) < 10 * len(tracker.kept) == 2000
+
+
+def test_the_decorator_leaves_the_order_of_base_classes_as_it_is() -> None:
+    class Root:
+        def name(self) -> str:
+            return "root"
+
+    class Other(Root):
+        def __init__(self, suffix: str) -> None:
+            self.suffix = suffix
+
+        @kv.once(by="number")
+        def name(self, number: int = 0) -> str:
+            return f"other{self.suffix}"
+
+    @kv.durable()
+    class Left(Root):
+        pass
+
+    class Diamond(Left, Other):
+        pass
+
+    class Cooperating(Left, Other):
+        def name(self, number: int = 0) -> str:
+            return super().name()
+
+    assert (Left().name(), Cooperating("?").name(), Diamond("!").name(), Diamond("?").name()) == (
+        "root",
+        "other?",
+        "other!",
+        "other!",
+    )
 
 
 def test_an_unchanged_pickle_is_not_written_though_another_process_pickled_it_otherwise(kv_store: kv.Client) -> None:
@@ -276,7 +342,13 @@ def test_what_cannot_work_is_refused_when_the_class_is_defined() -> None:
         def items(self) -> Iterator[int]:
             yield 1
 
+    @dataclass
+    class Assigning:
+        count: int = kv.persisted(0)
+
     definitions: dict[str, Callable[[], object]] = {
+        "dataclass": lambda: kv.durable()(Assigning),
+        "hides": lambda: type("Hiding", (Tracker,), {"finished": 100}),
         "generator": lambda: kv.durable()(Streaming),
         "below @ray.remote": lambda: kv.durable()(ray.remote(Job)),  # type: ignore[type-var]
         "takes arguments": lambda: kv.durable(Streaming),  # type: ignore[arg-type]

@@ -88,6 +88,8 @@ def test_an_own_id_holds_across_task_ids_even_if_the_call_changed_nothing() -> N
     counter = Counter()
     assert [call("a", counter.finish, 0, 7), call("b", counter.finish, 5), call("c", counter.finish, 5)] == [0, 5, 5]
     assert Counter().finish(task=7, amount=1) == 0
+    counter = Counter()
+    assert counter.finish(1, "7") == 6
     with pytest.raises(kv.ArgumentInvalid, match="task is the id"):
         counter.finish(1, None)
 
@@ -212,6 +214,17 @@ def test_an_outage_in_the_constructors_own_code_puts_it_off() -> None:
     assert Connecting().add() == 1
 
 
+def test_a_constructor_that_the_library_refuses_at_a_restart_leaves_the_actor_alive() -> None:
+    class Resetting(Counter):
+        def __init__(self) -> None:
+            self.count = 0
+
+    Counter()
+    restarted = Resetting()
+    with pytest.raises(kv.FieldReadOnly):
+        restarted.get()
+
+
 # -- two instances ----------------------------------------------------------------------------------------------------
 
 
@@ -286,6 +299,20 @@ def test_a_living_actor_goes_on_from_a_restored_state(rig: DurableRig, store: kv
     assert (counter.get(), counter.add(), count_in(store)) == (1, 2, 2)
 
 
+def test_a_remembered_call_compares_the_head_too_unless_the_store_is_down(rig: DurableRig, store: kv.Client) -> None:
+    counter = Counter()
+    assert counter.finish(2) == 2
+    rig.reads.append(down)
+    assert counter.finish(3) == 2
+    kv.delete_durable(store, "it")
+    assert (counter.finish(3), count_in(store)) == (3, 3)
+    rig.actor = 2
+    Counter()
+    with pytest.raises(kv.ActorReplaced) as raised:
+        counter.finish(3)
+    assert raised.value.outcome == "unknown"
+
+
 def test_a_second_run_gets_the_arguments_as_they_were_or_does_not_happen(store: kv.Client) -> None:
     class Amounts(list[int]):
         pass
@@ -337,6 +364,19 @@ def test_the_last_calls_and_all_recent_ones_are_remembered(clock: SimpleNamespac
     clock.now_s += 1000
     call("g", counter.add)
     assert (remembered(store), call("d", counter.add), call("c", counter.add)) == ("defg", 4, 8)
+
+
+def test_large_results_and_large_commits_do_not_keep_old_records(store: kv.Client) -> None:
+    @kv.durable(keep_s=0, keep_bytes=1500)
+    class Large(Counter):
+        def change_all(self, count: int) -> bytes:
+            self.entries.update(dict.fromkeys(map(str, range(1100)), count))
+            return bytes(1000)
+
+    large = Large()
+    for count, name in enumerate("abcde"):
+        call(name, large.change_all, count)
+    assert remembered(store) == "cde"
 
 
 def test_records_outlast_a_start_but_not_all_later_ones(clock: SimpleNamespace, store: kv.Client) -> None:
