@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
+.PHONY: help release-data bench-coordination demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean
 
 help: ## say what there is
 	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
@@ -54,6 +54,9 @@ demo: $(STAMP) ## the main job: load data, kill the leader, restart everything, 
 
 gallery: $(STAMP) ## the manual's pictures anew, of a store that is hurt four times; a minute
 	$(BIN)/python docs/images/gallery.py
+
+release-data: $(STAMP) ## before a release: the copy, backup and crashed directory that all later ones have to read
+	$(BIN)/python -m tests.support.releases
 
 clean: ## what was built and cached; the virtual environment too
 	test ! -e $(VENV)/pyvenv.cfg || rm -rf $(VENV)

@@ -51,6 +51,7 @@ nav:
       - performance.md
   - Guide:
       - guide/index.md
+      - guide/outliving-the-cluster.md
       - guide/keys-and-values.md
       - guide/expiry-and-quota.md
       - guide/transactions.md

@@ -1,6 +1,6 @@
-"""The example for Kubernetes holds together: each member has a group, a label and a claim of its own.
+"""The examples for Kubernetes hold together: with volumes, each member has a group, a label and a claim of its own.
 
-Here:   what can be read from docs/examples/kuberay.yaml and the command line.
+Here:   what can be read from docs/examples/*.yaml and the command line.
 Never:  Kubernetes. What its pods do is played by the tests that docs/operations/kubernetes.md names.
 """
 
@@ -29,11 +29,25 @@ def start_command() -> list[str]:
     return shlex.split(found[1])
 
 
+def options_of(words: list[str]) -> dict[str, Any]:
+    """Parses `--name NAME COMMAND ...` as `raft-kv` does."""
+    context = cli.make_context("raft-kv", words[:3], resilient_parsing=True)
+    return cli.get_command(context, words[2]).make_context(words[2], words[3:], parent=context).params
+
+
+def test_the_job_keeps_a_copy_replaces_members_and_flushes_at_its_end() -> None:
+    job = yaml.safe_load(EXAMPLE.with_name("rayjob.yaml").read_text())["spec"]
+    start, _, end = (shlex.split(each)[1:] for each in shlex.split(job["entrypoint"])[-1].split("&&"))
+    assert {"s3://bucket/run-7", 60} <= {
+        value for value in options_of(start).values() if isinstance(value, str | float)
+    }
+    assert end == [*start[:2], "shutdown"]
+    assert "volumes" not in str(job)
+
+
 def test_the_store_has_a_member_on_each_volume() -> None:
-    options, command = start_command()[:2], start_command()[2]
-    context = cli.make_context("raft-kv", [*options, command], resilient_parsing=True)
-    parsed = cli.get_command(context, command).make_context(command, start_command()[3:], parent=context)
-    assert [dict(labels) for labels in parsed.params["placement"]] == [group["labels"] for group in GROUPS]
+    placement = options_of(start_command())["placement"]
+    assert [dict(labels) for labels in placement] == [group["labels"] for group in GROUPS]
 
 
 def test_all_pods_get_the_token_without_which_ray_starts_no_node() -> None:

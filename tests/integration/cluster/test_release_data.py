@@ -1,0 +1,41 @@
+"""A store starts from what each release since 1.0.0 has left, and has all of it (ADR 43)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raft_actors import kv
+from tests.support.cluster.world import nothing_left_of
+from tests.support.releases import NAME, RELEASES, ReleaseData
+from tests.support.releases.workload import check
+
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("ray_cluster", "a_real_disk")]
+
+
+@pytest.mark.parametrize("release", RELEASES[-2:])
+def test_a_crashed_directory_resumes(release: str, tmp_path: Path) -> None:
+    data = ReleaseData.unpack(release, tmp_path)
+    with nothing_left_of(NAME), kv.start(NAME, data_dir=str(data.data_dir), storage_path=data.storage_path) as store:
+        assert store.began == "resumed"
+        check(store, "snapshot/")
+        check(store, "log/")
+        store.flush()
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_copy_is_restored(release: str, tmp_path: Path, data_dir: str) -> None:
+    data = ReleaseData.unpack(release, tmp_path)
+    with nothing_left_of(NAME), kv.start(NAME, data_dir=data_dir, storage_path=data.storage_path) as store:
+        assert (store.began, store["first life"], store.get("log/leased")) == ("restored", 1, None)
+        check(store, "snapshot/")
+        check(store, "log/")
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_backup_is_restored(release: str, tmp_path: Path, group_name: str, data_dir: str) -> None:
+    backup = str(ReleaseData.unpack(release, tmp_path).backup)
+    with kv.restore_snapshot(backup, group_name, data_dir=data_dir) as store:
+        check(store, "snapshot/")
+        assert store.scan("log/") == {}

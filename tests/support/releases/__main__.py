@@ -1,0 +1,90 @@
+"""Writes this release's data: one store in two lives, which ends in a crash. It takes about a minute."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import shutil
+import signal
+import tarfile
+import tempfile
+from pathlib import Path
+
+import ray
+
+from raft_actors import kv
+from tests.support.releases import FOLDER, NAME, ReleaseData
+from tests.support.releases.replay import format_numbers, histories, outcomes, vocabulary
+from tests.support.releases.workload import Workload
+
+LOG = logging.getLogger("release data")
+
+
+def first_life(live: ReleaseData) -> None:
+    """Ends in order, and leaves only the copy."""
+    with start(live) as store:
+        store.put("first life", 1)
+    kv.shutdown(NAME, delete_data=True)
+
+
+def second_life(live: ReleaseData, kept: ReleaseData) -> tuple[int, str]:
+    """Leaves every kind of state in a snapshot, and every kind of command behind it. Returns an index and its chain."""
+    store = start(live)
+    assert store.began == "restored"
+    workload = Workload(store)
+    workload.run("snapshot/")
+    kv.save_snapshot(NAME, str(kept.backup))
+    workload.run("log/")
+    members = kv.membership(NAME)
+    members.remove(members.add())
+    store.flush()
+    (member,) = kv.status(NAME).members
+    assert member.pid is not None
+    assert member.last_applied is not None
+    assert member.chain is not None
+    store.flush()
+    os.kill(member.pid, signal.SIGSTOP)  # a crash that Ray does not repair
+    try:
+        shutil.copytree(live.data_dir / NAME / "0", kept.data_dir / NAME / "0", ignore=shutil.ignore_patterns("LOCK"))
+        shutil.copytree(live.storage_path, kept.storage_path)
+    finally:
+        os.kill(member.pid, signal.SIGKILL)
+    return member.last_applied, member.chain
+
+
+def start(live: ReleaseData) -> kv.Client:
+    return kv.start(NAME, members=1, data_dir=str(live.data_dir), storage_path=live.storage_path, upload_every_s=1)
+
+
+def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    return member.replace(uid=0, gid=0, uname="", gname="")
+
+
+def main() -> None:
+    logging.basicConfig(level=logging.INFO, format="%(message)s")
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
+        live, kept, trial = (ReleaseData(Path(folder, name)) for name in ("live", "kept", "trial"))
+        kept.root.mkdir()
+        ray.init(
+            address="local", num_cpus=2, include_dashboard=False, object_store_memory=100 * 2**20, log_to_driver=False
+        )
+        try:
+            first_life(live)
+            index, chain = second_life(live, kept)
+        finally:
+            ray.shutdown()
+        shutil.copytree(kept.root, trial.root)
+        found = histories(trial)
+        for name in ("directory", "copy"):
+            assert found[name].replay(until=index).chain.hex() == chain, f"the {name} is not what the server applied"
+        facts = {"formats": format_numbers(), "vocabulary": vocabulary(), "outcomes": outcomes(found)}
+        kept.facts_path.write_text(json.dumps(facts, indent=1))
+        target = FOLDER / f"{kv.__version__}.tar.xz"
+        with tarfile.open(target, "w:xz") as archive:
+            archive.add(kept.root, arcname=".", filter=without_owner)
+    LOG.info("wrote %s; check it with pytest tests/unit/kv/test_release_data.py", target)
+
+
+if __name__ == "__main__":
+    main()

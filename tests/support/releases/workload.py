@@ -1,0 +1,161 @@
+"""Every kind of command and state that a store has, and what has to be left of it in a later life.
+
+A later release adds to both. What it adds to `check` holds only for the data of that release and later ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import math
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+from raft_actors import kv
+
+YEAR_S = 365 * 86_400
+VALUES = {
+    "bool": True,
+    "bytes": b"\x00\xff",
+    "dict": {"a": {"b": [1]}},
+    "float": 1.5,
+    "inf": math.inf,
+    "int": -(2**63),
+    "list": [1, "a", b"b", None],
+    "none": None,
+    "pickled": datetime.date(2020, 1, 2),
+    "text": 'héllo\n"x"',
+    "tuple": (1, 2),
+    "ключ/é": "",
+}
+TTL_S = 5
+"""Of leases: the shortest, so that a renewal comes soon."""
+
+
+class Workload:
+    """Leaves holders and waiters behind. A waiter is a task whose loop has stopped, so it uses no turn."""
+
+    def __init__(self, store: kv.Client) -> None:
+        self._store = store
+        self._kept: list[Any] = []
+
+    def run(self, prefix: str) -> None:
+        """Sends every kind of command, with keys and names under `prefix`. For the next second, waiters have turns."""
+        self._keys(prefix)
+        self._locks(prefix)
+        self._queues(prefix)
+        self._waiters(prefix, "late")
+        time.sleep(TTL_S / 2)  # turns pass unused, a key expires, and the leases are renewed
+        self._waiters(prefix, "turn")
+
+    def _keys(self, prefix: str) -> None:
+        store = self._store
+        store.put_many({f"{prefix}value/{key}": value for key, value in VALUES.items()})
+        for part in ("a", b"a", ["a"]):
+            for _ in range(2):
+                store.append(f"{prefix}appended/{type(part).__name__}", part)
+        version = store.put(f"{prefix}swapped", 1, if_version=0)
+        store.put(f"{prefix}swapped", 2, if_version=version)
+        with suppress(kv.Conflict):
+            store.put(f"{prefix}swapped", 3, if_version=version)
+        store.put_many({f"{prefix}gone/{number}": number for number in range(3)})
+        store.delete(f"{prefix}gone/0")
+        store.delete_prefix(f"{prefix}gone/")
+        store.put(f"{prefix}gone/soon", 1, ttl_s=0.1)
+        store.put_many({f"{prefix}expiring": 1}, ttl_s=YEAR_S)
+        key = f"{prefix}swapped"
+        seen, value = kv.version_of(key), kv.value_of(key)
+        holds = [seen != 0, seen < 2**62, seen <= 2**62, seen > 1, seen >= 1, value == 2, value != 3]
+        store.commit(compare=holds, then={f"{prefix}then": 1})
+        store.commit(compare=[seen == 0], then={f"{prefix}then": 2}, otherwise={f"{prefix}otherwise": 1})
+        store.counter(f"{prefix}counter").add(5)
+        quota = store.quota()
+        store.set_quota(quota.state_bytes)
+        with suppress(kv.StoreFull):
+            store.put(f"{prefix}gone/refused", 1)
+        store.set_quota(2**29)
+
+    def _locks(self, prefix: str) -> None:
+        store = self._store
+        store.lease().end()
+        self._kept.append(lease := store.lease(ttl_s=TTL_S))
+        store.put(f"{prefix}leased", 1, lease=lease)
+        self._kept.append(held := store.lock(f"{prefix}lock").acquire())
+        store.put(f"{prefix}fenced", 1, fence=held)
+        self._wait(lambda: store.aio.lock(f"{prefix}lock", timeout_s=0.1).acquire())
+        self._wait(lambda: store.aio.lock(f"{prefix}lock").acquire())
+        store.semaphore(f"{prefix}semaphore").configure(permits=2)
+        self._kept.append(store.semaphore(f"{prefix}semaphore").acquire())
+        self._kept.append(store.election(f"{prefix}election").lead().acquire())
+        barrier = store.aio.barrier(f"{prefix}barrier", parties=2)
+        self._wait(lambda: asyncio.gather(barrier.wait(), barrier.wait()))
+        self._wait(barrier.wait)
+        store.rate_limiter(f"{prefix}limiter").configure(per_s=0.01, burst=2)
+        store.rate_limiter(f"{prefix}limiter").take()
+        store.rate_limiter(f"{prefix}deleted").configure(per_s=1)
+        store.rate_limiter(f"{prefix}deleted").delete()
+
+    def _queues(self, prefix: str) -> None:
+        store = self._store
+        jobs = store.queue(f"{prefix}jobs", tries=1)
+        jobs.put_nowait_batch(["acknowledged", "in a transaction", "dead", "dropped", "claimed"])
+        jobs.put("waiting", key="once")
+        jobs.put("delayed", delay_s=YEAR_S)
+        _claim(jobs).ack()
+        with store.transaction() as transaction:
+            transaction.scan(f"{prefix}value/")
+            transaction.ack(_claim(jobs))
+            transaction.enqueue(jobs, "enqueued")
+            transaction.add(store.counter(f"{prefix}counter"), 2)
+        for _ in range(2):
+            _claim(jobs).release(error="no such file")
+        jobs.drop_dead(jobs.dead_letters()[1].number)
+        self._kept.append(_claim(jobs))
+
+    def _waiters(self, prefix: str, name: str) -> None:
+        """Two consumers wait at an empty queue and two producers at a full one. The first of each gets a turn."""
+        store, empty, full = self._store, f"{prefix}{name}/empty", f"{prefix}{name}/full"
+        store.queue(full, 1).put("first")
+        for _ in range(2):
+            self._wait(lambda: store.aio.queue(empty).claim())
+            self._wait(lambda: store.aio.queue(full).put("more"))
+        store.queue(empty).put("first")
+        store.queue(full).get_nowait()
+
+    def _wait(self, call: Callable[[], Awaitable[Any]]) -> None:
+        """Runs the call until it waits in the store."""
+
+        async def waiter() -> Any:
+            with suppress(TimeoutError):
+                return await call()
+
+        loop = asyncio.new_event_loop()
+        self._kept.append(task := loop.create_task(waiter()))
+        loop.run_until_complete(asyncio.wait([task], timeout=0.3))
+
+
+def _claim(queue: kv.Queue) -> kv.Claim:
+    claim = queue.claim()
+    assert claim is not None
+    return claim
+
+
+def check(store: kv.Client, prefix: str) -> None:
+    """Reads what `Workload.run` has left, whether or not its leases have ended yet."""
+    assert repr(store.scan(f"{prefix}value/")) == repr({f"{prefix}value/{key}": each for key, each in VALUES.items()})
+    assert list(store.scan(f"{prefix}appended/").values()) == [b"aa", ["a", "a"], "aa"]
+    numbers = {"swapped": 2, "expiring": 1, "then": 1, "otherwise": 1, "counter": 7, "fenced": 1}
+    assert {key: store.get(prefix + key) for key in numbers} == numbers
+    assert store.scan(f"{prefix}gone/") == {}
+    assert store.quota().state_bytes_max == 2**29
+    assert store.semaphore(f"{prefix}semaphore").settings() == {"permits": 2}
+    assert store.rate_limiter(f"{prefix}limiter").settings() == {"per_s": 0.01, "burst": 2}
+    assert store.names(f"{prefix}deleted") == []
+    jobs = store.queue(f"{prefix}jobs")
+    assert jobs.settings() == {"tries": 1}
+    assert (jobs.dead_letters()[0].value, jobs.dead_letters()[0].error) == ("dead", "no such file")
+    assert not jobs.put("again", key="once")
+    state = jobs.state()
+    assert (state.delayed, state.waiting + state.claimed + state.dead) == (1, 4)

@@ -1,0 +1,95 @@
+"""This code reads what each release since 1.0.0 has written, and computes the same results from it (ADR 43).
+
+See also: stores that start from this data (tests/integration/cluster/test_release_data.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import pytest
+
+from raft_actors.application.host import ApplicationHost
+from raft_actors.application.settings import SessionLimits
+from raft_actors.core.entries import Command, Configuration, Noop
+from raft_actors.kv.config import Limits
+from raft_actors.kv.protocol.commands import ConditionKind, Opcode, decode_commit
+from raft_actors.kv.protocol.encoded import ITEM, SETTINGS, ValueKind
+from raft_actors.kv.protocol.names import NameKind
+from raft_actors.kv.protocol.transactions import decode_transact
+from raft_actors.kv.server import machine
+from raft_actors.kv.server.names import parse_settings
+from raft_actors.kv.server.queue_entries import EntryState, is_index, parse_entry
+from raft_actors.kv.server.records import HEAD
+from raft_actors.kv.server.snapshot import SnapshotContent, read_snapshot
+from tests.support.releases import RELEASES, ReleaseData
+from tests.support.releases.replay import History, format_numbers, histories, outcomes, vocabulary
+
+ADD_DATA = "add it to tests/support/releases/workload.py, raise the version, and run `make release-data`"
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_old_commands_have_their_old_results(release: str, tmp_path: Path) -> None:
+    data = ReleaseData.unpack(release, tmp_path)
+    found, expected = outcomes(histories(data)), data.facts["outcomes"]
+    assert {"backup", "directory", "copy"} < expected.keys()
+    assert found == expected
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_numbers_keep_their_meaning_and_new_ones_raise_the_formats(release: str, tmp_path: Path) -> None:
+    facts = ReleaseData.unpack(release, tmp_path).facts
+    for kind, numbers in facts["vocabulary"].items():
+        assert numbers.items() <= vocabulary()[kind].items()
+    if facts["vocabulary"] != vocabulary():
+        stale = [name for name, number in format_numbers().items() if number <= facts["formats"][name]]
+        assert not stale, f"{release} would skip the new commands in silence: raise these format numbers"
+
+
+class TestTheNewestData:
+    @pytest.fixture(scope="class")
+    def found(self, tmp_path_factory: pytest.TempPathFactory) -> dict[str, History]:
+        return histories(ReleaseData.unpack(RELEASES[-1], tmp_path_factory.mktemp("release")))
+
+    @pytest.mark.parametrize("name", ["directory", "copy"])
+    def test_has_every_kind_of_command(self, found: dict[str, History], name: str) -> None:
+        commands = found[name].commands()
+        handled = {opcode for opcode, (command, _) in machine._DISPATCH.items() if command is not machine._refuse}
+        if name == "directory":  # a life's first command lies before its snapshot
+            handled.remove(Opcode.SKIP)
+        assert handled - {Opcode(command[0]) for command in commands} == set(), ADD_DATA
+        assert set(ConditionKind) - set(condition_kinds(commands)) == set(), ADD_DATA
+        assert {type(entry.payload) for entry in found[name].entries} == {Command, Configuration, Noop}
+
+    @pytest.mark.parametrize("name", ["directory", "backup"])
+    def test_has_every_kind_of_state(self, found: dict[str, History], name: str) -> None:
+        content = content_of(found[name])
+        blocks = list(content.blocks)
+        records = {key: record for block in blocks for key, record in zip(block.keys, block.records, strict=True)}
+        assert {record[HEAD.size] for record in records.values()} == set(ValueKind), ADD_DATA
+        entries = [parse_entry(key) for key in records if key.startswith(ITEM) and not is_index(key)]
+        assert {entry.state for entry in entries} == set(EntryState), ADD_DATA
+        settings = [parse_settings(key, each[HEAD.size :]) for key, each in records.items() if key.startswith(SETTINGS)]
+        assert {kind for kind, _, _ in settings} == set(NameKind), ADD_DATA
+        assert any(block.leased for block in blocks)
+        assert any(block.expiring for block in blocks)
+        assert {bool(lease.wait_queue) for lease in content.leases} == {False, True}
+        assert content.rates
+
+
+def condition_kinds(commands: Iterable[bytes]) -> Iterator[ConditionKind]:
+    for command in commands:
+        if command[0] in (Opcode.COMMIT, Opcode.TRANSACT):
+            commit = command if command[0] == Opcode.COMMIT else decode_transact(command).commit
+            yield from (kind for kind, _, _ in decode_commit(commit)[0])
+
+
+def content_of(history: History) -> SnapshotContent:
+    class Reader(machine.KVMachine):
+        def restore(self, chunks: Iterable[memoryview]) -> None:
+            self.content = read_snapshot(chunks)
+
+    reader = Reader(Limits())
+    ApplicationHost(reader, SessionLimits()).restore(map(memoryview, history.chunks))
+    return reader.content
