@@ -92,6 +92,7 @@ class Workload:
         barrier = store.aio.barrier(f"{prefix}barrier", parties=2)
         self._wait(lambda: asyncio.gather(barrier.wait(), barrier.wait()))
         self._wait(barrier.wait)
+        store.barrier(f"{prefix}configured").configure(parties=3)
         store.rate_limiter(f"{prefix}limiter").configure(per_s=0.01, burst=2)
         store.rate_limiter(f"{prefix}limiter").take()
         store.rate_limiter(f"{prefix}deleted").configure(per_s=1)
