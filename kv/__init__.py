@@ -23,7 +23,7 @@ Begin with `help(kv.start)` and `help(kv.Client)`. The names, by purpose:
   `RateLimiter`.
 - Hand out work and follow changes: `Queue`, `Claim`, `Watch`.
 - Back up and recover: `save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`.
-- Test your own code: the pytest fixtures `kv_store` and `kv_ray_store`, and `raft_actors.kv.testing`.
+- Test your own code: the fixtures kv_store and kv_ray_store of pytest; see help("raft_actors.kv.testing").
 - Handle failures: `KVError`, whose `outcome` is "not_done", or "unknown" if the call may have taken effect.
 """
 
@@ -40,10 +40,13 @@ if __name__ == "kv":
 if TYPE_CHECKING:
     from raft_actors.errors import (
         ClientClosed,
+        Deposed,
         DiskFull,
+        FlushFailed,
         HeadUnreachable,
         LogFull,
         NoQuorum,
+        NoStoragePath,
         Overloaded,
         SessionLost,
         Timeout,
@@ -113,10 +116,12 @@ __all__ = [
     "Counter",
     "CounterOverflow",
     "DeadLetter",
+    "Deposed",
     "DiskFull",
     "Election",
     "Empty",
     "Encoded",
+    "FlushFailed",
     "Full",
     "GrantsPaused",
     "HeadUnreachable",
@@ -136,6 +141,7 @@ __all__ = [
     "LogFull",
     "Named",
     "NoQuorum",
+    "NoStoragePath",
     "NotANumber",
     "NotHeld",
     "Overloaded",
@@ -190,6 +196,9 @@ __all__ = [
 _MODULES: Final = {
     "raft_actors.errors": (
         "ClientClosed",
+        "Deposed",
+        "FlushFailed",
+        "NoStoragePath",
         "HeadUnreachable",
         "DiskFull",
         "LogFull",

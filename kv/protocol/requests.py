@@ -13,7 +13,7 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
-from raft_actors.client.operation import Request
+from raft_actors.client.operation import FlushRequest, Request
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import (
     ArgumentInvalid,
@@ -50,6 +50,7 @@ from raft_actors.kv.protocol.queues import (
     Granted,
     Item,
     NewItem,
+    Peeked,
     Purge,
     Purged,
     QueueState,
@@ -103,6 +104,13 @@ class StoreRequest(Request[T]):
 
     def asked(self) -> Row:
         return self.row(*self.known)
+
+
+class _Flush(StoreRequest[None]):
+    """A flush travels in a batch of its own kind."""
+
+    __slots__ = ()
+    kind = FlushRequest.kind
 
 
 class LeaseToken:
@@ -258,6 +266,9 @@ class Requests:
         return StoreRequest(
             "set_quota", commands.encode_quota(plain(state_bytes_max)), results.decode_quota, is_exempt=True
         )
+
+    def flush(self) -> StoreRequest[None]:
+        return _Flush(FlushRequest.op, FlushRequest.data, FlushRequest.decode, "linearizable")
 
     def put_many(
         self, values: Mapping[str, Any], lease: LeaseToken | None = None, ttl_s: float | None = None
@@ -520,6 +531,10 @@ class Requests:
     def dead_letters(self, name: str, start_after: int, limit: int) -> StoreRequest[list[Item]]:
         query = queue_commands.encode_dead_query(commands.encode_name(name), start_after, limit)
         return StoreRequest("dead_letters", query, queue_commands.decode_items, "linearizable", count=limit)
+
+    def peek(self, name: str, start_after: int, limit: int) -> StoreRequest[Peeked]:
+        query = queue_commands.encode_peek(commands.encode_name(name), start_after, limit)
+        return StoreRequest("peek", query, queue_commands.decode_peeked, "linearizable", count=limit)
 
     def queue(self, name: str, items_max: int) -> StoreRequest[QueueState]:
         query = queue_commands.encode_queue_query(commands.encode_name(name), items_max)

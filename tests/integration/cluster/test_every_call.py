@@ -91,6 +91,8 @@ async def keys(store: Noted) -> None:
     assert kv.decode(await store.encode({"a": 1})) == {"a": 1}
     quota = await store.quota()
     assert await store.set_quota(quota.state_bytes_max) == quota
+    with pytest.raises(kv.NoStoragePath):  # test_copying.py has a store with one
+        await store.flush()
     assert await store.wait_for("k/d") == 3
     watch = await store.watch("k/d")
     assert (await first(watch.real)).value == 3
@@ -159,6 +161,7 @@ async def queues(store: Noted) -> None:
     await jobs.put_nowait(1)
     await jobs.put_nowait_batch([2, 3, 4])
     assert (await jobs.qsize(), await jobs.size(), await jobs.full(), await jobs.empty()) == (5, 5, True, False)
+    assert list((await jobs.peek(limit=2)).values()) == [0, 1]
     assert (await jobs.get(), await jobs.get_nowait(), await jobs.get_nowait_batch(1)) == (0, 1, [2])
     await (await jobs.claim()).ack()
     await (await jobs.claim()).release()
@@ -194,6 +197,8 @@ async def futures(store: Noted) -> None:
     assert await store.submit_delete("f/a")
     assert (await store.submit_contains("f/a"), await store.submit_count("f/")) == (False, 1)
     await store.submit_set_quota((await store.submit_quota())[1])
+    with pytest.raises(kv.NoStoragePath):
+        await store.submit_flush()
     assert (await store.submit_commit(then={"f/c": 2})).held
     assert await store.submit_get_many(["f/b", "f/c"]) == await store.submit_scan("f/") == {"f/b": 1, "f/c": 2}
 
