@@ -29,10 +29,10 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination bench-copy demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean release-data
+.PHONY: help bench-coordination bench-copy bench-serve demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks clean release-data
 
 help: ## say what there is
-	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
 
 $(STAMP): pyproject.toml $(CONSTRAINTS)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
@@ -189,6 +189,10 @@ power-cuts: $(STAMP) ## CUTS=2000: real power cuts of ext4 on a loop device, as 
 full-disks: $(STAMP) ## three members on small loop-mounted disks that fill up, as root; says why where it cannot
 	$(BIN)/python -m tests.campaigns.full_disks
 
+.PHONY: durable-actors bench-durable-actors
+durable-actors: $(STAMP) ## CALLS=10000: durable actors, their node and the leader are killed and paused; each call counts once
+	$(BIN)/python -m tests.campaigns.durable_actors $(addprefix --calls=,$(CALLS))
+
 replace: $(STAMP) ## a member killed with its disk removed, on three nodes, replaced unasked under load
 	$(BIN)/python -m tests.benchmarks replace
 
@@ -205,6 +209,14 @@ bench-coordination: $(STAMP) ## locks, watches, leases and queues beside what th
 
 bench-copy: $(STAMP) ## what a storage_path costs, with an S3 server on this machine; about 4 minutes
 	$(BIN)/python -m tests.benchmarks copy
+
+bench-durable-actors: $(STAMP) ## a durable actor's calls beside those of a plain one, in turns
+	$(BIN)/python -m tests.benchmarks durable-actors
+
+bench-serve: build/libraries/.extras ## TURNS=5: Serve tasks a second beside Ray's Celery adapter on redis; about 2 minutes
+	build/libraries/bin/python -m pip --disable-pip-version-check --quiet install --constraint constraints.txt \
+		--constraint tests/integration/libraries/constraints.txt celery redis
+	build/libraries/bin/python -m tests.benchmarks.serve_tasks --turns $(TURNS)
 
 failover: $(STAMP) ## KILLS=10: from the leader's SIGKILL to the next acknowledged put
 	$(BIN)/python -m tests.benchmarks failover --kills $(KILLS)

@@ -52,6 +52,7 @@ nav:
   - Guide:
       - guide/index.md
       - guide/outliving-the-cluster.md
+      - guide/durable-actors.md
       - guide/keys-and-values.md
       - guide/expiry-and-quota.md
       - guide/transactions.md
@@ -60,6 +61,7 @@ nav:
       - guide/watches.md
       - guide/rate-limits-and-settings.md
       - guide/asyncio.md
+      - guide/serve-tasks.md
       - guide/optuna.md
       - guide/testing.md
       - guide/state-machine.md
@@ -70,6 +72,7 @@ nav:
       - operations/kubernetes.md
       - operations/membership.md
       - operations/backup.md
+      - operations/buckets.md
       - operations/full-disks.md
       - operations/shell.md
       - operations/monitoring.md
@@ -86,6 +89,8 @@ nav:
           - reference/api/store.md
           - reference/api/client.md
           - reference/api/recipes.md
+          - reference/api/durable-actors.md
+          - reference/api/serve.md
           - reference/api/optuna.md
           - reference/api/testing.md
           - reference/api/groups.md

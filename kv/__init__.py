@@ -17,12 +17,15 @@ Example:
 Begin with `help(kv.start)` and `help(kv.Client)`. The names, by purpose:
 
 - Run a store: `start`, `connect`, `status`, `membership`, `shutdown`; `Config` and `Limits` are its settings.
+- Keep an actor's state: `durable` and `persisted`; `once`, `stale`, `interleaved`, `atomic` and `enqueue` in its
+  methods; `list_durable`, `read_durable` and `delete_durable` from outside.
 - Read and write: `Client`, and `AsyncClient` (`store.aio`) for coroutines.
 - Change several keys at once: `Transaction`; `version_of` and `value_of` make the conditions of a commit.
 - Coordinate, through methods of the client: `Lock`, `Semaphore`, `Election`, `Barrier`, `Lease`, `Counter`,
   `RateLimiter`.
 - Hand out work and follow changes: `Queue`, `Claim`, `Watch`.
 - Back up and recover: `save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`.
+- Examine or delete a store's copy, without Ray: `inspect_copy`, `verify_copy`, `delete_copy`.
 - Test your own code: the fixtures kv_store and kv_ray_store of pytest; see help("raft_actors.kv.testing").
 - Handle failures: `KVError`, whose `outcome` is "not_done", or "unknown" if the call may have taken effect.
 """
@@ -55,7 +58,20 @@ if TYPE_CHECKING:
     from raft_actors.kv.backup import plan_recovery, recover, restore_snapshot, save_snapshot
     from raft_actors.kv.client import AsyncClient, Client
     from raft_actors.kv.config import Config, Limits
+    from raft_actors.kv.copies import CopyOwner, CopyPoint, CopyReport, delete_copy, inspect_copy, verify_copy
     from raft_actors.kv.discovery import connect
+    from raft_actors.kv.durable_actors.decorator import atomic, durable, enqueue, interleaved, once, persisted, stale
+    from raft_actors.kv.durable_actors.errors import (
+        ActorReplaced,
+        ActorUnnamed,
+        BlockAwaited,
+        ClassOutdated,
+        FieldReadOnly,
+        FieldUnavailable,
+        MigrationFailed,
+        UnknownActor,
+    )
+    from raft_actors.kv.durable_actors.inspection import DurableState, delete_durable, list_durable, read_durable
     from raft_actors.kv.errors import *
     from raft_actors.kv.errors import KVError
     from raft_actors.kv.protocol.commands import ConditionKind
@@ -79,6 +95,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "MISSING",
+    "ActorReplaced",
+    "ActorUnnamed",
     "AnswerMalformed",
     "ArgumentInvalid",
     "AsyncBarrier",
@@ -99,11 +117,13 @@ __all__ = [
     "BarrierResult",
     "BatchClaim",
     "BatchTooLarge",
+    "BlockAwaited",
     "BurstExceeded",
     "Cancelled",
     "Change",
     "Claim",
     "ClaimLost",
+    "ClassOutdated",
     "Client",
     "ClientClosed",
     "CommandMalformed",
@@ -113,14 +133,20 @@ __all__ = [
     "Config",
     "Conflict",
     "Contender",
+    "CopyOwner",
+    "CopyPoint",
+    "CopyReport",
     "Counter",
     "CounterOverflow",
     "DeadLetter",
     "Deposed",
     "DiskFull",
+    "DurableState",
     "Election",
     "Empty",
     "Encoded",
+    "FieldReadOnly",
+    "FieldUnavailable",
     "FlushFailed",
     "Full",
     "GrantsPaused",
@@ -139,6 +165,7 @@ __all__ = [
     "Limits",
     "Lock",
     "LogFull",
+    "MigrationFailed",
     "Named",
     "NoQuorum",
     "NoStoragePath",
@@ -167,6 +194,7 @@ __all__ = [
     "TooManyLimiters",
     "Transaction",
     "TypeMismatch",
+    "UnknownActor",
     "UseAio",
     "ValueInvalid",
     "ValueKind",
@@ -179,17 +207,30 @@ __all__ = [
     "Watch",
     "WriteInTransaction",
     "__version__",
+    "atomic",
     "connect",
     "decode",
+    "delete_copy",
+    "delete_durable",
+    "durable",
+    "enqueue",
+    "inspect_copy",
+    "interleaved",
+    "list_durable",
     "membership",
+    "once",
+    "persisted",
     "plan_recovery",
+    "read_durable",
     "recover",
     "restore_snapshot",
     "save_snapshot",
     "shutdown",
+    "stale",
     "start",
     "status",
     "value_of",
+    "verify_copy",
     "version_of",
 ]
 
@@ -213,7 +254,28 @@ _MODULES: Final = {
     "raft_actors.kv.admin": ("Status", "membership", "shutdown", "start", "status"),
     "raft_actors.kv.protocol.conditions": ("Condition", "MISSING", "value_of", "version_of"),
     "raft_actors.kv.config": ("Config", "Limits"),
+    "raft_actors.kv.copies": ("CopyOwner", "CopyPoint", "CopyReport", "delete_copy", "inspect_copy", "verify_copy"),
     "raft_actors.kv.discovery": ("connect",),
+    "raft_actors.kv.durable_actors.decorator": (
+        "atomic",
+        "durable",
+        "enqueue",
+        "interleaved",
+        "once",
+        "persisted",
+        "stale",
+    ),
+    "raft_actors.kv.durable_actors.errors": (
+        "ActorReplaced",
+        "ActorUnnamed",
+        "BlockAwaited",
+        "ClassOutdated",
+        "FieldReadOnly",
+        "FieldUnavailable",
+        "MigrationFailed",
+        "UnknownActor",
+    ),
+    "raft_actors.kv.durable_actors.inspection": ("DurableState", "delete_durable", "list_durable", "read_durable"),
     "raft_actors.kv.protocol.encoded": ("Encoded", "ValueKind", "Versioned"),
     "raft_actors.kv.protocol.names": ("Named",),
     "raft_actors.kv.protocol.queues": ("QueueItem", "QueueState"),

@@ -26,9 +26,10 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError, UnknownGroup
 from raft_actors.exit_codes import NO, No, Question, Questions, preserve_exit_code
-from raft_actors.kv.cli import keys
+from raft_actors.kv.cli import actors, keys
 from raft_actors.kv.cli.backup import dump, recover, snapshot
 from raft_actors.kv.cli.bench import bench
+from raft_actors.kv.cli.copies import copy
 from raft_actors.kv.cli.demo import demo
 from raft_actors.kv.cli.doctor import Findings, copy_progress, examine
 from raft_actors.kv.cli.load import load
@@ -116,7 +117,7 @@ def main() -> None:
         cli(prog_name="raft-kv")
 
 
-for command in (bench, demo, dump, load, recover, snapshot, top, *keys.COMMANDS):
+for command in (bench, copy, demo, dump, load, recover, snapshot, top, *actors.COMMANDS, *keys.COMMANDS):
     cli.add_command(command)
 
 

@@ -44,6 +44,11 @@ class Location(NamedTuple):
         return self.path if self.scheme == FOLDER else f"{self.scheme}://{self.bucket}/{self.path}".rstrip("/")
 
 
+def is_uri(text: str) -> bool:
+    """Whether the text begins with a scheme, known or not."""
+    return _URI.fullmatch(text) is not None
+
+
 def parse_location(uri: str, options: Mapping[str, str] | None = None) -> Location:
     """Returns the parts of a URI or of a folder's path. Raises `ConfigError`."""
     match = _URI.fullmatch(uri)
@@ -53,7 +58,7 @@ def parse_location(uri: str, options: Mapping[str, str] | None = None) -> Locati
     if match and (any(sign in uri for sign in "?#") or any(sign in bucket for sign in "@:")):
         raise ConfigError(f"a URI takes no user, password, port, '?' or '#': {_NO_SECRETS}")
     if scheme == FOLDER:
-        path = _folder(bucket, unquote(path) if match else path)
+        bucket, path = "", _folder(bucket, unquote(path) if match else path)
     else:
         path = _prefix(scheme, bucket, path.strip("/"))
     return Location(scheme, bucket, path, _checked_options(scheme, {} if options is None else options))

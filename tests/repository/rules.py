@@ -43,9 +43,16 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("raft_actors.kv.calls",),
     ("raft_actors.kv.server.*", "raft_actors.kv.recipes.*"),
     ("raft_actors.kv.stand_ins",),
-    ("raft_actors.kv.client", "raft_actors.kv.discovery", "raft_actors.kv.admin", "raft_actors.kv.backup"),
+    (
+        "raft_actors.kv.client",
+        "raft_actors.kv.discovery",
+        "raft_actors.kv.admin",
+        "raft_actors.kv.backup",
+        "raft_actors.kv.copies",
+    ),
+    ("raft_actors.kv.durable_actors.*",),
     ("raft_actors.kv",),
-    ("raft_actors.optuna.*", "raft_actors.kv.testing.*", "raft_actors.kv.pytest_plugin"),
+    ("raft_actors.serve.*", "raft_actors.optuna.*", "raft_actors.kv.testing.*", "raft_actors.kv.pytest_plugin"),
     ("raft_actors.analysis.*",),
     ("raft_actors.kv.cli.*", "raft_actors.kv.__main__"),
 )
@@ -80,8 +87,10 @@ RAY_AT_THE_RIM = (
     "kv/server/actor.py",
     "kv/client.py",
     "kv/admin.py",
+    "kv/durable_actors/ray_host.py",
     "kv/testing/on_ray.py",
     "kv/cli/*",
+    "raft_actors/serve/adapter.py",
 )
 
 SHELLS = (
@@ -304,6 +313,7 @@ BANS = (
             "raft_actors/faults/__init__.py",
             "raft_actors/network/__init__.py",
             "raft_actors/peer/__init__.py",
+            "raft_actors/serve/__init__.py",
             "kv/recipes/__init__.py",
             "kv/testing/__init__.py",
             "kv/__init__.py",

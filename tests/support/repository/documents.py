@@ -14,7 +14,9 @@ ROOT = Path(__file__).resolve().parents[3]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "findings" / "README.md"])
 TEST = re.compile(r"`(tests/[\w/]+\.py)(?:::(\w+))?(?:::(\w+))?`")
 CODE = re.compile(r"```.*?```|`[^`]+`", re.DOTALL)
-PROGRAM = re.compile(r"\b(?:python (docs/[\w/]+\.py)|(make|raft-kv|raft-analysis)((?: --[a-z]+ \S+)*) ([a-z][a-z-]*))")
+PROGRAM = re.compile(
+    r"\b(?:python (docs/[\w/]+\.py)|(make|raft-kv|raft-analysis)((?: --[a-z]+ \S+)*) ([a-z][a-z0-9-]*))"
+)
 
 
 @cache
@@ -22,7 +24,7 @@ def names_in(path: Path) -> frozenset[tuple[str, str]]:
     """(class, test) of a test file, with "" for what stands outside of classes or is the class itself."""
     found = set()
     for node in ast.parse(path.read_text()).body:
-        if isinstance(node, ast.FunctionDef):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             found.add(("", node.name))
         if isinstance(node, ast.ClassDef):
             found.add((node.name, ""))
@@ -44,7 +46,7 @@ def missing_tests(document: Path) -> list[str]:
 @cache
 def commands_of(program: str) -> frozenset[str]:
     if program == "make":
-        return frozenset(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+        return frozenset(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     return frozenset((raft_kv if program == "raft-kv" else raft_analysis).commands)
 
 
