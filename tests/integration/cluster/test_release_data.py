@@ -8,7 +8,7 @@ import pytest
 
 from raft_actors import kv
 from tests.support.cluster.world import nothing_left_of
-from tests.support.releases import NAME, RELEASES, ReleaseData
+from tests.support.releases import NAME, RELEASES, ReleaseData, guests
 from tests.support.releases.workload import check
 
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("ray_cluster", "a_real_disk")]
@@ -28,7 +28,8 @@ def test_a_crashed_directory_resumes(release: str, tmp_path: Path) -> None:
 def test_a_copy_is_restored(release: str, tmp_path: Path, data_dir: str) -> None:
     data = ReleaseData.unpack(release, tmp_path)
     with nothing_left_of(NAME), kv.start(NAME, data_dir=data_dir, storage_path=data.storage_path) as store:
-        assert (store.began, store["first life"], store.get("log/leased")) == ("restored", 1, None)
+        assert (store.began, store.get("log/leased")) == ("restored", None)
+        guests.check(store)
         check(store, "snapshot/")
         check(store, "log/")
 

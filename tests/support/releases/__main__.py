@@ -14,7 +14,7 @@ from pathlib import Path
 import ray
 
 from raft_actors import kv
-from tests.support.releases import FOLDER, NAME, ReleaseData
+from tests.support.releases import FOLDER, NAME, ReleaseData, guests
 from tests.support.releases.replay import format_numbers, histories, outcomes, vocabulary
 from tests.support.releases.workload import Workload
 
@@ -24,7 +24,7 @@ LOG = logging.getLogger("release data")
 def first_life(live: ReleaseData) -> None:
     """Ends in order, and leaves only the copy."""
     with start(live) as store:
-        store.put("first life", 1)
+        guests.leave(store)
     kv.shutdown(NAME, delete_data=True)
 
 
@@ -63,6 +63,7 @@ def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 def main() -> None:
     logging.basicConfig(level=logging.INFO, format="%(message)s")
+    logging.getLogger("asyncio").disabled = True  # it would report each waiter that the crash leaves
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
         live, kept, trial = (ReleaseData(Path(folder, name)) for name in ("live", "kept", "trial"))
         kept.root.mkdir()

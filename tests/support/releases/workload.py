@@ -58,7 +58,7 @@ class Workload:
                 store.append(f"{prefix}appended/{type(part).__name__}", part)
         version = store.put(f"{prefix}swapped", 1, if_version=0)
         store.put(f"{prefix}swapped", 2, if_version=version)
-        with suppress(kv.Conflict):
+        with suppress(kv.VersionMismatch):
             store.put(f"{prefix}swapped", 3, if_version=version)
         store.put_many({f"{prefix}gone/{number}": number for number in range(3)})
         store.delete(f"{prefix}gone/0")
@@ -105,9 +105,10 @@ class Workload:
         jobs.put("waiting", key="once")
         jobs.put("delayed", delay_s=YEAR_S)
         _claim(jobs).ack()
+        job = _claim(jobs)
         with store.transaction() as transaction:
             transaction.scan(f"{prefix}value/")
-            transaction.ack(_claim(jobs))
+            transaction.ack(job)
             transaction.enqueue(jobs, "enqueued")
             transaction.add(store.counter(f"{prefix}counter"), 2)
         for _ in range(2):

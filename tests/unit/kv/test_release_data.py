@@ -47,11 +47,12 @@ def test_numbers_keep_their_meaning_and_new_ones_raise_the_formats(release: str,
         assert not stale, f"{release} would skip the new commands in silence: raise these format numbers"
 
 
-class TestTheNewestData:
-    @pytest.fixture(scope="class")
-    def found(self, tmp_path_factory: pytest.TempPathFactory) -> dict[str, History]:
-        return histories(ReleaseData.unpack(RELEASES[-1], tmp_path_factory.mktemp("release")))
+@pytest.fixture(scope="module")
+def found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, History]:
+    return histories(ReleaseData.unpack(RELEASES[-1], tmp_path_factory.mktemp("release")))
 
+
+class TestTheNewestData:
     @pytest.mark.parametrize("name", ["directory", "copy"])
     def test_has_every_kind_of_command(self, found: dict[str, History], name: str) -> None:
         commands = found[name].commands()

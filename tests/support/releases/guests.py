@@ -1,0 +1,50 @@
+"""What durable actors, Serve tasks and Optuna's journal keep in a store, and what has to be left of it."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from optuna import create_study, load_study
+from optuna.storages import JournalStorage
+
+from raft_actors import kv
+from raft_actors.optuna import JournalBackend
+from tests.support.kv.tasks import App
+from tests.support.releases import NAME
+
+
+@kv.durable(store=NAME)
+class Ledger:
+    balances: dict[str, int] = kv.persisted(dict)
+    transfers: int = kv.persisted(0)
+
+    @kv.once(by="transfer")
+    def pay(self, transfer: str, account: str, amount: int) -> int:
+        self.balances[account] = self.balances.get(account, 0) + amount
+        self.transfers += 1
+        return self.balances[account]
+
+
+def leave(store: kv.Client) -> None:
+    ledger = Ledger()
+    ledger.pay("first", "a", 5)
+    ledger.pay("second", "a", 2)
+    study = create_study(study_name="study", storage=JournalStorage(JournalBackend(store)))
+    study.optimize(lambda trial: trial.suggest_int("x", 3, 3), n_trials=2)
+    with closing(App(store, own={"store": NAME}, max_retries=0, failed_task_queue_name="failed")) as app:
+        app.start(halve=lambda number: number // 2)
+        app.ended(app.enqueue("halve", 8, task_id="done"))
+        app.ended(app.enqueue("halve", "x", task_id="failed"))
+    app.enqueue("halve", 6, task_id="pending")
+
+
+def check(store: kv.Client) -> None:
+    ledger = Ledger()
+    assert (ledger.pay("first", "a", 5), ledger.pay("third", "a", 1)) == (5, 8)
+    assert kv.read_durable(store, "Ledger") == {"balances": {"a": 8}, "transfers": 3}
+    study = load_study(study_name="study", storage=JournalStorage(JournalBackend(store)))
+    assert [trial.value for trial in study.trials] == [3, 3]
+    app = App(store, own={"store": NAME})
+    assert (app.status("done"), app.status("pending"), app.letters("q")) == (("SUCCESS", 4), ("PENDING", None), [[6]])
+    assert isinstance(app.status("failed")[1], TypeError)
+    assert app.letters("failed")[0][0] == "failed"
