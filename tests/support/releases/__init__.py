@@ -57,4 +57,4 @@ class ReleaseData:
 
 
 def _owned_by_this_user(member: tarfile.TarInfo, folder: str) -> tarfile.TarInfo:
-    return tarfile.data_filter(member, folder).replace(mode=member.mode)
+    return tarfile.data_filter(member, folder).replace(mode=member.mode, deep=False)

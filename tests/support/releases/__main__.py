@@ -44,12 +44,14 @@ def second_life(live: ReleaseData, kept: ReleaseData) -> tuple[int, str]:
     assert member.last_applied is not None
     assert member.chain is not None
     store.flush()
-    os.kill(member.pid, signal.SIGSTOP)  # a crash that Ray does not repair
+    os.kill(member.pid, signal.SIGSTOP)  # its files are now as a crash would leave them
     try:
         shutil.copytree(live.data_dir / NAME / "0", kept.data_dir / NAME / "0", ignore=shutil.ignore_patterns("LOCK"))
         shutil.copytree(live.storage_path, kept.storage_path)
     finally:
-        os.kill(member.pid, signal.SIGKILL)
+        os.kill(member.pid, signal.SIGCONT)
+    workload.close()
+    kv.shutdown(NAME)
     return member.last_applied, member.chain
 
 
@@ -58,12 +60,11 @@ def start(live: ReleaseData) -> kv.Client:
 
 
 def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    return member.replace(uid=0, gid=0, uname="", gname="")
+    return member.replace(uid=0, gid=0, uname="", gname="", deep=False)
 
 
 def main() -> None:
     logging.basicConfig(level=logging.INFO, format="%(message)s")
-    logging.getLogger("asyncio").disabled = True  # it would report each waiter that the crash leaves
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
         live, kept, trial = (ReleaseData(Path(folder, name)) for name in ("live", "kept", "trial"))
         kept.root.mkdir()

@@ -10,7 +10,7 @@ import datetime
 import math
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from raft_actors import kv
@@ -40,6 +40,7 @@ class Workload:
     def __init__(self, store: kv.Client) -> None:
         self._store = store
         self._kept: list[Any] = []
+        self._runners = ExitStack()
 
     def run(self, prefix: str) -> None:
         """Sends every kind of command, with keys and names under `prefix`. For the next second, waiters have turns."""
@@ -49,6 +50,11 @@ class Workload:
         self._waiters(prefix, "late")
         time.sleep(TTL_S / 2)  # turns pass unused, a key expires, and the leases are renewed
         self._waiters(prefix, "turn")
+
+    def close(self) -> None:
+        """Cancels the waiters, and releases what is held."""
+        self._runners.close()
+        self._store.close()
 
     def _keys(self, prefix: str) -> None:
         store = self._store
@@ -133,7 +139,7 @@ class Workload:
             with suppress(TimeoutError):
                 return await call()
 
-        loop = asyncio.new_event_loop()
+        loop = self._runners.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop)).get_loop()
         self._kept.append(task := loop.create_task(waiter()))
         loop.run_until_complete(asyncio.wait([task], timeout=0.3))
 
