@@ -11,7 +11,7 @@ from tests.support.cluster.world import nothing_left_of
 from tests.support.releases import NAME, RELEASES, ReleaseData, guests
 from tests.support.releases.workload import check
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("ray_cluster", "a_real_disk")]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster", "a_real_disk")]
 
 
 @pytest.mark.parametrize("release", RELEASES[-2:])

@@ -34,6 +34,10 @@ def second_life(live: ReleaseData, kept: ReleaseData) -> tuple[int, str]:
     assert store.began == "restored"
     workload = Workload(store)
     workload.run("snapshot/")
+    for _ in range(2):  # so much log that the copy gets a snapshot too
+        store.put("padding", bytes(600_000))
+    store.delete("padding")
+    store.flush()
     kv.save_snapshot(NAME, str(kept.backup))
     workload.run("log/")
     members = kv.membership(NAME)
@@ -78,7 +82,7 @@ def main() -> None:
             ray.shutdown()
         shutil.copytree(kept.root, trial.root)
         found = histories(trial)
-        for name in ("directory", "copy"):
+        for name in ("directory", "copy", "older snapshot"):
             assert found[name].replay(until=index).chain.hex() == chain, f"the {name} is not what the server applied"
         facts = {"formats": format_numbers(), "vocabulary": vocabulary(), "outcomes": outcomes(found)}
         kept.facts_path.write_text(json.dumps(facts, indent=1))

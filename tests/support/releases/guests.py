@@ -9,6 +9,7 @@ from optuna.storages import JournalStorage
 
 from raft_actors import kv
 from raft_actors.optuna import JournalBackend
+from raft_actors.serve import TaskUnprocessable
 from tests.support.kv.tasks import App
 from tests.support.releases import NAME
 
@@ -31,10 +32,10 @@ def leave(store: kv.Client) -> None:
     ledger.pay("second", "a", 2)
     study = create_study(study_name="study", storage=JournalStorage(JournalBackend(store)))
     study.optimize(lambda trial: trial.suggest_int("x", 3, 3), n_trials=2)
-    with closing(App(store, own={"store": NAME}, max_retries=0, failed_task_queue_name="failed")) as app:
+    with closing(App(store, own={"store": NAME}, unprocessable_task_queue_name="failed")) as app:
         app.start(halve=lambda number: number // 2)
         app.ended(app.enqueue("halve", 8, task_id="done"))
-        app.ended(app.enqueue("halve", "x", task_id="failed"))
+        app.ended(app.enqueue("unknown", task_id="failed"))
     app.enqueue("halve", 6, task_id="pending")
 
 
@@ -46,5 +47,5 @@ def check(store: kv.Client) -> None:
     assert [trial.value for trial in study.trials] == [3, 3]
     app = App(store, own={"store": NAME})
     assert (app.status("done"), app.status("pending"), app.letters("q")) == (("SUCCESS", 4), ("PENDING", None), [[6]])
-    assert isinstance(app.status("failed")[1], TypeError)
-    assert app.letters("failed")[0][0] == "failed"
+    assert isinstance(app.status("failed")[1], TaskUnprocessable)
+    assert app.letters("failed")[0][:2] == ["unknown", "failed"]

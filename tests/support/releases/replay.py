@@ -56,7 +56,8 @@ class History:
 
 
 def histories(data: ReleaseData) -> dict[str, History]:
-    """Returns those of the backup, the directory and each point of the copy. Opening the directory writes to it."""
+    """Returns those of the backup, the directory and the copy: its end, that end by way of an older snapshot, and each
+    of its points. Opening the directory writes to it."""
     return {"backup": _of_backup(data), "directory": _of_directory(data), **complete(_of_copy(data))}
 
 
@@ -84,11 +85,14 @@ async def _of_copy(data: ReleaseData) -> dict[str, History]:
     bucket = open_bucket(str(data.storage_path / NAME))
     found, by_name = await survey(bucket), {}
     assert found.flaws == []
-    for point in found.points:
+    newest = found.choose(None)
+    points = {"copy": newest, "older snapshot": found.best(without=[str(newest.snapshot)])}
+    for name, point in (points | {each.name: each for each in found.points}).items():
+        assert point is not None
         reader = PointReader(bucket, found, point)
         genesis, chunks = (await reader.header()).genesis, await _all_of(reader.chunks())
         entries = [entry for piece in await _all_of(reader.entries()) for entry in piece]
-        by_name["copy" if point == found.newest else f"point {point.name}"] = History(genesis, chunks, entries)
+        by_name[name] = History(genesis, chunks, entries)
     return by_name
 
 

@@ -33,7 +33,7 @@ ADD_DATA = "add it to tests/support/releases/workload.py, raise the version, and
 def test_old_commands_have_their_old_results(release: str, tmp_path: Path) -> None:
     data = ReleaseData.unpack(release, tmp_path)
     found, expected = outcomes(histories(data)), data.facts["outcomes"]
-    assert {"backup", "directory", "copy"} < expected.keys()
+    assert expected["copy"] == expected["older snapshot"]
     assert found == expected
 
 
@@ -53,7 +53,7 @@ def found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, History]:
 
 
 class TestTheNewestData:
-    @pytest.mark.parametrize("name", ["directory", "copy"])
+    @pytest.mark.parametrize("name", ["directory", "older snapshot"])
     def test_has_every_kind_of_command(self, found: dict[str, History], name: str) -> None:
         commands = found[name].commands()
         handled = {opcode for opcode, (command, _) in machine._DISPATCH.items() if command is not machine._refuse}
@@ -63,7 +63,7 @@ class TestTheNewestData:
         assert set(ConditionKind) - set(condition_kinds(commands)) == set(), ADD_DATA
         assert {type(entry.payload) for entry in found[name].entries} == {Command, Configuration, Noop}
 
-    @pytest.mark.parametrize("name", ["directory", "backup"])
+    @pytest.mark.parametrize("name", ["directory", "backup", "copy"])
     def test_has_every_kind_of_state(self, found: dict[str, History], name: str) -> None:
         content = content_of(found[name])
         blocks = list(content.blocks)
