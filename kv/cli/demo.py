@@ -337,8 +337,8 @@ def _since(began_s: float) -> str:
 @click.option("--seed", default=1, show_default=True, help="Seed of the clients' random operations.")
 @click.pass_context
 def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
-    """Load real data, kill the leader half way, restart everything, kill a queue's worker, lose all disks, and check
-    that nothing was lost."""
+    """Load real data, kill the leader half way, restart everything, kill a queue's worker and a durable actor, lose
+    all disks, and check that nothing was lost."""
     address = address or context.find_root().params.get("address")
     try:
         require_linux()  # before a Ray is started for nothing

@@ -157,7 +157,9 @@ def _adapt_subclass(cls: Any) -> None:
         _wrap_methods(cls)
         return
     if cls.__repr__ is not object.__repr__:
-        cls.__repr__ = _without_errors(cls.__repr__)
+        cls.__repr__ = _with_fallback(cls.__repr__, cls.__base__.__name__)
+    if hasattr(cls, "__bool__") or hasattr(cls, "__len__"):
+        cls.__bool__ = _with_fallback(getattr(cls, "__bool__", _has_length), True)
     if _is_async(cls):
         # Ray would run a plain method on the event loop, where it could wait neither for its turn nor for its commit.
         methods = {name: each for name, each in _functions(cls).items() if hasattr(each, WRAPPED)}
@@ -167,18 +169,21 @@ def _adapt_subclass(cls: Any) -> None:
         setattr(cls, PLAIN_METHODS, plain)
 
 
-def _without_errors(describe: Callable[[Any], str]) -> Callable[[Any], str]:
-    """Ray calls `__repr__` at the end of a start, which an exception would fail. But fields are not available then, and
-    the constructor may have been put off."""
+def _with_fallback(method: Callable[[Any], T], fallback: T) -> Callable[[Any], T]:
+    """Ray takes the actor's `repr` after a start, and its truth after any exception. An error there ends the process.
+    But fields are not available then, and the constructor may have been put off."""
 
-    @functools.wraps(describe)
-    def described(self: Any) -> str:
+    def guarded(self: Any) -> T:
         try:
-            return describe(self)
+            return method(self)
         except (AttributeError, FieldUnavailable):
-            return type(self).__name__
+            return fallback
 
-    return described
+    return guarded
+
+
+def _has_length(actor: Any) -> bool:
+    return len(actor) > 0
 
 
 def _functions(cls: type) -> dict[str, Any]:

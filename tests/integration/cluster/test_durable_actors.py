@@ -48,6 +48,9 @@ def counter_class(store_name: str = STORE, **settings: Any) -> Any:
         def __repr__(self) -> str:
             return f"Counter({self.count})"
 
+        def __len__(self) -> int:
+            return len(self.things)
+
         def add(self, die_unless: str = "") -> int:
             self.count += 1
             kv.enqueue(self, "counts", self.count)
