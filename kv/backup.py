@@ -268,7 +268,8 @@ def recover(
         storage_path: Where the store keeps its copy; used only if no part of the store is running.
         storage_options: The bucket's `endpoint` and `region`; likewise.
         upload_every_s: Seconds between two uploads; likewise.
-        take_over: Whether to take the store's `storage_path` though another cluster has taken it since.
+        take_over: Whether to take the store's `storage_path` though another cluster has taken it since, or the copy
+            there holds more than the member.
         config: The settings; used only if no part of the store is running.
         allow_pickle: Whether the client may pickle and unpickle values.
         start_timeout_s: Seconds that the start may take.
@@ -279,7 +280,7 @@ def recover(
     Raises:
         ConfigError: `force_new_cluster` is not set.
         HasQuorum: The store still has a majority.
-        CannotRecover: The member's data cannot be found or used.
+        CannotRecover: The member's data cannot be found or used, or ends before the store's copy.
         AlreadyThere: Another process is starting the store.
         BucketError: The member's node cannot use the store's `storage_path`. The store is stopped; a second call
             without `storage_path` recovers it without a copy.

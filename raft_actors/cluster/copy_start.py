@@ -20,7 +20,7 @@ from raft_actors.cluster import admission, placement, probing
 from raft_actors.cluster.actors import ask_members
 from raft_actors.cluster.new_life import Decision, NewLife
 from raft_actors.cluster.nodes import (
-    PROBE_TIMEOUT_S,
+    NOT_READ,
     TASK,
     NodeReport,
     RayNode,
@@ -28,6 +28,7 @@ from raft_actors.cluster.nodes import (
     live_nodes,
     pin_in_words,
     set_aside_on,
+    survey,
     there,
 )
 from raft_actors.cluster.options import GroupOptions
@@ -36,10 +37,10 @@ from raft_actors.cluster.plan import Undecided
 from raft_actors.config import CopyOptions
 from raft_actors.copy.beginning import Action, LocalData
 from raft_actors.core.configuration import majority
-from raft_actors.core.entries import Configuration
+from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import MemberId
 from raft_actors.errors import BucketError, BucketUnfit, ObstoreMissing, RaftActorsError
-from raft_actors.network.actors import answer_of, begin
+from raft_actors.network.actors import answer_of, begin, wait_for_all
 from raft_actors.network.head import ask_head
 from raft_actors.storage.inspection import Holds
 
@@ -51,6 +52,8 @@ STALLED_S: Final = 90.0
 """A step that reports nothing new for so long counts towards the start's timeout again. A bucket's call ends sooner."""
 STEP_S_MAX: Final = 600.0
 """After so long without news, the step's process is killed, and the start begins again."""
+READ_S: Final = 120.0
+"""The time that a node gets to read its directories. One that is late is asked again."""
 POLL_S: Final = 0.1
 ASK_S: Final = 1.0
 RELEASE_S: Final = 5.0
@@ -133,6 +136,8 @@ class CopyStart:
         """The `NewLife` actor. It dies with the keeper, and outlives `prepare` only to hold a new group's claim."""
         self._probed: set[str] = set()
         """Ids of the nodes that have just passed the start's probe."""
+        self._checks: dict[str, tuple[Any, float]] = {}
+        """By the id of a newcomer's node: its running probe, and when that began."""
         self._demands: dict[MemberId, Any] = {}
         self._waited_for: str | None = None
         """What the last attempt waited for. It is shown on, so that the progress does not flicker."""
@@ -164,6 +169,7 @@ class CopyStart:
         Returns False if `admits` says to wait. Raises `Undecided`, and the refusal of the start.
         """
         self.abandon()
+        self.decision, self.is_pending = None, False
         self.progress = self._waited_for or f"checking {self._copy.uri(self._options.group)}"
         self._waited_for = None
         try:
@@ -177,8 +183,13 @@ class CopyStart:
     def _prepare(self, reports: list[NodeReport], admits: Admits) -> bool:
         options = self._options
         held = admission.directories_with_data(reports)
-        local = local_state(held, contents_of(held, options.group, PROBE_TIMEOUT_S), options.members)
+        contents = contents_of(held, options.group, READ_S)
+        for (node, found), holds in zip(held, contents, strict=True):
+            if isinstance(holds, str) and holds.startswith(NOT_READ):
+                raise Undecided(f"member {found.member_id} on node {node.address}: {holds}")
+        local = local_state(held, contents, options.members)
         if local.is_opaque and options.restore_point is None:
+            self._warn("most of the local data cannot be read, so it is opened without a check of the copy's owner")
             return admits(reports, None)
         resumable = [
             each for data in local.clusters if data.has_majority for each in local.directories[data.cluster_id]
@@ -200,16 +211,20 @@ class CopyStart:
         outdated = outdated_directories(local, preview)
         if not admits(_without(reports, outdated), restored):
             return False
-        decision = self._call("claim")
+        decision = self._call("claim") if preview.is_checked else preview
         if (decision.action, decision.cluster_id) != (preview.action, preview.cluster_id):
             raise Undecided(f"the copy at {self._copy.uri(options.group)} has changed meanwhile")
-        self._carry_out(decision, outdated)
+        if decision.action is not Action.RESUME and _node_ids(reports) != {node.node_id for node in live_nodes()}:
+            raise Undecided("nodes have come or gone meanwhile")  # the next claim does not wait for this one
+        self._carry_out(decision, held, outdated)
         return True
 
-    def _carry_out(self, decision: Decision, outdated: Sequence[Held]) -> None:
+    def _carry_out(self, decision: Decision, held: Sequence[Held], outdated: Sequence[Held]) -> None:
         """The life's record comes before every rename (hazards.md#copy-ahead)."""
         if decision.action is Action.RESTORE:
-            self._call("begin", self._call("download"))
+            cluster_id = self._call("download")
+            self._require_no_more_data(held)
+            self._call("begin", cluster_id)
         elif decision.action is Action.ADOPT:
             self._call("begin", decision.cluster_id)
         self._warn(*decision.warnings)
@@ -223,6 +238,12 @@ class CopyStart:
         self.decision = decision
         self.is_pending = decision.needs_flush or decision.action is Action.RESTORE
         self.excuses.begin()
+
+    def _require_no_more_data(self, held: Sequence[Held]) -> None:
+        """Raises `Undecided` if a node has brought data during the download. It may hold more than the copy."""
+        now = admission.directories_with_data(survey(live_nodes(), self._options.data_dir, self._options.group))
+        if {found.directory_id for _, found in now} - {found.directory_id for _, found in held}:
+            raise Undecided("a node has brought data meanwhile")
 
     def begin_new_group(self, cluster_id: bytes) -> bool:
         """Ties the claim to the new group, before its genesis is handed out. False: there is no claim, because the
@@ -257,7 +278,7 @@ class CopyStart:
             is_first = failure.details.get("node") == probing.name_of(nodes[0])
             if not (may_resume and is_first) or isinstance(failure, BucketUnfit | ObstoreMissing):
                 raise
-            if probing.any_passes(nodes[1:], self._copy, self._options.group):
+            if self._call("any_passes", nodes[1:]):
                 raise
             decision: Decision = self._call("preview", local.clusters)
             if decision.action is not Action.RESUME:
@@ -296,9 +317,8 @@ class CopyStart:
     def _wait_for_nodes(self, reports: list[NodeReport], until_s: float, *, is_excused: bool) -> None:
         """Returns when a node has joined or left, or at `until_s`."""
         self._waited_for = self.progress
-        known = {report.node.node_id for report in reports}
         self.excuses.begin()
-        while time.monotonic() < until_s and {node.node_id for node in live_nodes()} == known:
+        while time.monotonic() < until_s and {node.node_id for node in live_nodes()} == _node_ids(reports):
             if self._stop.wait(5 * POLL_S):
                 return
             if is_excused:
@@ -349,10 +369,27 @@ class CopyStart:
             self._probed.clear()
 
     def why_unfit(self, node: RayNode, members_nodes: Sequence[RayNode]) -> str | None:
-        """Returns why no member may join on this node, where the others run on `members_nodes`; None if one may."""
+        """Returns why no member may join on this node, where the others run on `members_nodes`; None if one may.
+
+        Raises `Undecided` while the probe runs: a bucket that hangs must not hold up the keeper's other work.
+        """
         if not members_nodes or node in members_nodes or (self.is_pending and node.node_id in self._probed):
             return None
-        return probing.why_unfit(node, members_nodes[0], self._copy, self._options.group)
+        now_s = time.monotonic()
+        self._checks = {each: check for each, check in self._checks.items() if now_s < check[1] + 2 * probing.PROBE_S}
+        if node.node_id not in self._checks:
+            ref = probing.begin_check(node, members_nodes[0], self._copy, self._options.group)
+            self._checks[node.node_id] = ref, now_s
+        ref, began_s = self._checks[node.node_id]
+        if not wait_for_all([ref], ASK_S) and now_s < began_s + probing.PROBE_S:
+            raise Undecided(f"node {node.address} is checking its access to {self._copy.uri(self._options.group)}")
+        del self._checks[node.node_id]
+        return probing.why_unfit(node, answer_of(ref, POLL_S))
+
+    def has_lost_its_seed(self, configuration: Configuration, is_gone: Callable[[Member], bool]) -> bool:
+        """Whether a restored group has lost its only voter before any start returned. It is then restored again."""
+        voters = configuration.voters()
+        return self.is_pending and self.restored is not None and len(voters) == 1 and is_gone(voters[0])
 
 
 def why_pending(decision: Decision, configuration: Configuration, rows: Sequence[Mapping[str, Any]]) -> str | None:
@@ -381,6 +418,10 @@ def outdated_directories(local: LocalState, decision: Decision) -> list[Held]:
 def _without(reports: Sequence[NodeReport], held: Sequence[Held]) -> list[NodeReport]:
     gone = {found for _, found in held}
     return [replace(report, found=tuple(each for each in report.found if each not in gone)) for report in reports]
+
+
+def _node_ids(reports: Sequence[NodeReport]) -> set[str]:
+    return {report.node.node_id for report in reports}
 
 
 def _distinct(nodes: Sequence[RayNode]) -> list[RayNode]:

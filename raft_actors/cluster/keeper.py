@@ -246,6 +246,9 @@ class Keeper:
         descriptions = plan.of_the_present_cluster(self._actors.describe())
         self._update_view(descriptions)
         self._evacuate(descriptions)
+        if self._has_lost_its_seed(descriptions):
+            self._begin_again(*self._actors.members)
+            return
         if self._configuration is None:
             self._begin(descriptions)
         else:
@@ -309,8 +312,9 @@ class Keeper:
         if not self._actors.members:
             if not (self._admits(reports) if self._copy is None else self._prepare(self._copy, reports)):
                 return
-            if self._copy is not None:  # directories have come and gone
-                reports, restored = self._survey(), self._copy.restored
+            if self._copy is not None:  # directories have come and gone; a node that has joined since is not probed
+                checked = [report.node for report in reports]
+                reports, restored = [each for each in self._survey() if each.node in checked], self._copy.restored
         nodes = [report.node for report in reports]
         found, several = placement.directories_by_member(reports)
         for member_id, held in several.items():
@@ -337,6 +341,13 @@ class Keeper:
         for member_id in first:
             if not self._actors.are_complete(member_id):
                 self._create(member_id, placement.first_pin(member_id, self._options.placement, reports))
+
+    def _has_lost_its_seed(self, descriptions: Descriptions) -> bool:
+        def is_gone(line: Member) -> bool:
+            return line.member_id in self._actors.displaced or plan.is_stray(line, descriptions.get(line.member_id))
+
+        copy, configuration = self._copy, self._configuration
+        return copy is not None and configuration is not None and copy.has_lost_its_seed(configuration, is_gone)
 
     def _start_newcomers(self, restored: GroupOptions, reports: list[NodeReport]) -> None:
         """Creates the members for a restored group's vacant places, whose processes then start beside the first."""
@@ -531,15 +542,16 @@ class Keeper:
             self._refuse(admission.nothing_to_resume(options, self._reports))
         genesis = plan.new_genesis(options.group, options.settings, descriptions, options.members)
         if self._copy is not None and not self._copy.begin_new_group(genesis.cluster_id):
-            self._begin_again(descriptions)
+            self._begin_again(*descriptions)
             return None
         self._began, self._placement_risks = "created", placement.placement_risks(descriptions, self._reports)
         LOG.warning("group=%s created, with %s members", options.group, options.members)
         return encode_genesis(genesis)
 
-    def _begin_again(self, empty: Descriptions) -> None:
-        """Kills these empty members. Only a round that finds no member at all asks the copy what to do."""
-        for member_id in empty:
+    def _begin_again(self, *members: MemberId) -> None:
+        """Kills the members of a group that no start has returned. Only a round without members asks the copy."""
+        self._configuration, self._settings, self._started = None, None, False
+        for member_id in members:
             self._actors.end(member_id)
         deadline_s = time.monotonic() + STOP_TIMEOUT_S
         while members_with_actors(self._options.group) and time.monotonic() < deadline_s:
@@ -567,6 +579,9 @@ class Keeper:
             for each in report.found
             if not each.empty and each.directory_id not in mine
         }
+        if full and self._copy is not None:  # the claim is for a new group, and that data needs a decision of its own
+            self._begin_again(*descriptions)
+            return True
         for member_id in full & set(descriptions):
             self._actors.end(member_id)
         return bool(full)

@@ -8,12 +8,12 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from random import Random
-from typing import Final
+from typing import Any, Final, TypeVar
 
 import ray
 
@@ -21,22 +21,27 @@ from raft_actors.application.machine import Succession
 from raft_actors.cluster import admission
 from raft_actors.cluster.nodes import RayNode, this_node
 from raft_actors.cluster.options import NEWEST, GroupOptions
-from raft_actors.cluster.probing import probe_from
+from raft_actors.cluster.probing import CALL_S, any_passes, probe_from
 from raft_actors.cluster.seeder import first_command, named_failures, seed_target
 from raft_actors.config import MIB
 from raft_actors.copy.beginning import Action, LocalData, Starter, StartPlan
 from raft_actors.copy.bucket import Bucket, complete
+from raft_actors.copy.calls import TIMEOUT_S
 from raft_actors.copy.owners import Ownership, Waiting, read_owner
 from raft_actors.copy.reading import PointReader
 from raft_actors.copy.real_bucket import open_bucket
 from raft_actors.copy.survey import Survey, survey
 from raft_actors.core.entries import Command
 from raft_actors.core.types import MemberId, Term
-from raft_actors.errors import CopyForeign
+from raft_actors.errors import BucketUnreachable, CannotRecover, CopyForeign
 from raft_actors.storage.inspection import RESTORING_SUFFIX, delete_directory, holds_anything
 from raft_actors.storage.seeding import SeedWriter, settle
 
+T = TypeVar("T")
+
 POLL_S: Final = 1.0
+REPEAT_S: Final = 60.0
+"""How long a step is repeated after the bucket first failed to answer it."""
 COUNTDOWN_S: Final = 5
 """The step in which the wait for an owner is reported."""
 CLOCK_US_MAX: Final = 2**52
@@ -81,20 +86,29 @@ class NewLife:
         self._starter: Starter | None = None
         self._plan: StartPlan | None = None
         self._progress = f"checking {options.copy.uri(options.group)}"
+        self._call_s = TIMEOUT_S
         self._signing = threading.Lock()
         self._ended = threading.Event()
 
     @cached_property
     def _bucket(self) -> Bucket:
         """Opened by the first step: the error of a constructor would not reach the keeper as it is."""
-        return open_bucket(self._copy.uri(self._options.group), self._copy.storage_options)
+        return open_bucket(self._copy.uri(self._options.group), self._copy.storage_options, timeout_s=self._call_s)
 
     def progress(self) -> str:
         return self._progress
 
     def probe(self, nodes: Sequence[RayNode]) -> None:
         """Checks the path from these nodes, of which this is the first. Raises `BucketError`."""
-        probe_from(nodes[0], nodes[1:], self._copy, self._options.group)
+        try:
+            probe_from(nodes[0], nodes[1:], self._copy, self._options.group)
+        except BucketUnreachable:
+            self._call_s = CALL_S  # local data should not wait long for a bucket that hangs
+            raise
+
+    def any_passes(self, nodes: Sequence[RayNode]) -> bool:
+        """Whether one of these other nodes can use the path."""
+        return any_passes(nodes, self._copy, self._options.group)
 
     def preview(self, local: Sequence[LocalData]) -> Decision:
         """Decides, and changes nothing. Raises `RefusedError`, `BucketError`."""
@@ -106,8 +120,11 @@ class NewLife:
 
     def claim(self) -> Decision:
         """Waits for the present owner, claims the path, and decides again. Raises as `preview`, and `PathOwned`."""
-        assert self._starter is not None, "a claim without a preview"
-        while isinstance(plan := complete(self._starter.poll(min(time.time_ns() // 1000, CLOCK_US_MAX))), Waiting):
+        starter = self._starter
+        assert starter is not None, "a claim without a preview"
+        while isinstance(
+            plan := self._repeated(lambda: starter.poll(min(time.time_ns() // 1000, CLOCK_US_MAX))), Waiting
+        ):
             left_s = COUNTDOWN_S * math.ceil(plan.left_s / COUNTDOWN_S)
             self._progress = f"{self._bucket.uri} belongs to {plan.owner}, which counts as dead within {left_s} s"
             self._ended.wait(POLL_S)
@@ -116,10 +133,11 @@ class NewLife:
             threading.Thread(target=self._keep_alive, args=(plan.claim,), name="signs of life", daemon=True).start()
         return self._decision(plan)
 
-    def claim_for(self, origin: bytes, *, may_be_earlier: bool) -> Command | None:
+    def claim_for(self, origin: bytes, last_index: int | None = None, *, may_be_earlier: bool) -> Command | None:
         """Claims the path for a state from elsewhere than the copy, and returns the new life's first command.
 
         origin: the cluster id of that state. may_be_earlier: it may be of any of the path's lives, as a backup is.
+        last_index: where a recovered member's log ends. Without `take_over`, it may not end before the copy.
         """
         self.probe([this_node()])
         self._starter = self._new_starter(replaces=True)
@@ -134,17 +152,23 @@ class NewLife:
                 "another storage_path, or replace that copy with take_over=True",
                 name=None,
             )
+        if last_index is not None and last_index < found.required_index and not self._options.take_over:
+            raise CannotRecover(
+                f"the member's log ends at index {last_index}, and the copy at {found.uri} has flushed writes up to "
+                f"{found.required_index}: start the store with its storage_path to restore that copy, or give those "
+                "writes up with take_over=True"
+            )
         self.claim()
         return self._first_command(number or None, has_survivors=True)
 
     def download(self) -> bytes:
         """Seeds the first member's directory beside its place. Returns the id of the new cluster."""
-        return complete(self._download())
+        return self._repeated(self._download)
 
     def begin(self, cluster_id: bytes) -> None:
         """Ties the claim to this cluster. Raises `PathOwned`, `BucketError`."""
         assert self._plan is not None, "a life without a plan"
-        complete(self._plan.begin_life(cluster_id))
+        self._repeated(partial(self._plan.begin_life, cluster_id))
 
     def settle(self) -> None:
         """Gives the downloaded directory its name. Only an empty directory may be in its place."""
@@ -161,6 +185,18 @@ class NewLife:
             self._ended.set()
             if self._plan is not None and self._plan.claim is not None:
                 complete(self._plan.claim.release())
+
+    def _repeated(self, step: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Repeats a step that finds the bucket unreachable. The probe has just passed, so the trouble is new."""
+        until_s = math.inf
+        while True:
+            try:
+                return complete(step())
+            except BucketUnreachable as failure:
+                until_s = min(until_s, time.monotonic() + REPEAT_S)
+                self._progress = f"trying again: {failure}"
+                if time.monotonic() >= until_s or self._ended.wait(POLL_S):
+                    raise
 
     def _new_starter(
         self, *, local: Sequence[LocalData] = (), point: str | None = None, replaces: bool = False
@@ -182,7 +218,7 @@ class NewLife:
         if self._options.restore_point is None or not local:
             return False
         listing = complete(survey(self._bucket)).listing
-        records = filter(None, (listing.life_of(data.cluster_id) for data in local))
+        records = filter(None, (listing.life_of(data.cluster_id) for data in local if data.has_majority))
         return any(complete(read_owner(self._bucket, each.life.number)).maker == self._maker for each in records)
 
     def _keep_alive(self, claim: Ownership) -> None:

@@ -41,6 +41,8 @@ from raft_actors.system import require_calls
 T = TypeVar("T")
 
 PROBE_TIMEOUT_S: Final = 20.0
+NOT_READ: Final = "its directory was not read within"
+"""Begins the answer for a directory that is only slow, and may well be sound."""
 PIN_AMOUNT: Final = 0.001
 """Share of a node's own resource that a pinned actor takes."""
 TASK: Final[Any] = ray.remote(num_cpus=0, max_retries=0)
@@ -311,7 +313,7 @@ def _read_each(
     for node, found in held:  # one task for each node: a worker takes longer to start than a directory to read
         by_node.setdefault(node.node_id, (node, []))[1].append(found)
     refs = {node_id: run_on(node, _read_all, group, each, read) for node_id, (node, each) in by_node.items()}
-    answers, late = answers_of(refs, timeout_s, {}), f"its directory was not read within {timeout_s:.0f} s"
+    answers, late = answers_of(refs, timeout_s, {}), f"{NOT_READ} {timeout_s:.0f} s"
     for node_id, ref in refs.items():
         if not answers[node_id]:
             ray.cancel(ref, force=True)  # it holds a directory's lock, which a member may need next

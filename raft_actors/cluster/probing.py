@@ -5,17 +5,17 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import ray
-from ray.exceptions import RayError, RayTaskError
+from ray.exceptions import RayTaskError
 
 from raft_actors.cluster.nodes import TASK, RayNode, run_on
 from raft_actors.config import CopyOptions
 from raft_actors.copy.bucket import Bucket, complete
 from raft_actors.copy.probes import answer_probe, check_answers, on_node, place_probe, remove_probes
 from raft_actors.copy.real_bucket import open_bucket
-from raft_actors.errors import BucketError
+from raft_actors.errors import BucketError, BucketUnreachable
 from raft_actors.network.actors import answers_of
 
 CALL_S: Final = 15.0
@@ -39,10 +39,12 @@ def probe_from(here: RayNode, others: Sequence[RayNode], copy: CopyOptions, grou
         complete(place_probe(bucket, probe_id, name_of(here)))
         try:
             ray.get([run_on(node, _answer, node, copy, group, probe_id) for node in others], timeout=PROBE_S)
-        except RayTaskError as failure:
-            raise failure.cause if isinstance(failure.cause, BucketError) else failure from None
+        except RayTaskError as remote:
+            raise remote.cause if isinstance(remote.cause, BucketError) else remote from None
         complete(check_answers(bucket, probe_id, name_of(here), [name_of(node) for node in others]))
-    except BaseException:
+    except BaseException as failure:
+        if isinstance(failure, BucketUnreachable) and failure.details.get("node") == name_of(here):
+            raise  # each further call would wait as long; a later probe removes what is left
         with suppress(BucketError):
             complete(remove_probes(bucket, probe_id, name_of(here)))
         raise
@@ -55,16 +57,15 @@ def any_passes(nodes: Sequence[RayNode], copy: CopyOptions, group: str) -> bool:
     return None in answers_of(refs, PROBE_S, "silent").values()
 
 
-def why_unfit(node: RayNode, witness: RayNode, copy: CopyOptions, group: str) -> str | None:
-    """Returns why a member that joins on `node` could not use the path that the member on `witness` uses.
+def begin_check(node: RayNode, witness: RayNode, copy: CopyOptions, group: str) -> Any:
+    """Begins to probe a newcomer's node against that of a running member. `why_unfit` takes the result."""
+    return run_on(witness, _probe, witness, [node], copy, group)
 
-    If the witness fails too, the trouble is the bucket's, and must not keep a group from replacing a member.
-    """
-    with suppress(RayError):
-        failure: BucketError | None = ray.get(run_on(witness, _probe, witness, [node], copy, group), timeout=PROBE_S)
-        if failure is not None and failure.details.get("node") == name_of(node):
-            return str(failure)
-    return None
+
+def why_unfit(node: RayNode, failure: BucketError | None) -> str | None:
+    """Returns the failure's text if it is this node's own. If the witness fails, the trouble is the bucket's, and must
+    not keep a group from replacing a member."""
+    return str(failure) if failure is not None and failure.details.get("node") == name_of(node) else None
 
 
 def _open(node: RayNode, copy: CopyOptions, group: str) -> Bucket:

@@ -53,7 +53,7 @@ REFUSED_WEIGHT: Final = 1000
 """A node on which a member could not come up is the last to be tried again."""
 
 WhyUnfit: TypeAlias = Callable[[RayNode, Sequence[RayNode]], str | None]
-"""Says why no member may join on a node, given the nodes of the other members."""
+"""Says why no member may join on a node, given the nodes of the other members. May raise `Undecided`."""
 
 
 def leaves(
@@ -166,6 +166,9 @@ class Reconciler:
         for step in steps:
             try:
                 self._take(step, view, descriptions)
+            except plan.Undecided as wait:
+                assert isinstance(step, plan.Fill), "only a newcomer's node is waited for"
+                self.notes[step.member_id] = str(wait)
             except (RayError, OSError) as failure:  # the other steps are independent of this one
                 has_failed = True
                 self._failures.record(CHANGING, failure)

@@ -85,10 +85,10 @@ class Seeder:
 
     # -- for a group with a copy -------------------------------------------------------------------------------------
 
-    def claim(self, origin: bytes, *, may_be_earlier: bool) -> None:
+    def claim(self, origin: bytes, last_index: int | None = None, *, may_be_earlier: bool) -> None:
         """Takes the group's path for a state of the cluster `origin`, as `NewLife.claim_for`. It comes first."""
         if self._life is not None:
-            self._first = self._life.claim_for(origin, may_be_earlier=may_be_earlier)
+            self._first = self._life.claim_for(origin, last_index, may_be_earlier=may_be_earlier)
 
     def _begin_life(self, genesis: Genesis) -> None:
         if self._life is not None:

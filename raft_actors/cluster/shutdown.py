@@ -17,8 +17,9 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.shared_client import end_clients
 from raft_actors.cluster.actors import members_with_actors, peers_of, peers_were_made_with
+from raft_actors.cluster.admission import directories_with_data
 from raft_actors.cluster.flushing import end_copy
-from raft_actors.cluster.nodes import TASK, live_nodes, run_on
+from raft_actors.cluster.nodes import TASK, live_nodes, run_on, survey
 from raft_actors.cluster.recorder import stop_recorder
 from raft_actors.core.types import MemberId
 from raft_actors.errors import Deposed, DirectoryLocked, FlushFailed, PeerFailed, StorageError, UnknownGroup
@@ -118,7 +119,7 @@ def _end_what_is_kept(
     life = None if keeper is None else answer_of(keeper.stop.remote(), timeout_s)
     if keeper is not None and life is None:
         end_keeper(group, keeper)
-    unflushed = _flush(group, timeout_s) if flush and storage_path else None
+    unflushed = _flush(group, place["data_dir"], timeout_s) if flush and place and storage_path else None
     if unflushed is not None and life is not None and not _has_its_name(group, keeper):
         return [], unflushed  # another shutdown has ended the group meanwhile, and the members may be the next group's
     delete_data = delete_data and unflushed is None
@@ -135,14 +136,16 @@ def _end_what_is_kept(
     return failures + left, unflushed
 
 
-def _flush(group: str, timeout_s: float) -> Unflushed | None:
+def _flush(group: str, data_dir: str | None, timeout_s: float) -> Unflushed | None:
     """Ends the group's writes and uploads them all. Returns why that failed."""
-    if peers := peers_of(group):  # without members the start has not got so far
+    if peers := peers_of(group):
         _stamp_log(group)
         try:
             end_copy(peers, timeout_s)
         except (FlushFailed, Deposed) as failure:
             return failure
+    elif directories_with_data(survey(live_nodes(), data_dir, group)):
+        return FlushFailed("it has data, and no member runs that could upload it")
     return None
 
 

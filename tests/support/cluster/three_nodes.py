@@ -24,7 +24,7 @@ from ray.core.generated.autoscaler_pb2 import DrainNodeReason
 
 from raft_actors import kv
 from raft_actors.cluster.nodes import live_nodes
-from raft_actors.cluster.probing import name_of, why_unfit
+from raft_actors.cluster.probing import begin_check, name_of, why_unfit
 from raft_actors.config import CopyOptions
 from raft_actors.errors import BucketError, StartTimeout
 from tests.support.cluster.world import (
@@ -183,7 +183,8 @@ def probes(root: Path) -> dict[str, Any]:
     return {
         "a folder that is not shared": refusal,
         "a newcomer": {
-            kind: why_unfit(newcomer, witness, CopyOptions(storage_path=path), NAME) for kind, path in paths.items()
+            kind: why_unfit(newcomer, ray.get(begin_check(newcomer, witness, CopyOptions(storage_path=path), NAME)))
+            for kind, path in paths.items()
         },
         "the newcomer's name": name_of(newcomer),
         "left by the probes": [*map(str, root.rglob("*")), *actors_of(NAME)],

@@ -120,6 +120,13 @@ def test_empty_members_go_if_the_keeper_holds_no_claim_of_their_path(monkeypatch
     assert (looking.look(), looking.ended) == ({}, list(MEMBERS))
 
 
+def test_data_that_appears_sends_a_group_with_a_copy_back_to_its_decision(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keeper, "members_with_actors", lambda _: [])
+    looking = HandDriven({member_id: empty(member_id) for member_id in MEMBERS})
+    looking._copy, looking.lies_there = object(), {MemberId(1): directory_id(1, 1)}
+    assert (looking.look(), looking.ended) == ({}, list(MEMBERS))
+
+
 def test_a_keeper_that_finds_a_member_leaves_the_copy_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would wait for its own group, or depose it."""
     looking = HandDriven(dict.fromkeys(MEMBERS))

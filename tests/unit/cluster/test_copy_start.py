@@ -14,7 +14,7 @@ import pytest
 
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.machine import Succession
-from raft_actors.cluster import copy_start, lifecycle, new_life, nodes, probing
+from raft_actors.cluster import copy_start, lifecycle, new_life, nodes, probing, shutdown
 from raft_actors.cluster.copy_start import STALLED_S, CopyStart, Excuses, local_state, why_pending
 from raft_actors.cluster.new_life import SESSION, Decision, NewLife
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
@@ -28,6 +28,8 @@ from raft_actors.errors import (
     BucketError,
     BucketForbidden,
     BucketUnfit,
+    BucketUnreachable,
+    CannotRecover,
     ConfigError,
     CopyDamaged,
     CopyForeign,
@@ -159,7 +161,9 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
     monkeypatch.setattr(copy_start, "_demand", SimpleNamespace(options=lambda **_: SimpleNamespace(remote=object)))
     monkeypatch.setattr(new_life, "about_this_cluster", lambda: {SESSION: site.session})
     monkeypatch.setattr(new_life, "this_node", lambda: NODES[0])
-    monkeypatch.setattr(probing, "any_passes", lambda *_: False)
+    monkeypatch.setattr(new_life, "any_passes", lambda *_: False)
+    monkeypatch.setattr(copy_start, "live_nodes", lambda: site.nodes)
+    monkeypatch.setattr(copy_start, "survey", lambda *_: site.reports())
     return site
 
 
@@ -259,6 +263,55 @@ class TestARestore:
             site.start(placement=tuple(node.labels for node in NODES))
         assert site.path.survey().listing.highest_owner == 1
 
+    @pytest.mark.parametrize("step", ["claim", "download"])
+    def test_gives_way_to_data_that_a_node_brings_meanwhile(
+        self, site: Site, monkeypatch: pytest.MonkeyPatch, step: str
+    ) -> None:
+        site.start("first")
+        site.path.now_s += DEAD_S
+        before, place, away = site.holds(), site.root / "g" / "0", site.root / "away"
+        place.rename(away)
+        absent, real = site.nodes.pop(), getattr(NewLife, step)
+
+        def joins(life: NewLife) -> Any:
+            site.nodes.append(absent)
+            away.rename(place)
+            return real(life)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(NewLife, step, joins)
+            with pytest.raises(Undecided, match="meanwhile"):
+                site.start()
+        assert (site.start().restored, site.holds(), site.owner_of_the_directory()) == (None, before, 4)
+
+    def test_is_no_answer_to_directories_that_are_slow(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+        site.start()
+        monkeypatch.setattr(copy_start, "contents_of", lambda *_: [f"{nodes.NOT_READ} 120 s"])
+        with pytest.raises(Undecided, match="not read"):
+            site.start()
+
+    @pytest.mark.parametrize("call", ["create", "get_many"])
+    def test_outlasts_a_lost_answer(self, site: Site, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+        real = getattr(site.path.bucket, call)
+
+        async def once(*arguments: Any) -> None:
+            monkeypatch.setattr(site.path.bucket, call, real)
+            await real(*arguments)
+            raise BucketUnreachable("503")
+
+        monkeypatch.setattr(new_life, "POLL_S", 0.01)
+        monkeypatch.setattr(site.path.bucket, call, once)
+        assert site.start().restored
+        assert site.owner_of_the_directory() == 2
+
+    def test_begins_again_only_if_its_only_voter_is_lost_before_it_has_started(self, site: Site) -> None:
+        start = site.start()
+        assert start.has_lost_its_seed(voters(1, joining=2), lambda _: True)
+        assert not start.has_lost_its_seed(voters(1, joining=2), lambda _: False)
+        assert not start.has_lost_its_seed(voters(2, joining=1), lambda _: True)
+        start.is_pending = False
+        assert not start.has_lost_its_seed(voters(1), lambda _: True)
+
     def test_over_a_minority_first_waits_for_the_other_nodes(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
         site.start()
         minority = replace(site.holds(), configuration=voters(3))
@@ -306,7 +359,7 @@ class TestARefusal:
     ) -> None:
         site.start()
         site.probe_failure = kind("no rights", node=probing.name_of(NODES[node]))
-        monkeypatch.setattr(probing, "any_passes", lambda *_: others_pass)
+        monkeypatch.setattr(new_life, "any_passes", lambda *_: others_pass)
         with contextlib.nullcontext() if resumes else pytest.raises(kind):
             assert "no rights" in site.start().warnings[0]
 
@@ -331,6 +384,36 @@ class TestAStateFromElsewhere:
             life.claim_for(ids[origin], may_be_earlier=is_backup)
         life.release()
         assert site.path.survey().listing.highest_owner == 2 + claims
+
+
+def test_a_recovery_gives_up_no_flushed_write_unasked(site: Site) -> None:
+    end, life = len(site.old.history.entries), site.life(site.options())
+    with pytest.raises(CannotRecover, match="flushed writes"):
+        life.claim_for(site.old.cluster_id, end - 1, may_be_earlier=False)
+    life.claim_for(site.old.cluster_id, end, may_be_earlier=False)
+    life.release()
+
+
+def test_a_shutdown_does_not_take_data_without_members_for_flushed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shutdown, "peers_of", lambda _: {})
+    monkeypatch.setattr(shutdown, "live_nodes", list)
+    monkeypatch.setattr(shutdown, "survey", lambda *_: site.reports())
+    assert shutdown._flush("g", None, 1.0) is None
+    site.start()
+    assert "no member runs" in str(shutdown._flush("g", None, 1.0))
+
+
+def test_a_keeper_does_not_wait_for_a_newcomers_probe(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    begun: list[str] = []
+    monkeypatch.setattr(probing, "begin_check", lambda *_: begun.append("probe"))
+    monkeypatch.setattr(copy_start, "wait_for_all", lambda *_: [])
+    start = InProcess(site, site.options(), "keeper")
+    for _ in range(2):
+        with pytest.raises(Undecided, match="checking its access"):
+            start.why_unfit(NODES[1], NODES[:1])
+    monkeypatch.setattr(copy_start, "wait_for_all", lambda refs, _: refs)
+    monkeypatch.setattr(copy_start, "answer_of", lambda *_: BucketForbidden("no", node=probing.name_of(NODES[1])))
+    assert (start.why_unfit(NODES[1], NODES[:1]), begun) == ("no", ["probe"])
 
 
 def test_a_new_group_has_no_genesis_without_its_claim(site: Site) -> None:
