@@ -8,12 +8,12 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import ray
 
@@ -72,10 +72,17 @@ def about_this_cluster() -> dict[str, str]:
     return {SESSION: context.get_session_name(), "head": context.gcs_address}
 
 
+async def _seed(seeding: SeedWriter, reader: PointReader, first: Command | None) -> None:
+    async for chunk in reader.chunks():
+        seeding.write(chunk)
+    seeding.finish([entry async for piece in reader.entries() for entry in piece], Term(0), first)
+
+
 class NewLife:
     """One start's hold on the path. The steps are `preview`, `claim`, perhaps `download`, and `begin`; or `release`.
 
-    The steps block, and run one at a time. `progress` and `release` may be called meanwhile.
+    The steps block, and run one at a time. `progress` and `release` may be called meanwhile. So no method is a
+    coroutine: Ray would run all calls of such an actor in one thread.
     """
 
     def __init__(self, options: GroupOptions, maker: str = "") -> None:
@@ -122,9 +129,11 @@ class NewLife:
         """Waits for the present owner, claims the path, and decides again. Raises as `preview`, and `PathOwned`."""
         starter = self._starter
         assert starter is not None, "a claim without a preview"
-        while isinstance(
-            plan := self._repeated(lambda: starter.poll(min(time.time_ns() // 1000, CLOCK_US_MAX))), Waiting
-        ):
+
+        def poll() -> StartPlan | Waiting:
+            return complete(starter.poll(min(time.time_ns() // 1000, CLOCK_US_MAX)))
+
+        while isinstance(plan := self._repeated(poll), Waiting):
             left_s = COUNTDOWN_S * math.ceil(plan.left_s / COUNTDOWN_S)
             self._progress = f"{self._bucket.uri} belongs to {plan.owner}, which counts as dead within {left_s} s"
             self._ended.wait(POLL_S)
@@ -167,8 +176,9 @@ class NewLife:
 
     def begin(self, cluster_id: bytes) -> None:
         """Ties the claim to this cluster. Raises `PathOwned`, `BucketError`."""
-        assert self._plan is not None, "a life without a plan"
-        self._repeated(partial(self._plan.begin_life, cluster_id))
+        plan = self._plan
+        assert plan is not None, "a life without a plan"
+        self._repeated(lambda: complete(plan.begin_life(cluster_id)))
 
     def settle(self) -> None:
         """Gives the downloaded directory its name. Only an empty directory may be in its place."""
@@ -186,12 +196,12 @@ class NewLife:
             if self._plan is not None and self._plan.claim is not None:
                 complete(self._plan.claim.release())
 
-    def _repeated(self, step: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def _repeated(self, step: Callable[[], T]) -> T:
         """Repeats a step that finds the bucket unreachable. The probe has just passed, so the trouble is new."""
         until_s = math.inf
         while True:
             try:
-                return complete(step())
+                return step()
             except BucketUnreachable as failure:
                 until_s = min(until_s, time.monotonic() + REPEAT_S)
                 self._progress = f"trying again: {failure}"
@@ -245,7 +255,7 @@ class NewLife:
             members=members,
         )
 
-    async def _download(self) -> bytes:
+    def _download(self) -> bytes:
         assert self._plan is not None, "a download without a plan"
         found, point = self._plan.survey, self._plan.point
         assert found is not None, "a download without a survey"
@@ -256,21 +266,19 @@ class NewLife:
 
         self._progress = f"restoring {found.uri}"
         reader = PointReader(self._bucket, found, point, report)
-        header = await reader.header()
+        header = complete(reader.header())
         count = admission.judge_copy(self._options, header.genesis.settings, header.meta.configuration)
-        first = self._first_command(point.life.number, has_survivors=await self._has_survivors(found))
+        first = self._first_command(point.life.number, has_survivors=self._has_survivors(found))
         places = [MemberId(number) for number in range(count)]
         with named_failures(self._place.path), SeedWriter(self._place, header.genesis, places, header.meta) as seeding:
-            async for chunk in reader.chunks():
-                seeding.write(chunk)
-            seeding.finish([entry async for piece in reader.entries() for entry in piece], Term(0), first)
+            complete(_seed(seeding, reader, first))
         return seeding.genesis.cluster_id
 
-    async def _has_survivors(self, found: Survey) -> bool:
+    def _has_survivors(self, found: Survey) -> bool:
         """Whether holders of the last life's locks may still run. They do not outlive their Ray cluster."""
         if self._options.take_over or self._options.restore_point is not None or found.life is None:
             return True
-        return (await read_owner(self._bucket, found.life.number)).about.get(SESSION) == about_this_cluster()[SESSION]
+        return complete(read_owner(self._bucket, found.life.number)).about.get(SESSION) == about_this_cluster()[SESSION]
 
     def _first_command(self, origin: int | None, *, has_survivors: bool) -> Command | None:
         """origin: the number of the life that the state is from, if the path knows it."""

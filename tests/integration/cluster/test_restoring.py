@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import shutil
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -14,6 +16,9 @@ from raft_actors import kv
 from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.flushing import end_copy
 from raft_actors.cluster.shutdown import stop_group
+from raft_actors.copy.beginning import Starter
+from raft_actors.copy.bucket import complete
+from raft_actors.copy.real_bucket import open_bucket
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FlushFailed, HasQuorum, OptionsDiffer
 from tests.support.cluster.shell import Shell
@@ -50,11 +55,20 @@ def test_a_store_outlives_its_disks(
         kv.start(group_name, config=kv.Config(limits=kv.Limits(key_bytes_max=10)), **options)
     assert not actors_of(group_name)
 
+    rival = Starter(open_bucket(f"{tmp_path}/copy/{group_name}"), clock=time.monotonic, rng=Random(1))
+    plan: Any = complete(rival.poll(0))
     sentences: list[str] = []
-    options |= {"members": 2, "config": CONFIG, "must_exist": True, "on_progress": sentences.append}
+
+    def on_progress(sentence: str) -> None:
+        sentences.append(sentence)
+        if "belongs to owner 2" in sentence:  # another start holds the path, until this one is seen to wait for it
+            complete(plan.claim.release())
+
+    options |= {"members": 2, "config": CONFIG, "must_exist": True, "on_progress": on_progress}
     with ThreadPoolExecutor(STARTERS) as starters:
         store, *others = starters.map(lambda _: kv.start(group_name, **options), range(STARTERS))
     assert {each.began for each in (store, *others)} == {"restored"}
+    assert any("belongs to owner 2" in each for each in sentences), sentences
     assert any("its state is being sent to member 1" in each for each in sentences), sentences
     assert [line.row()["is"] for line in kv.membership(group_name).list()] == ["voter", "voter"]
     assert store.get_versioned("k") == kv.Versioned("only the shutdown uploads this", version)
@@ -65,7 +79,7 @@ def test_a_store_outlives_its_disks(
     eventually(lambda: ray.get(keeper_of(group_name).progress.remote())["began"] == "resumed")
     assert kv.start(group_name, take_over=True, **options).began == "running"
     store.flush(timeout_s=PATIENCE_S)
-    assert owner_of(group_name) == 2
+    assert owner_of(group_name) == 3
 
 
 def test_a_store_gets_a_copy_loses_it_for_a_while_and_is_recovered(
