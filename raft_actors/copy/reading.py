@@ -18,6 +18,7 @@ from raft_actors.copy.formats import (
     decode_sign,
 )
 from raft_actors.copy.layout import (
+    OWNERS,
     ClaimName,
     Listing,
     ManifestName,
@@ -29,6 +30,7 @@ from raft_actors.copy.layout import (
     end_of,
 )
 from raft_actors.copy.limits import LIMITS, CopyLimits
+from raft_actors.copy.owners import path_owned, read_owner
 from raft_actors.copy.survey import Flaw, Point, Survey
 from raft_actors.core.entries import Entry
 from raft_actors.core.types import EntryId
@@ -99,7 +101,7 @@ class _Log:
 
 
 class PointReader:
-    """Reads one point of a survey. Each call raises `CopyDamaged`, `CopyNewer`, `BucketError`."""
+    """Reads one point of a survey. Each call raises `CopyDamaged`, `CopyNewer`, `PathOwned`, `BucketError`."""
 
     def __init__(
         self,
@@ -115,23 +117,27 @@ class PointReader:
     async def header(self) -> Manifest:
         """Returns the genesis of the cluster that took the snapshot, and what the snapshot stands for."""
         name = self._point.snapshot
-        return self._decoded(decode_manifest, name, await self._bucket.get(str(name)))
+        return await self._decoded(decode_manifest, name, await self._bucket.get(str(name)))
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Yields the snapshot's state, in chunks of at most 4 MiB."""
         async for name, data in self._fetcher.fetch(self._point.snapshot.parts()):
-            yield self._decoded(decode_part, name, data)
+            yield await self._decoded(decode_part, name, data)
 
     async def entries(self) -> AsyncIterator[Sequence[Entry]]:
         """Yields the entries behind the snapshot, each once, piece by piece."""
         log = _Log(end_of(self._point.snapshot.upload))
         async for name, data in self._fetcher.fetch(self._point.pieces):
-            yield self._decoded(lambda name, data: log.extend(name, decode_piece(name, data)), name, data)
+            yield await self._decoded(lambda name, data: log.extend(name, decode_piece(name, data)), name, data)
 
-    def _decoded(self, decode: Callable[[N, bytes | None], T], name: N, data: bytes | None) -> T:
+    async def _decoded(self, decode: Callable[[N, bytes | None], T], name: N, data: bytes | None) -> T:
         try:
             return decode(name, data)
         except BadObject as why:
+            # A later owner may have cleaned the object up. Advice to choose an earlier point would undo its writes.
+            number = Listing(await self._bucket.list(OWNERS)).highest_owner
+            if number > self._survey.listing.highest_owner:
+                raise path_owned(self._bucket.uri, await read_owner(self._bucket, number)) from why
             raise self._survey.damaged(Flaw(str(name), str(why))) from why
 
 
