@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination bench-copy bench-serve demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks lost-clusters clean release-data
+.PHONY: help bench-coordination bench-copy bench-serve demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-copies sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks lost-clusters clean release-data
 
 help: ## say what there is
 	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
@@ -149,6 +149,9 @@ soak: $(STAMP) ## LOAD=full|idle MINUTES=5: no new leader and no growth while no
 sim: $(STAMP) ## SEEDS=200000 or MINUTES=30, FIRST=1, EVENTS=400: worlds from seeds; goes on where it was interrupted
 	$(BIN)/python -m tests.simulation.sim run --workers $$(nproc) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(EVENTS),--events $(EVENTS)) \
 		$(if $(FIRST),--first $(FIRST)) $(if $(filter-out file default,$(origin MINUTES)),--minutes $(MINUTES))
+
+sim-copies: $(STAMP) ## SEEDS=2000: clusters that share a faulty bucket, interrupted at each call in turn, and from seeds
+	$(BIN)/python -m tests.simulation.copies run --workers $$(nproc) $(if $(SEEDS),--seeds $(SEEDS))
 
 catalogue: $(STAMP) ## REPEAT=1 ROWS=all|real-time: the rows of Ruaft's and of MIT's suites, on many worlds and on real actors
 	$(BIN)/python -m pytest -n 2 --dist worksteal -o timeout=1800 -m catalogue tests/simulation/sim

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 
 from raft_actors.application.host import ApplicationHost, ApplicationStopped
 from raft_actors.application.settings import decode_settings
+from raft_actors.kv.server.machine import KVMachine
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.protocol.application_messages import (
@@ -62,7 +63,10 @@ class Application:
     def __init__(self, settings: bytes, state: Iterable[bytes] | None = None) -> None:
         """`state`: of a snapshot; None: it begins with nothing."""
         self.journal = Journal()
-        self.host = ApplicationHost(self.journal, decode_settings(settings).sessions)
+        decoded = decode_settings(settings)
+        self.store = KVMachine.from_settings(decoded.machine) if decoded.machine else None
+        """Takes the journal's place if the settings are those of a store."""
+        self.host = ApplicationHost(self.journal if self.store is None else self.store, decoded.sessions)
         self.slices = SliceGiver()
         if state is not None:
             self.host.restore(map(memoryview, state))

@@ -71,12 +71,12 @@ class MemoryDisks:
 class FaultyDisks:
     """The product's files in a file system with a page cache."""
 
-    def __init__(self, *, segment_bytes_max: int = SEGMENT_BYTES_MAX) -> None:
+    def __init__(self, *, segment_bytes_max: int = SEGMENT_BYTES_MAX, seed: int = 0) -> None:
         self._segment_bytes_max = segment_bytes_max
         self.keep: Keep = nothing
         """What a power cut leaves of what was not synced."""
         self._files: dict[MemberId, FaultyFiles] = {}
-        self._drawn = 0
+        self._drawn = seed
 
     def files(self, member_id: MemberId) -> FaultyFiles:
         if member_id not in self._files:

@@ -61,6 +61,7 @@ class Member:
         self.reads: dict[int, Read] = {}
         self.notes: list[tuple[str, dict[str, object]]] = []
         self.failure: str | None = None
+        self.copy_uri: str | None = None
         self.beaten_ms = 0
         self.start = 0
         self._writing: tuple[Record, ...] = ()
@@ -114,6 +115,7 @@ class Member:
             rng=rng,
             ports=self,
             log_bytes=storage.log_bytes,
+            copy_uri=self.copy_uri,
         )
         self._checks.started(self)
 

@@ -72,9 +72,12 @@ class SteppedGroup:
         self._told: dict[MemberId, tuple[int, int]] = {}
         self._read_count = self._save_count = 0
         self._transfer_count = 0
-        listed = {MemberId(number): number not in set(non_voters) for number in range(1, size + 1)}
         places = map(MemberId, range(1, size + spare + 1))
         self.members = {number: Member(number, self.network, self.tell, self.checks) for number in places}
+        self._bootstrap({MemberId(number): number not in set(non_voters) for number in range(1, size + 1)}, sessions)
+
+    def _bootstrap(self, listed: dict[MemberId, bool], sessions: SessionLimits | None) -> None:
+        """Starts these members, each a voter or not, on empty disks."""
         storages = {number: self.disks.open(number) for number in listed}
         lines = tuple(
             Line(member_id=number, directory_id=storages[number].recovered.incarnation.directory_id, voter=voter)

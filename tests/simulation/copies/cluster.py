@@ -1,0 +1,327 @@
+"""One Ray cluster with its disks, and the calls that its user makes: start, write, flush, shut down.
+
+The decisions are the product's. This file makes its calls in the order of `raft_actors/cluster`, without Ray.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from raft_actors.application.flushes import HOLD_MS
+from raft_actors.copy.beginning import Action, LocalData, Starter, StartPlan
+from raft_actors.copy.owners import Ownership, Waiting
+from raft_actors.copy.reading import PointReader
+from raft_actors.core.entries import Command, Configuration, Genesis
+from raft_actors.core.entries import Member as Line
+from raft_actors.core.types import LogIndex, MemberId, Term
+from raft_actors.errors import BucketError, CopyDamaged, CopyRefused
+from raft_actors.kv.protocol.commands import encode_skip, encode_skips_beyond
+from raft_actors.protocol.application_messages import ReadAt
+from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.protocol.client_messages import QueryAnswer, QueryDone, Uploading
+from raft_actors.protocol.entries import cluster_id_of
+from raft_actors.storage.seeding import SeedTarget, SeedWriter
+from tests.simulation.copies.bucket import EPOCH_S, Connection
+from tests.simulation.copies.checks import Store, require
+from tests.simulation.copies.history import SETTINGS, encode_write, read_point, replay
+from tests.simulation.copies.members import PLACES, Members
+from tests.simulation.rig.disks import GROUP, SEGMENT_BYTES_MAX, FaultyDisks
+from tests.support.storage.faulty_files import PATH
+
+if TYPE_CHECKING:
+    from tests.simulation.copies.world import World
+
+T = TypeVar("T")
+
+FLUSH_S: Final = 30.0
+POLL_S: Final = 0.25
+TRIES_MAX: Final = 8
+"""Of one call of a start, while the bucket fails."""
+
+
+@dataclass
+class Directories:
+    disks: FaultyDisks
+    genesis: Genesis
+    store: Store
+    last_index: int | None = None
+    """Known once the members have stopped."""
+
+    def as_found(self) -> LocalData:
+        return LocalData(cluster_id=self.genesis.cluster_id, has_majority=True, last_index=self.last_index)
+
+
+class Cluster:
+    def __init__(self, world: World, name: str) -> None:
+        self.world, self.name = world, name
+        self.members: Members | None = None
+        """While they run."""
+        self.is_serving = False
+        self.refusal: Exception | None = None
+        """Why the last start failed."""
+        self.clock_ahead_s = 0.0
+        self._local: Directories | None = None
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._word_count = self._store_count = 0
+
+    @property
+    def has_path(self) -> bool:
+        """Whether its members run with the path."""
+        return self.members is not None and self.members.has_path
+
+    @property
+    def has_foreign_data(self) -> bool:
+        """Whether its disks hold a store that the path does not know."""
+        return self._local is not None and self.world.checks.record_of(self._local.store) is None
+
+    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Runs a coroutine that ends when the cluster dies."""
+        task = self.world.spawn(coroutine)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+        return task
+
+    def connect(self, member_id: MemberId | None = None) -> Connection:
+        return Connection(self.world.server, partial(self.world.before_call, self, member_id))
+
+    def _note(self, what: str) -> None:
+        self.world.note(self, what)
+
+    def _now_us(self) -> int:
+        return round((EPOCH_S + self.world.loop.time() + self.clock_ahead_s) * 1e6)
+
+    # -- ends ---------------------------------------------------------------------------------------------------------
+
+    def die(self, *, keeps_disks: bool) -> None:
+        self._note("cluster died, disks kept" if keeps_disks else "cluster died, disks lost")
+        for task in self._tasks:
+            task.cancel()
+        self._stop_members()
+        if not keeps_disks:
+            self._local = None
+
+    def _stop_members(self) -> None:
+        if self.members is not None:
+            assert self._local is not None
+            self.members.settle()
+            self._local.last_index = max(engine.state.log.last.index for _, engine in self.members.running())
+            self.members.stop()
+        self.members, self.is_serving = None, False
+
+    async def shut_down(self) -> bool:
+        """Returns whether the orderly end is in the copy. The members stop in any case."""
+        members, loop = self.members, self.world.loop
+        has_ended = False
+        if members is not None and (leader := members.leading()) is not None and (copy := leader.running().copy):
+            for _, engine in members.running():
+                assert engine.copy is not None
+                engine.copy.refuse_writes(engine.now_ms() + round(2 * FLUSH_S * 1000))
+            covered, until_s = members.store.history, loop.time() + FLUSH_S
+            if self._read_index(members) is not None:
+                copy.end(members.clock.time_ms)
+                while copy.is_ending and loop.time() < until_s:
+                    await asyncio.sleep(POLL_S)
+            if has_ended := copy.has_ended:
+                self.world.checks.flushed(members.store, covered)
+        self._note("orderly end" if has_ended else "shutdown without a flush")
+        self._stop_members()
+        return has_ended
+
+    # -- a running store ----------------------------------------------------------------------------------------------
+
+    def write(self, count: int = 1) -> bool:
+        """Returns whether the last write was acknowledged. A leader that is cut off gets some too."""
+        members = self.members
+        if members is None or not self.is_serving:
+            return False
+        for _ in range(count):
+            if members.isolated is not None and self.world.rng.random() < 0.3:
+                self._propose(members, members.isolated)
+            leader = members.leading()
+            word = "" if leader is None else self._propose(members, leader.member_id)
+        return bool(word) and members.store.history.words.endswith(f"{word} ")
+
+    def _propose(self, members: Members, member_id: MemberId) -> str:
+        self._word_count += 1
+        word = f"{self.name}{self._word_count}"
+        application = members.peers[member_id].application
+        assert application is not None
+        assert application.store is not None
+        preface = [] if application.store.write_count else [encode_skip(self._now_us(), from_a_state=False)]
+        members.propose_all(member_id, [*preface, encode_write(word)])
+        members.settle()
+        return word
+
+    async def flush(self) -> bool:
+        """Returns whether it succeeded."""
+        members, loop = self.members, self.world.loop
+        if members is None:
+            return False
+        covered, until_s = members.store.history, loop.time() + FLUSH_S
+        index: LogIndex | None = None
+        while self.members is members and loop.time() < until_s:
+            index = index or self._read_index(members)
+            answer: asyncio.Future[QueryAnswer] = loop.create_future()
+            if index is not None and (leader := members.leading()) is not None:
+                flushes, copy, now_ms = leader.flushes, leader.running().copy, members.clock.time_ms
+                if flushes.wait(index, 1, now_ms + HOLD_MS, answer.set_result) and copy is not None:
+                    copy.want(index, now_ms)
+                    await asyncio.wait([answer], timeout=HOLD_MS / 1000)
+                    flushes.expire(members.clock.time_ms)
+                if isinstance(answer.result(), QueryDone):
+                    self._note("flush returned")
+                    self.world.checks.flushed(members.store, covered)
+                    return True
+                if not isinstance(answer.result(), Uploading):
+                    self._note(f"flush refused: {type(answer.result()).__name__}")
+                    return False
+            else:
+                await asyncio.sleep(POLL_S)
+        self._note("flush timed out")
+        return False
+
+    def _read_index(self, members: Members) -> LogIndex | None:
+        if (leader := members.leading()) is None:
+            return None
+        read = members.read(leader.member_id)
+        members.settle()
+        return read.answer.index if isinstance(read.answer, ReadAt) else None
+
+    # -- starts -------------------------------------------------------------------------------------------------------
+
+    def start_without_path(self) -> None:
+        self._note("start without the path")
+        self._local = self._local or self._create()
+        self._run(self._local, has_path=False)
+        self.is_serving = True
+
+    async def start(self, *, take_over: bool = False, point: str | None = None) -> bool:
+        """Returns whether the store serves. If not, `refusal` says why."""
+        assert self.members is None, f"{self.name} runs"
+        self.world.trace(f"{self.name}: starts, take_over={take_over} point={point}")
+        self.refusal, claim = None, None
+        try:
+            plan = await self._plan(take_over, point)
+            claim = plan.claim
+            await self._carry_out(plan, take_over, point)
+            if plan.needs_flush and not await self.flush():
+                raise BucketError("the first snapshot did not go up")
+        except (BucketError, CopyRefused) as refusal:
+            # Only a chosen point may vanish under a start: its owner's clean-up may be under way.
+            require(point or not isinstance(refusal, CopyDamaged), "no damage without a cause", str(refusal))
+            self.refusal = refusal
+            self._note(f"start refused: {type(refusal).__name__}")
+            self._stop_members()
+            if claim is not None:
+                await claim.release()
+            return False
+        assert self.members is not None
+        self._note("start: " + ("chosen point" if point else plan.action.value if plan.survey else "path unreadable"))
+        store = self.members.store
+        self.is_serving = True
+        if plan.action is Action.RESTORE:  # what it serves must not be taken back
+            self.world.checks.flushed(store, store.history)
+        return True
+
+    async def _plan(self, take_over: bool, point: str | None) -> StartPlan:
+        world, local = self.world, self._local
+        starter = Starter(
+            self.connect(),
+            clock=world.loop.time,
+            rng=world.rng,
+            local=[] if local is None else [local.as_found()],
+            take_over=take_over,
+            point=point,
+            about={"cluster": self.name},
+            limits=world.options.limits,
+        )
+        while isinstance(plan := await _retried(lambda: starter.poll(self._now_us())), Waiting):
+            world.counts["start waited for an owner"] += 1
+            await asyncio.sleep(2)
+        return plan
+
+    async def _carry_out(self, plan: StartPlan, take_over: bool, point: str | None) -> None:
+        local, claim = self._local, plan.claim
+        if plan.cluster_id is None:
+            assert claim is not None
+            new = self._create() if plan.action is Action.CREATE else await self._restore(plan, claim)
+            if local is not None and point is None:
+                self._note("local data set aside")
+                assert plan.survey is not None
+                self.world.checks.set_aside(local.store, plan.survey)
+            local = new
+        assert local is not None
+        if claim is not None:
+            if point is not None or (take_over and plan.action is Action.ADOPT and self.has_foreign_data):
+                local.store.replaces_before = claim.owner.life.number
+            await _retried(partial(plan.begin_life, local.genesis.cluster_id))
+        self._local = local
+        self._run(local, has_path=True)
+
+    def _run(self, local: Directories, *, has_path: bool) -> None:
+        self.members = Members(self, local.store, local.genesis, local.disks, has_path=has_path)
+
+    def _new_store(self, genesis: Genesis) -> Store:
+        self._store_count += 1
+        store = Store(f"{self.name}#{self._store_count}", genesis.cluster_id)
+        self.world.checks.stores[genesis.cluster_id] = store
+        return store
+
+    def _create(self) -> Directories:
+        disks = FaultyDisks(seed=self.world.rng.getrandbits(32))
+        storages = {number: disks.open(number) for number in PLACES}
+        lines = tuple(
+            Line(member_id=number, directory_id=storage.recovered.incarnation.directory_id, voter=True)
+            for number, storage in storages.items()
+        )
+        for storage in storages.values():
+            storage.close()
+        genesis = Genesis(
+            cluster_id=cluster_id_of(GROUP, lines, SETTINGS),
+            group=GROUP,
+            configuration=Configuration(members=lines),
+            settings=SETTINGS,
+        )
+        return Directories(disks, genesis, self._new_store(genesis))
+
+    async def _restore(self, plan: StartPlan, claim: Ownership) -> Directories:
+        world, found, point = self.world, plan.survey, plan.point
+        assert found is not None
+        assert point is not None
+        reader = PointReader(self.connect(), found, point, limits=world.options.limits)
+        header = await _retried(reader.header)
+        chunks, entries = await _retried(partial(read_point, reader))
+        await claim.keep_alive()
+        world.counts["configuration restored"] += any(isinstance(entry.payload, Configuration) for entry in entries)
+        disks = FaultyDisks(seed=world.rng.getrandbits(32))
+        files = disks.files(PLACES[0])
+        place = SeedTarget(
+            path=PATH,
+            group=GROUP,
+            member_id=PLACES[0],
+            segment_bytes_max=SEGMENT_BYTES_MAX,
+            allow_unsafe_data_dir=False,
+            suffix="",
+        )
+        seeding = SeedWriter(place, header.genesis, PLACES, header.meta, files=files)
+        for chunk in chunks:
+            seeding.write(chunk)
+        skips = encode_skips_beyond(claim.owner.floor_us, claim.owner.life.number - point.life.number, pause_ms=0)
+        seeding.finish(entries, Term(0), Command(data=join_batches([raw_batch(skips)])))
+
+        store = self._new_store(seeding.genesis)
+        world.checks.restored(store, found, point, replay(chunks, entries))
+        return Directories(disks, seeding.genesis, store)
+
+
+async def _retried(call: Callable[[], Awaitable[T]]) -> T:
+    for _ in range(TRIES_MAX - 1):
+        try:
+            return await call()
+        except BucketError:
+            await asyncio.sleep(1)
+    return await call()

@@ -1,0 +1,75 @@
+"""Names each world by a kind and a number, and says what a campaign of them must bring about."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from tests.campaigns import Finding, UnitResult
+from tests.simulation.copies.bucket import Fate
+from tests.simulation.copies.random_worlds import act_at_random, world_of
+from tests.simulation.copies.stepwise import CALLS, EPISODES, INTERRUPTIONS, interrupt_episode
+from tests.simulation.copies.world import Script, World, WorldFailed
+
+RANDOM: Final = "random"
+KINDS: Final = (RANDOM, *EPISODES)
+
+SEEN_IN_A_SAMPLE: Final = (
+    *(fate.value for fate in Fate),
+    *(f"interrupted by {each.__name__}" for each in INTERRUPTIONS),
+    *(f"{kind} {how}" for kind in ("piece", "part", "manifest") for how in ("written", "deleted")),
+    *(f"start: {how}" for how in ("create", "resume", "adopt", "restore", "chosen point")),
+    "start refused: PathOwned",
+    "flush returned",
+    "flush refused: Deposed",
+    "deposed store refuses writes",
+    "upload by a replaced leader",
+    "listing of no moment",
+    "snapshot behind a gap",
+    "hourly snapshot kept",
+    "configuration restored",
+    "orderly end",
+    "damage refused",
+    "damage cost nothing",
+)
+SEEN_IN_A_CAMPAIGN: Final = (
+    *SEEN_IN_A_SAMPLE,
+    *(f"start refused: {error}" for error in ("BucketError", "CopyForeign", "NoSuchPoint")),
+    "start: path unreadable",
+    "cluster died in a start",
+    "local data set aside",
+    "flush timed out",
+    "process stalled before a call",
+    "overlap restored",
+    "point of three lives restored",
+)
+
+
+def make(kind: str, number: int) -> tuple[World, Script]:
+    if kind == RANDOM:
+        return world_of(number), act_at_random
+    return World(0), partial(interrupt_episode, kind, number)
+
+
+def last_number(episode: str) -> int:
+    """Returns the number of the world that interrupts an episode's last call. Raises `WorldFailed`."""
+    world, script = make(episode, 0)
+    world.play(script)
+    return world.counts[CALLS] * len(INTERRUPTIONS)
+
+
+def run_unit(unit: int, *, units: Sequence[tuple[str, range]]) -> UnitResult:
+    kind, numbers = units[unit]
+    counters: Counter[str] = Counter()
+    findings = []
+    for number in numbers:
+        world, script = make(kind, number)
+        try:
+            world.play(script)
+        except WorldFailed as failed:
+            replay = f"python -m tests.simulation.copies search {kind} --first {number} --count 1"
+            findings.append(Finding(rule=failed.rule, text=str(failed), replay=replay))
+        counters += world.counts + Counter([f"worlds: {kind}"])
+    return UnitResult(done=len(numbers), counters=counters, findings=tuple(findings))

@@ -1,0 +1,190 @@
+"""Worlds that interrupt an episode at one of its calls to the bucket: at each call in turn, and in each way.
+
+An episode prepares the bucket undisturbed, and returns the tasks whose calls are interrupted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from raft_actors.core.types import MemberId
+from tests.simulation.copies.bucket import Fate
+from tests.simulation.copies.checks import require
+from tests.simulation.copies.cluster import Cluster
+from tests.simulation.copies.world import World
+
+Tasks: TypeAlias = list[asyncio.Task[None]]
+
+ROUNDS_TO_CLEAN: Final = 4
+"""Rounds of `_work` after which nothing that was in the copy before is among its three newest snapshots."""
+
+
+async def _work(cluster: Cluster, rounds: int = 1) -> None:
+    """Each round has enough pieces for a snapshot."""
+    for _ in range(rounds * cluster.world.options.limits.snapshot_pieces):
+        if cluster.write():
+            await cluster.flush()
+            await asyncio.sleep(0.3)
+
+
+async def _used(cluster: Cluster, rounds: int) -> None:
+    """Leaves a running store that has flushed."""
+    require(await cluster.start(), "a start succeeds", str(cluster.refusal))
+    await _work(cluster, rounds)
+    cluster.write()
+    require(await cluster.flush(), "a flush returns", "without any fault")
+
+
+async def _start_and_work(cluster: Cluster, **options: Any) -> None:
+    if await cluster.start(**options):
+        assert cluster.members is not None
+        cluster.members.fill_places()
+        await _work(cluster)
+
+
+# -- episodes ----------------------------------------------------------------------------------------------------------
+
+
+async def creation(a: Cluster, b: Cluster) -> Tasks:
+    return [a.spawn(_start_and_work(a))]
+
+
+async def clean_up(a: Cluster, b: Cluster) -> Tasks:
+    """The oldest snapshots are of an earlier hour."""
+    await _used(a, 1)
+    await asyncio.sleep(a.world.options.limits.hour_s)
+    await _work(a, 3)
+    return [a.spawn(_work(a))]
+
+
+async def gap(a: Cluster, b: Cluster) -> Tasks:
+    """The members compact their logs while the bucket is away."""
+    await _used(a, 1)
+    assert a.members is not None
+    a.world.server.faults, a.world.server.fault_rate = [Fate.REFUSED], 1
+    for _ in range(3):
+        a.write(2)
+        a.members.compact()
+    a.world.server.fault_rate = 0
+    return [a.spawn(_work(a))]
+
+
+async def orderly_end(a: Cluster, b: Cluster) -> Tasks:
+    await _used(a, 1)
+    a.write(2)
+
+    async def end_and_resume() -> None:
+        await a.shut_down()
+        if await a.start() and a.write():
+            await a.flush()
+
+    return [a.spawn(end_and_resume())]
+
+
+async def restore(a: Cluster, b: Cluster) -> Tasks:
+    """The copy's last life has no snapshot of its own, and its log has changes of the membership."""
+    await _used(b, 0)
+    await b.shut_down()
+    b.die(keeps_disks=False)
+    await _used(a, 0)
+    assert a.members is not None
+    a.members.fill_places()
+    await a.flush()
+    a.write()
+    a.die(keeps_disks=False)
+    await asyncio.sleep(a.world.options.limits.dead_after_s)
+    b.clock_ahead_s = -86_400
+    return [b.spawn(_start_and_work(b))]
+
+
+async def take_over(a: Cluster, b: Cluster) -> Tasks:
+    await _used(a, 2)
+    return [a.spawn(_work(a)), b.spawn(_start_and_work(b, take_over=True))]
+
+
+async def earlier_point(a: Cluster, b: Cluster) -> Tasks:
+    """The oldest point, which the running owner is about to delete."""
+    await _used(a, 3)
+    point = a.world.checks.survey().points[-1].name
+    return [a.spawn(_work(a)), b.spawn(_start_and_work(b, take_over=True, point=point))]
+
+
+async def first_path(a: Cluster, b: Cluster) -> Tasks:
+    """A store that has had no path replaces another one's copy."""
+    await _used(a, 1)
+    b.start_without_path()
+    b.write(3)
+    b.die(keeps_disks=True)
+    return [b.spawn(_start_and_work(b, take_over=True))]
+
+
+EPISODES: Final = {
+    episode.__name__: episode
+    for episode in (creation, clean_up, gap, orderly_end, restore, take_over, earlier_point, first_path)
+}
+
+
+# -- interruptions -----------------------------------------------------------------------------------------------------
+
+
+async def death(cluster: Cluster, member_id: MemberId | None, *, keeps_disks: bool = False) -> Fate:
+    """The cluster dies, and its call lands after the next cluster has gone on."""
+    world = cluster.world
+    world.server.late_s = (4000,)
+    world.loop.call_soon(partial(cluster.die, keeps_disks=keeps_disks))
+    world.follow_with(_rival(cluster if keeps_disks else world.clusters[-1], take_over=False))
+    return Fate.LATE
+
+
+async def power_cut(cluster: Cluster, member_id: MemberId | None) -> Fate:
+    """The same, but the cluster starts again on its disks."""
+    return await death(cluster, member_id, keeps_disks=True)
+
+
+async def lost_answer(cluster: Cluster, member_id: MemberId | None) -> Fate:
+    return Fate.ANSWER_LOST
+
+
+async def other_cluster(cluster: Cluster, member_id: MemberId | None) -> Fate:
+    """The call waits while another cluster takes the path and cleans up."""
+    await asyncio.wait([cluster.world.follow_with(_rival(cluster.world.clusters[-1], take_over=True))])
+    return Fate.ANSWERED
+
+
+async def other_leader(cluster: Cluster, member_id: MemberId | None) -> Fate:
+    """The call waits while the next leader uploads and cleans up."""
+    if cluster.members is not None and member_id is not None and cluster.members.isolate_leader():
+        await asyncio.wait([cluster.world.follow_with(_work(cluster, ROUNDS_TO_CLEAN))])
+    return Fate.ANSWERED
+
+
+async def _rival(cluster: Cluster, *, take_over: bool) -> None:
+    await asyncio.sleep(0.01)
+    if await cluster.start(take_over=take_over):
+        await _work(cluster, cluster.world.rng.choice((0, ROUNDS_TO_CLEAN)))
+
+
+INTERRUPTIONS: Final = (death, power_cut, lost_answer, other_cluster, other_leader)
+CALLS: Final = "calls of an episode"
+
+
+async def interrupt_episode(episode: str, number: int, world: World) -> None:
+    """The number chooses the call and the interruption. The first call has the numbers 1 to 5; 0 interrupts nothing."""
+    call, kind = divmod(number - 1, len(INTERRUPTIONS))
+    interruption = INTERRUPTIONS[kind]
+    tasks = await EPISODES[episode](*world.clusters[:2])
+
+    async def interrupt(cluster: Cluster, member_id: MemberId | None) -> Fate | None:
+        world.counts[CALLS] += 1
+        if world.counts[CALLS] != call + 1:
+            return None
+        world.on_call = None
+        world.rng.seed(number)  # up to here, all worlds of the episode are the same
+        world.note(cluster, f"interrupted by {interruption.__name__}")
+        return await interruption(cluster, member_id)
+
+    world.on_call = interrupt
+    await asyncio.wait(tasks)
+    await asyncio.gather(*world.sequels)
