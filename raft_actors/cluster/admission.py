@@ -23,8 +23,9 @@ def nothing_to_resume(options: GroupOptions, reports: Sequence[NodeReport]) -> N
     group = options.group
     searched = sorted({f"{report.node.address}:{report.place}" for report in reports})
     searched += [] if options.copy is None else [options.copy.uri(group)]
+    places = "data_dir" if options.copy is None else "storage_path, data_dir"
     return NothingToResume(
-        f"group {group!r} has no data on any live node (looked in {', '.join(searched)}): look at the name, data_dir "
+        f"group {group!r} has no data on any live node (looked in {', '.join(searched)}): look at the name, {places} "
         "and $RAFT_ACTORS_HOME, and whether all disks are mounted and all nodes have joined; to begin an empty one, "
         "leave must_exist out",
         searched=searched,

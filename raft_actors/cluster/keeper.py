@@ -228,6 +228,8 @@ class Keeper:
                 self._trouble, self._surveyed = str(wait), NEVER
                 self._failures.clear(CHECKING)
             except Exception as failure:  # a failed check is reported and retried
+                if failure is self._refusal:  # the starter raises it
+                    break
                 self._trouble, self._surveyed = describe(failure), NEVER
                 self._failures.record(CHECKING, failure)
                 if not self._waiting_for and not self._actors.members:  # else a status would have no row to show it in

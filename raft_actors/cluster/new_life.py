@@ -238,10 +238,12 @@ class NewLife:
                     complete(claim.keep_alive())
 
     def _decision(self, plan: StartPlan) -> Decision:
-        members, record = self._options.members, None
+        members, record, warnings = self._options.members, None, plan.warnings
         if plan.survey is not None and plan.point is not None:
             header = complete(PointReader(self._bucket, plan.survey, plan.point).header())
             members = admission.judge_copy(self._options, header.genesis.settings, header.meta.configuration)
+            written = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(plan.survey.written_s(plan.point)))
+            warnings += (f"restored from {plan.survey.uri}: the point {plan.point.name}, written at {written}",)
         if plan.survey is not None and plan.cluster_id is not None:
             record = plan.survey.listing.life_of(plan.cluster_id)
         owner = record if plan.claim is None else plan.claim.owner
@@ -251,7 +253,7 @@ class NewLife:
             is_checked=plan.survey is not None,
             life=None if owner is None else str(owner.life),
             needs_flush=plan.needs_flush,
-            warnings=plan.warnings,
+            warnings=warnings,
             members=members,
         )
 

@@ -174,7 +174,7 @@ class Survey:
             "no other point is left: put the object back, or delete the copy to begin empty"
             if best is None
             else f"put the object back, or choose the point {best.name}, which ends at index {best.last.index} of "
-            f"owner {best.life.number}"
+            f"owner {best.life.number}, with restore_point= (--restore-point)"
         )
         return CopyDamaged(
             f"the copy at {self.uri} cannot be restored, because {' and '.join(map(str, flaws))}; {advice}",
