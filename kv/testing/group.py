@@ -22,7 +22,8 @@ from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from raft_actors.kv.server.change_log import Watched, Watchers
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.protocol.application_messages import Apply, Epoch
-from raft_actors.protocol.client_messages import ANSWER, QUERY_ANSWER, decode_query, decode_submit
+from raft_actors.protocol.client_messages import ANSWER, QUERY_ANSWER, QueryDone, decode_query, decode_submit
+from raft_actors.protocol.codec import join_pieces
 
 EPOCH: Final = Epoch(bytes(16))
 NO_DEADLINE_MS: Final = 2**62
@@ -65,8 +66,11 @@ class MemoryGroup:
         return ANSWER.encode(answer)
 
     def query(self, member_id: MemberId, data: bytes) -> bytes:
-        host = self.hosts[member_id]
-        host.read(next(self._tickets), decode_query(data).requests, self.index, NO_DEADLINE_MS)
+        host, query = self.hosts[member_id], decode_query(data)
+        if query.flush_index is not None:  # there is no copy to wait for, and code that flushes has to run
+            results = join_pieces([b""] * len(query.requests))
+            return QUERY_ANSWER.encode(QueryDone(results=results, failed=(), applied_index=self.index))
+        host.read(next(self._tickets), query.requests, self.index, NO_DEADLINE_MS)
         [(_, answer)] = host.take_answers()[1]
         return QUERY_ANSWER.encode(answer)
 

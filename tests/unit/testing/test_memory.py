@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import pickle
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -25,6 +27,13 @@ def test_every_way_to_a_store_leads_to_it_under_any_name(kv_store: kv.Client) ->
             client.append("seen", "x", fence=held)
     kv.shutdown("jobs", delete_data=True)
     assert (kv_store.get("seen"), started.began) == ("xxxxx", "running")
+
+
+def test_code_with_a_storage_path_runs_and_writes_no_copy(kv_store: kv.Client, tmp_path: Path) -> None:
+    store = kv.start("jobs", storage_path=str(tmp_path))
+    store.put("a", 1)
+    assert (store.flush(), store.submit_flush().result(LONG_S), asyncio.run(store.aio.flush())) == (None, None, None)
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_a_store_with_a_name_of_its_own_is_apart(kv_store: kv.Client) -> None:
