@@ -186,7 +186,7 @@ def _bucket(name: str, storage_path: str | os.PathLike[str], options: Mapping[st
 def _survey(bucket: Bucket) -> Survey:
     found = complete(survey(bucket))
     if not found.listing.objects:
-        raise NoSuchPoint(f"there is no copy at {bucket.uri}: check the path and the store's name", points=[])
+        raise NoSuchPoint(f"there is no copy at {bucket.uri}: check the path, and the store's name (--name)", points=[])
     return found
 
 

@@ -33,7 +33,7 @@ def _path_options(function: Callable[..., Any]) -> Callable[..., Any]:
 @copy.command("list")
 @_path_options
 def list_points(common: Common, **where: Any) -> None:
-    """The points of return, the newest first."""
+    """The points of return, the newest first. A bucket that does not answer takes a minute to fail."""
     report = kv.inspect_copy(common.name, **where)
     common.show([_row(point) for point in report.points], POINT_COLUMNS)
     for flaw in report.flaws:

@@ -175,18 +175,22 @@ def list_groups(common: Common) -> None:
 @cli.command(cls=Question)
 @command_options
 def status(common: Common) -> None:
-    """The members, as they say themselves. Exit code 1 without a quorum, 2 if that cannot be told."""
+    """The members, as they say themselves. Exit code 1 without a quorum or if it is deposed, 2 if that cannot be
+    told."""
     with common.connected():
         found = kv.status(common.name)
         way_back = "" if found.has_quorum else _way_back(common.name)
-    with preserve_exit_code(0 if found.has_quorum else NO):
+    deposed = next(filter(None, (member.deposed for member in found.members)), None)
+    with preserve_exit_code(0 if found.has_quorum and not deposed else NO):
         common.show(found.rows(), STATUS_COLUMNS)
         if found.keeper_failure:
             say(found.keeper_failure)
         for warning in filter(None, (member.warning for member in found.members)):
             say(warning)
-        if sentence := found.copy_trouble or copy_progress(found.members):
+        if not deposed and (sentence := found.copy_trouble or copy_progress(found.members)):
             say(sentence)
+    if deposed:
+        raise No(deposed)
     if not found.has_quorum:
         raise No(f"store {common.name!r} has no quorum: see the members' errors, or `raft-kv doctor`{way_back}")
 

@@ -13,7 +13,7 @@ from ray.actor import ActorClass
 
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.errors import ActorUnnamed
-from raft_actors.network.actors import head_timeout, runtime_context
+from raft_actors.network.actors import head_timeout, runtime_context, was_restarted
 from raft_actors.network.head import ask_head
 
 ANONYMOUS_NAMESPACE: Final = re.compile("[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
@@ -66,7 +66,7 @@ class RayHost:
     def is_restarted(self) -> bool:
         try:
             with head_timeout():
-                return bool(ask_head(lambda: self._context.was_current_actor_reconstructed))
+                return ask_head(was_restarted)
         except HeadUnreachable:
             return True
 

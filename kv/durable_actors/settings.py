@@ -32,6 +32,8 @@ class DurableSettings:
     def __post_init__(self) -> None:
         if isinstance(self.store, type):
             raise ConfigError('kv.durable takes arguments: write @kv.durable(store="name")')
+        if not isinstance(self.store, str):
+            raise ConfigError(f'store= is a {type(self.store).__name__}: give the store\'s name, as in store="jobs"')
         check_group(self.store)
         check_timeout(self.timeout_s)
         if self.key == "" or not (isinstance(self.key, str | None) or callable(self.key)):

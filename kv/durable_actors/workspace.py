@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 from raft_actors.kv.durable_actors.errors import FieldReadOnly, FieldUnavailable
 from raft_actors.kv.durable_actors.layout import entry_path
 from raft_actors.kv.durable_actors.owner import HeadOwner, OutgoingItem
+from raft_actors.kv.errors import KVError
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 from raft_actors.kv.protocol.values import decode
@@ -166,12 +167,19 @@ class Workspace:
                 )
         changes: Changes = {}
         for path, value in list(self._objects.items()):  # encoding a dict field takes its entries
-            encoded = None if value is MISSING else self._owner.encode(value)
+            encoded = None if value is MISSING else self._encode(path, value)
             if encoded != self._memory.values.get(path) and (encoded is None or encoded != self._pickles.get(path)):
                 changes[path] = encoded
         if changes:
             self.require_writable()
         return changes
+
+    def _encode(self, path: str, value: Any) -> Encoded:
+        try:
+            return self._owner.encode(value)
+        except KVError as refusal:
+            refusal.add_note(f"in the persisted field {path!r:.200}")
+            raise
 
 
 def unavailable() -> FieldUnavailable:

@@ -147,6 +147,7 @@ class ApplicationActor:
     ) -> None:
         prefer_this_process()
         log_to_stderr()
+        os.environ["RAY_WARN_BLOCKING_GET_INSIDE_ASYNC"] = "0"  # Ray also warns of a get in a thread beside the loop
         self._group = group
         self._member_id = member_id
         self._member = f"{group}/{member_id}"

@@ -516,6 +516,8 @@ class MemberStatus:
     """Why the last upload failed; cleared when one succeeds."""
     deposed: str | None = None
     """Names the cluster that has taken the copy. The member then serves no caller."""
+    dropped_copy: str | None = None
+    """The path of the copy that the group had until it was started without `storage_path`."""
     directory_id: str | None = None
     incarnation: int | None = None
     uptime_s: float | None = None
@@ -642,6 +644,16 @@ def low_priority(rows: Sequence[MemberStatus]) -> str | None:
     )
 
 
+def dropped_copy(rows: Sequence[MemberStatus]) -> str | None:
+    """A sentence if the group had a copy until its last start, which may have forgotten the option; else None."""
+    for path in filter(None, (row.dropped_copy for row in rows)):
+        return (
+            f"it was started without storage_path, so its copy at {path} gets no more writes: if that is a mistake, "
+            "shut it down and start it with the path"
+        )
+    return None
+
+
 def copy_trouble(rows: Sequence[MemberStatus]) -> str | None:
     """A sentence if the group is deposed, or its uploads fail; else None."""
     for row in rows:
@@ -690,6 +702,7 @@ def _warn(group: str, began: Began) -> None:
         next((row.keeper_failure for row in rows), None),
         *(row.warning for row in rows),
         None if began == "running" else low_priority(rows),
+        None if began == "running" else dropped_copy(rows),
     ]
     for sentence in filter(None, sentences):
         LOG.warning("group=%s %s", group, sentence)

@@ -59,7 +59,7 @@ from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError, RefusedError
 from raft_actors.failures import Failures, describe
-from raft_actors.network.actors import answer_of, begin, detached, find_actor
+from raft_actors.network.actors import answer_of, begin, detached, find_actor, was_restarted
 from raft_actors.network.names import faults_name, keeper_name, peer_name, recorder_name, server_name, shell_command
 from raft_actors.peer.status import PeerState
 from raft_actors.process import end_process, log_to_stderr
@@ -377,7 +377,7 @@ class Keeper:
         """
         options = restored or self._options
         if full := admission.directories_with_data(reports):
-            if ray.get_runtime_context().was_current_actor_reconstructed:
+            if was_restarted():
                 return True  # the members may have changed since this keeper's start was admitted
             if refusal := admission.judge_version(options, settings_in(full, options.group, PROBE_TIMEOUT_S)):
                 self._refuse(refusal)

@@ -276,7 +276,7 @@ class Reconciler:
                 self._forget(member_id)
                 self._actors.end(member_id)
             case change:
-                LOG.warning("group=%s asks member %s to %s", self._options.group, view.leader, plan.in_words(change))
+                LOG.info("group=%s asks member %s to %s", self._options.group, view.leader, plan.in_words(change))
                 leader = self._actors.peers.get(view.leader)
                 question = partial(ChangeRequested, made_for=view.index, change=change)
                 ref = None if leader is None else begin(leader, "ask", question, CHANGE_TIMEOUT_S)

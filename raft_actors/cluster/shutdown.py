@@ -88,16 +88,25 @@ def stop_group(group: str, *, delete_data: bool, flush: bool = True, timeout_s: 
     if successor not in (None, keeper):  # our keeper may have been killed early, so its successor saw dying members
         ray.kill(successor, no_restart=False)
     if unflushed is not None:
-        cure = "without storage_path to read them" if isinstance(unflushed, Deposed) else "to upload them"
-        raise type(unflushed)(
-            f"group {group!r} is stopped and nothing is deleted, but its copy may lack the last writes ({unflushed}): "
-            f"start it again on these nodes {cure}; a shutdown with flush=False (--no-flush) does without them",
-            **unflushed.details,
-        ) from unflushed
+        raise _stopped_without_flush(group, unflushed) from unflushed
     if failures:
         raise PeerFailed(
             f"group {group!r} ended, and its members had recorded: {'; '.join(failures)}", failures=failures
         )
+
+
+def _stopped_without_flush(group: str, cause: Unflushed) -> Unflushed:
+    stopped = f"group {group!r} is stopped and nothing is deleted"
+    if isinstance(cause, Deposed):
+        return Deposed(
+            f"{stopped}, but another cluster has taken its storage_path, and lacks its last writes: to read them, "
+            "start it again on these nodes without storage_path",
+            **cause.details,
+        )
+    return FlushFailed(
+        f"{stopped}, but its copy may lack the last writes ({cause}): to upload them, start it again on these nodes",
+        **cause.details,
+    )
 
 
 def _end_what_is_kept(

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import time
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -79,6 +80,13 @@ def runtime_context() -> Any:
     """Returns Ray's one context of this process. Ray's own call takes a lock, for which a signal handler that calls the
     store would wait for ever."""
     return ray.get_runtime_context()
+
+
+def was_restarted() -> bool:
+    """Whether Ray has restarted this actor. It asks the head."""
+    # Ray's answer uses a property that Ray has deprecated, and would warn of that.
+    warnings.filterwarnings("ignore", category=DeprecationWarning, module=r"ray\.runtime_context")
+    return bool(runtime_context().was_current_actor_reconstructed)
 
 
 def connection() -> str | None:

@@ -23,7 +23,7 @@ from raft_actors._version import __version__
 from raft_actors.core.effects import TransferEnd, TransferEnded
 from raft_actors.core.events import TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.errors import Deposed, DiskFull, LogFull, OperationError, PeerFailed
+from raft_actors.errors import Deposed, DiskFull, LogFull, OperationError, PeerFailed, StorageError
 from raft_actors.failures import Failures
 from raft_actors.network.actors import DIRECT, detached
 from raft_actors.network.faulty_wire import subscribe
@@ -42,7 +42,14 @@ from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, SLICE_REQUEST
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import FetchedRecorder, RunClock, boot_id
-from raft_actors.storage.directory import clear_stopped, read_stopped, settle_deposed, write_deposed, write_stopped
+from raft_actors.storage.directory import (
+    clear_stopped,
+    exchange_copy_path,
+    read_stopped,
+    settle_deposed,
+    write_deposed,
+    write_stopped,
+)
 from raft_actors.storage.inspection import member_path, peek_identity
 from raft_actors.storage.interface import Storage
 from raft_actors.system import require_calls
@@ -297,6 +304,14 @@ class _Node:
 
     def open_bucket(self, uri: str, options: Mapping[str, str]) -> Bucket:
         return lazily.open_bucket(uri, options, must_exist=True)
+
+    def dropped_copy(self) -> str | None:
+        uri = None if self._life is None else self._life[0]
+        try:
+            before = exchange_copy_path(self._path, uri)
+        except (OSError, StorageError):  # a full disk must not stop a member over a warning
+            return None
+        return before if uri is None else None
 
     def deposed_reason(self) -> str | None:
         return settle_deposed(self._path, self._life) if os.path.isdir(self._path) else None

@@ -75,6 +75,8 @@ class CopyRow(TypedDict, total=False):
     copy_lag_s: float
     copy_error: str | None
     deposed: str | None
+    dropped_copy: str
+    """Alone: the group had a copy until this start."""
 
 
 class CopyPorts(Protocol):

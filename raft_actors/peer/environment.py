@@ -141,9 +141,11 @@ class Environment(Protocol):
     def open_bucket(self, uri: str, options: Mapping[str, str]) -> Bucket:
         """Reach the place of the group's copy. It may block, and raise."""
 
-    def deposed_reason(
-        self,
-    ) -> str | None:
+    def dropped_copy(self) -> str | None:
+        """Returns the path of the copy that the last start had, if this one has none. Call it once the storage is
+        open."""
+
+    def deposed_reason(self) -> str | None:
         """Returns the reason in the DEPOSED file. One that is about another copy or an earlier life is removed."""
 
     def write_deposed(self, reason: str) -> None:

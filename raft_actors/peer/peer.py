@@ -104,6 +104,8 @@ class Peer:
         """Set with `runtime`, if the group has a copy."""
         self._deposed: str | None = None
         """The reason in the DEPOSED file when the directory was opened."""
+        self._dropped_copy: str | None = None
+        """The path of a copy that the directory's last start had, and this one has not."""
         self._writers: tuple[Writer, ...] = ()
         """Writers of the genesis or of the runtime, kept even after it stops: they may hang on the disk."""
         self._lock = threading.RLock()
@@ -162,6 +164,7 @@ class Peer:
             )
         self._deposed = self._environment.deposed_reason()
         storage = self._environment.open_storage()
+        self._dropped_copy = self._dropped_copy or self._environment.dropped_copy()
         with self._lock:
             if self._leave.is_set():
                 storage.close()
@@ -521,6 +524,8 @@ class Peer:
         """One row of `kv.status`."""
         runtime = self.runtime
         running: RunningRow = {} if runtime is None else status_of_running(runtime)
+        if self._dropped_copy is not None:
+            running["dropped_copy"] = self._dropped_copy
         return {**self.describe(), **running}
 
     # -- inside -------------------------------------------------------------------------------------------------------

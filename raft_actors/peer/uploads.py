@@ -140,7 +140,7 @@ class Uploads:
         if status.successor is not None:
             self._depose(
                 f"{self._copy.uri} has been taken by {status.successor}, so this group serves no caller any more: use "
-                "the one there, or shut this one down and start it without storage_path"
+                "the one there, or shut this one down with flush=False (--no-flush) and start it without storage_path"
             )
         return UploadProgress(
             due_ms=self._engine.now_ms() + math.ceil(wait_s * 1000),

@@ -46,6 +46,7 @@ IDENTITY: Final = "IDENTITY"
 LOCK: Final = "LOCK"
 STOPPED: Final = "STOPPED"
 DEPOSED: Final = "DEPOSED"
+COPY: Final = "COPY"
 SEGMENT_SUFFIX: Final = ".seg"
 SNAPSHOT_SUFFIX: Final = ".snap"
 UNFINISHED_SUFFIX: Final = ".new"
@@ -240,6 +241,22 @@ def settle_deposed(path: str, life: Life | None, *, files: Files | None = None) 
             files.unlink(directory, DEPOSED)
         files.sync(directory)
         return None
+
+
+# -- COPY ---------------------------------------------------------------------------------------------------------
+
+
+def exchange_copy_path(path: str, uri: str | None, *, files: Files | None = None) -> str | None:
+    """Records where the group has its copy, if anywhere, and returns what the last start recorded. Raises OSError."""
+    files = files or Files()
+    with closed_after(files, files.open_directory(path)) as directory:
+        content = _read_small(files, directory, path, COPY, _STOPPED_BYTES_MAX)
+        before = None if content is None else content.decode(errors="replace")
+        if uri is None and before is not None:
+            files.unlink(directory, COPY)
+        elif uri is not None and uri != before:
+            _replace_file(files, directory, path, COPY, uri.encode(errors="replace"))
+        return before
 
 
 # -- files in it --------------------------------------------------------------------------------------------------

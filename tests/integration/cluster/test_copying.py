@@ -107,6 +107,8 @@ def test_flushes_across_a_leaders_death_and_then_a_successor(group_name: str, da
         for call in (*(store.submit_get("a", consistency=each) for each in CONSISTENCIES), store.submit_put("c", 1)):
             assert (type(call.exception()), call.exception().outcome) == (kv.Deposed, "not_done")
     assert "owner 2" in troubles(name)
+    status = CliRunner().invoke(cli, [*address, "status"])
+    assert (status.exit_code, "owner 2" in status.stderr) == (1, True)
     kv.save_snapshot(name, str(tmp_path / "backup"))
 
 

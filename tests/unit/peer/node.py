@@ -123,6 +123,9 @@ class Node:
     def clear_stopped(self) -> None:
         self.stopped = None
 
+    def dropped_copy(self) -> str | None:
+        return None
+
     def deposed_reason(self) -> str | None:
         return self.deposed
 

@@ -30,6 +30,7 @@ from raft_actors.errors import (
 from raft_actors.storage import records
 from raft_actors.storage.directory import (
     clear_stopped,
+    exchange_copy_path,
     open_data_directory,
     read_stopped,
     settle_deposed,
@@ -398,6 +399,10 @@ class TestStopped:
         write_deposed(str(tmp_path), ("s3://b", "7"), "owner 8")
         for life in (now, ("s3://b", "7")):
             assert settle_deposed(str(tmp_path), life) == ("owner 8" if counts else None)
+
+    def test_a_start_learns_the_path_of_the_last_ones_copy(self, tmp_path):
+        paths = [None, "s3://b", "s3://b", "s3://c", None, None]
+        assert [exchange_copy_path(str(tmp_path), uri) for uri in paths] == [None, *paths[:-1]]
 
     def test_no_directory_no_reason(self, tmp_path):
         assert read_stopped(str(tmp_path / "none")) is None
