@@ -184,7 +184,10 @@ class Checks:
             and not (piece in found.record.pieces and found.record.base in listing.manifests)
         ]
         uploads = {part.upload for part in listing.parts} | {manifest.upload for manifest in listing.manifests}
+        needed = {point.snapshot.upload for point in found.points}
+        orphans = [upload for upload in uploads - needed if (upload.life, upload.index) < (newest.life, newest.index)]
         for what, count, count_max in (
+            ("snapshots that are no point", len(orphans), 0),
             ("snapshots", len(uploads), limits.snapshots_kept + limits.hours_kept + 1),
             ("pieces behind the newest snapshot", len(behind), limits.snapshot_pieces),
             ("pieces that no point needs", len(unused), 0),
