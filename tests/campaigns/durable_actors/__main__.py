@@ -154,9 +154,20 @@ def under_faults(stage: Stage, calls: int, rng: random.Random, *, only_kills: bo
 
 def at_each_line(stage: Stage, files: list[Path]) -> Answers:
     """Calls until a call of each actor has passed all its lines."""
-    answers, before = Answers(), None
-    while before != (before := [len(file.read_text().split()) for file in files]):
-        answers.add(make_calls(*stage.actors, 2, len(answers.counts)))  # type: ignore[call-arg]
+    answers, before, seen = Answers(), None, [0, 0]
+
+    def killed() -> list[int]:
+        return [len(file.read_text().split()) for file in files]
+
+    def has_advanced() -> bool:
+        """One call is repeated for each of its lines, which takes minutes."""
+        earlier, seen[:] = seen.copy(), killed()
+        print(f"  {sum(seen)} lines so far", flush=True)
+        return seen != earlier
+
+    counter, ledger = stage.actors
+    while before != (before := killed()):
+        answers.add(make_calls(counter, ledger, 2, len(answers.counts), has_advanced))
     assert all(before), "an actor was never killed"
     print(f"  killed at {before[0]} lines of the counter's path, and at {before[1]} of the ledger's", flush=True)
     return answers

@@ -10,7 +10,7 @@ import sys
 import threading
 import zlib
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
@@ -25,6 +25,7 @@ ACCOUNTS: Final = "abcdefgh"
 WINDOW: Final = 8
 """The calls that one caller has open."""
 TIMEOUT_S: Final = 300.0
+PROGRESS_S: Final = 60.0
 
 
 class LineKiller:
@@ -167,8 +168,13 @@ class Answers:
             yield f"the balances are {ledger[1]}, and the transfers make {dict(self.balances)}"
 
 
-def make_calls(counter: Any, ledger: Any, count: int, seed: int) -> Answers:
-    """Calls both actors in turn. Any error of a call is raised: no fault of the campaign may cause one."""
+def make_calls(
+    counter: Any, ledger: Any, count: int, seed: int, has_advanced: Callable[[], bool] = lambda: False
+) -> Answers:
+    """Calls both actors in turn. Any error of a call is raised: no fault of the campaign may cause one.
+
+    `has_advanced`: asked when a call has waited for long. If it is true, the call gets its full time again.
+    """
     rng, answers = random.Random(seed), Answers()
     open_calls: deque[tuple[list[int], Any]] = deque()
     for number in range(count):
@@ -180,6 +186,8 @@ def make_calls(counter: Any, ledger: Any, count: int, seed: int) -> Answers:
             open_calls.append((answers.counts, counter.add.remote()))
         while len(open_calls) >= (WINDOW if number < count - 1 else 1):
             results, call = open_calls.popleft()
+            while not ray.wait([call], timeout=PROGRESS_S)[0] and has_advanced():
+                pass
             results.append(ray.get(call, timeout=TIMEOUT_S))
     return answers
 

@@ -106,6 +106,10 @@ def test_a_store_gets_a_copy_loses_it_for_a_while_and_is_recovered(
     folder.unlink()
     away.rename(folder)
     kv.shutdown(group_name)
+    assert "gets no more writes" not in caplog.text
+    assert kv.start(group_name, **options | {"storage_path": None}).began == "resumed"
+    assert f"its copy at {folder / group_name} gets no more writes" in caplog.text
+    kv.shutdown(group_name)
 
     plan = kv.plan_recovery(group_name, 0, data_dir=data_dir)
     assert kv.recover(plan, force_new_cluster=True, **options).get("k") == "not uploaded"

@@ -269,6 +269,11 @@ def test_bad_input_fails_its_call_by_name_and_changes_nothing(name: str, kv_stor
     assert tracker.do(lambda self: (len(self.tasks), self.log, self.finish("b"))) == (0, [], 1)
 
 
+def test_a_value_that_cannot_be_stored_names_its_field() -> None:
+    with pytest.raises(kv.ValueNotNative, match="in the persisted field 'log'"):
+        Tracker().do(lambda self: self.log.append(REFERENCE))
+
+
 def test_a_call_that_changes_nothing_may_return_anything() -> None:
     assert Tracker().do(lambda self: (self.finished, REFERENCE, bytes(2**21)))[1] is REFERENCE
 
@@ -352,6 +357,7 @@ def test_what_cannot_work_is_refused_when_the_class_is_defined() -> None:
         "generator": lambda: kv.durable()(Streaming),
         "below @ray.remote": lambda: kv.durable()(ray.remote(Job)),  # type: ignore[type-var]
         "takes arguments": lambda: kv.durable(Streaming),  # type: ignore[arg-type]
+        "the store's name": lambda: kv.durable(store=object()),  # type: ignore[arg-type]
         "key=": lambda: kv.durable(key=""),
         "version=": lambda: kv.durable(version=0),
         "keep_s=": lambda: kv.durable(keep_s=-1),
