@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import itertools
+import os
 import random
 import sys
 import tempfile
@@ -212,6 +213,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
     rng = random.Random(options.seed)
+    os.environ.update(RAY_task_actor_unavailable_retry_max_delay_ms="100")  # else each of a call's kills costs 5 s
     with contextlib.ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="durable-actors-", dir="/var/tmp")))
         stack.enter_context(mock.patch("ray._private.worker.print_to_stdstream"))  # Ray's reports of the kills
