@@ -51,8 +51,8 @@ nav:
       - performance.md
   - Guide:
       - guide/index.md
-      - guide/outliving-the-cluster.md
       - guide/durable-actors.md
+      - guide/outliving-the-cluster.md
       - guide/keys-and-values.md
       - guide/expiry-and-quota.md
       - guide/transactions.md
