@@ -33,7 +33,16 @@ Calls: TypeAlias = Mapping[str, Callable[[], object]]
 Endings: TypeAlias = dict[str, dict[str, Any]]
 """By call: `seconds`, and the error's `kind`, `message` and `outcome`. Other kinds are "returned" and "hangs"."""
 
-WITHOUT_TIMEOUT: Final = ("kv.status", "kv.shutdown", "kv.plan_recovery", "Group.status", "Group.peers")
+WITHOUT_TIMEOUT: Final = (
+    "kv.status",
+    "kv.shutdown",
+    "kv.plan_recovery",
+    "Group.status",
+    "Group.peers",
+    "kv.list_durable",
+    "kv.read_durable",
+    "kv.delete_durable",
+)
 
 
 def calls_of_a_newcomer(store: kv.Client, backup: str) -> Calls:
@@ -50,6 +59,10 @@ def calls_of_a_newcomer(store: kv.Client, backup: str) -> Calls:
         "kv.restore_snapshot": lambda: kv.restore_snapshot(backup, "restored", start_timeout_s=TIMEOUT_S),
         "kv.plan_recovery": lambda: kv.plan_recovery(NAME, 0),
         "kv.recover": lambda: kv.recover(plan, force_new_cluster=True, start_timeout_s=TIMEOUT_S),
+        "kv.recover_from_copy": lambda: kv.recover_from_copy(NAME, start_timeout_s=TIMEOUT_S),
+        "kv.list_durable": lambda: kv.list_durable(store),
+        "kv.read_durable": lambda: kv.read_durable(store, "tracker"),
+        "kv.delete_durable": lambda: kv.delete_durable(store, "tracker"),
         "Members.list": lambda: members.list(**within),
         "Members.add": lambda: members.add(node="rack=a", **within),
         "Members.wait_for_all": lambda: members.wait_for_all(**within),
@@ -64,6 +77,7 @@ def calls_of_a_newcomer(store: kv.Client, backup: str) -> Calls:
         "Group.peers": lambda: group.peers,
         "faults.connect": lambda: faults.connect(NAME, **within),
         "Client.servers": lambda: kv.Client(NAME, connect_timeout_s=TIMEOUT_S).servers,
+        "flush": lambda: store.flush(**within),
         **operations(store, "newcomer"),
     }
 
