@@ -29,6 +29,7 @@ class Plain:
     def __init__(self, name: str) -> None:
         self.count = 0
         self._store = kv.connect(name, timeout_s=30)
+        self._version = self._store.put("head", "")
 
     def add(self) -> int:
         self.count += 1
@@ -36,6 +37,14 @@ class Plain:
 
     def add_and_put(self) -> int:
         self._store.put("count", self.add())
+        return self.count
+
+    def add_and_commit(self) -> int:
+        """The least that a durable call has to write: a fence, the field, and the call's record."""
+        changes = {"head": "", "count": self.add(), f"records/{self.count}": self.count}
+        self._version = self._store.commit(compare=kv.version_of("head") == self._version, then=changes).versions[
+            "head"
+        ]
         return self.count
 
     def get_from_store(self) -> Any:
@@ -114,6 +123,7 @@ def run_durable_actors(store: kv.Client, turns: int, say: Callable[[str], None])
             "get": get_ms,
             "plain call": p50_ms(lambda: ray.get(plain.add.remote())),
             "plain call that puts": p50_ms(lambda: ray.get(plain.add_and_put.remote())),
+            "plain call that commits": p50_ms(lambda: ray.get(plain.add_and_commit.remote())),
             "changing call": p50_ms(lambda: ray.get(small.add.remote())),
             "plain call that gets": p50_ms(lambda: ray.get(plain.get_from_store.remote())),
             "reading call": p50_ms(lambda: ray.get(small.get.remote())),
@@ -135,6 +145,10 @@ def run_durable_actors(store: kv.Client, turns: int, say: Callable[[str], None])
             for name in rows[0]
         ),
         Figure(name="changing / plain call that puts", value=ratio("changing call", "plain call that puts")),
+        Figure(
+            name="plain call that commits / (plain call + put)",
+            value=ratio("plain call that commits", "plain call", "put"),
+        ),
         Figure(name="reading / plain call that gets", value=ratio("reading call", "plain call that gets")),
         Figure(name="changing / (plain call + put)", value=ratio("changing call", "plain call", "put"), at_most=1.25),
         Figure(name="reading / (plain call + get)", value=ratio("reading call", "plain call", "get"), at_most=1.25),
