@@ -546,7 +546,8 @@ class Keeper:
         if self._copy is not None and not self._copy.begin_new_group(genesis.cluster_id):
             self._begin_again(*descriptions)
             return None
-        self._began, self._placement_risks = "created", placement.placement_risks(descriptions, self._reports)
+        self._began = "created"
+        self._placement_risks = placement.placement_risks(descriptions, self._reports, has_copy=self._copy is not None)
         LOG.warning("group=%s created, with %s members", options.group, options.members)
         return encode_genesis(genesis)
 

@@ -164,15 +164,19 @@ def _matches(labels: Mapping[str, str], node: RayNode) -> bool:
     return all(node.labels.get(label) == wanted for label, wanted in labels.items())
 
 
-def placement_risks(descriptions: Descriptions, reports: Sequence[NodeReport]) -> list[str]:
-    """A sentence for each risk. Only members on nodes among the reports count."""
+def placement_risks(descriptions: Descriptions, reports: Sequence[NodeReport], *, has_copy: bool = False) -> list[str]:
+    """A sentence for each risk. Only members on nodes among the reports count. A group with a copy needs no volume."""
     nodes = {report.node.node_id: report for report in reports}
     placed = {
         member_id: nodes[description["node_id"]]
         for member_id, description in sorted(descriptions.items())
         if description is not None and description.get("node_id") in nodes
     }
-    return [*_on_few_machines(placed), *_in_few_zones(placed, reports), *_without_a_volume(placed)]
+    return [
+        *_on_few_machines(placed),
+        *_in_few_zones(placed, reports),
+        *(() if has_copy else _without_a_volume(placed)),
+    ]
 
 
 def _on_few_machines(placed: Placed) -> Iterator[str]:
@@ -202,7 +206,7 @@ def _without_a_volume(placed: Placed) -> Iterator[str]:
         )
         yield (
             f"the data of {members_named(members)} is lost when its {end} ends ({places}): mount a volume that "
-            f"outlives the {end}, and name it in data_dir"
+            f"outlives the {end}, and name it in data_dir; or give a storage_path"
         )
 
 

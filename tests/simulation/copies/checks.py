@@ -35,6 +35,8 @@ class Store:
     """All that they have committed, with what they began from."""
     replaces_before: int = 0
     """A user has asked that this store, or one that it continues, replace the owners below this number."""
+    origin: bytes | None = None
+    """The cluster id of the created store that it descends from; None: it was created itself."""
     above: int = 0
     """Its versions must be above this."""
     flushed: dict[int, History] = field(default_factory=dict)
@@ -64,9 +66,10 @@ class Checks:
         require(len(records) == 1, "one cluster for each life", f"{life} has the records {records}")
         return self.stores[records[0].cluster_id]
 
-    @property
-    def highest_flushed_version(self) -> int:
-        return max((each.version for store in self.stores.values() for each in store.flushed.values()), default=0)
+    def highest_flushed_version(self, origin: bytes) -> int:
+        """Of one store's lives. Another store that takes the path goes on with its own numbers (ADR 39)."""
+        lives = [store for store in self.stores.values() if origin in (store.origin, store.cluster_id)]
+        return max((each.version for store in lives for each in store.flushed.values()), default=0)
 
     # -- what clusters report -----------------------------------------------------------------------------------------
 
@@ -93,7 +96,9 @@ class Checks:
         """A start has read this point for a new store."""
         self._require_prefix(found, point, history)
         assert found.life is not None
-        store.history, store.above = history, self.highest_flushed_version
+        source = self.store_of(found.listing, point.life)
+        store.origin = source.origin or source.cluster_id
+        store.history, store.above = history, self.highest_flushed_version(store.origin)
         store.replaces_before = self.store_of(found.listing, found.life).replaces_before
 
     def set_aside(self, store: Store, found: Survey) -> None:

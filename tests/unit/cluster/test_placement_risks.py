@@ -56,5 +56,9 @@ def test_data_without_a_volume() -> None:
     ]
 
 
+def test_a_group_with_a_copy_needs_no_volume() -> None:
+    assert placement_risks({MemberId(0): {"node_id": "a"}}, [node("a", goes_with="pod")], has_copy=True) == []
+
+
 def test_who_does_not_say_where_it_is_is_left_out() -> None:
     assert placement_risks({MemberId(0): None, MemberId(1): {"node_id": "z"}, MemberId(2): {}}, [node("a")]) == []

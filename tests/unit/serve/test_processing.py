@@ -13,6 +13,7 @@ import pytest
 from raft_actors import kv, serve
 from raft_actors.kv import testing
 from raft_actors.kv.testing import ManualClock
+from raft_actors.serve.processing import LOG
 from tests.support.kv.tasks import EXPIRY_S, App, Gate
 from tests.support.kv.waiters import LONG_S, until
 
@@ -84,8 +85,9 @@ class TestResults:
         ids=["unreadable", "no pickle", "too large", "forbidden"],
     )
     def test_an_exception_that_cannot_travel_keeps_its_text(
-        self, apps: Apps, failure: Exception, own: dict[str, Any], text: str
+        self, apps: Apps, failure: Exception, own: dict[str, Any], text: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
+        monkeypatch.setattr(LOG, "disabled", True)  # xdist cannot send a report whose log has half a character
         app = apps(max_retries=0, own=own)
         app.start(fail=raising(failure))
         status, result = app.ended(app.enqueue("fail", bytes(2**19)))
