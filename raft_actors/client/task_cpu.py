@@ -13,7 +13,9 @@ A waiting process thus costs one server one call every `HOLD_S`. If no server ca
 from __future__ import annotations
 
 import contextlib
+import math
 import random
+import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -31,6 +33,9 @@ HOLD_S: Final = 10.0
 end."""
 ANCHOR_PAUSE_S: Final = 0.2
 """Least time between two anchors, in seconds. A server that is restarting, or holds too many, ends one at once."""
+ALARM_MARGIN_S: Final = 0.1
+"""The thread leaves Ray's wait so long before an alarm, for Ray may lose what the alarm's handler raises
+(findings/ray-wait-loses-an-alarm.sh)."""
 
 
 def can_release() -> bool:
@@ -53,10 +58,12 @@ def release_until(source: object, is_ready: Callable[[], bool], until_s: float, 
         _state.waking.add(source)
         source.add_done_callback(wake)
     while not is_ready() and time.monotonic() < until_s and (gate := _state.new_gate(servers)) is not None:
+        alarm_s = _alarm_due_s()
         try:
             _state.gate, _state.source = gate, source
-            if not is_ready():  # from here on, no `wake` is missed
-                _wait([gate, _state.anchor], until_s)
+            # From here on, no `wake` is missed.
+            if not is_ready() and not _wait([gate, _state.anchor], min(until_s, alarm_s - ALARM_MARGIN_S)):
+                time.sleep(max(0.0, min(until_s, alarm_s) - time.monotonic()))
         finally:
             _state.gate = _state.source = None
             _cancel(gate)
@@ -66,6 +73,12 @@ def wake(source: object) -> None:
     """Wakes the task if it waits for `source`. Any thread may call this; it does not block."""
     if _state.source is source and (gate := _state.gate) is not None:
         _cancel(gate)
+
+
+def _alarm_due_s() -> float:
+    """Returns when this process's alarm goes off, on the monotonic clock. A timer that repeats does not count."""
+    left_s, interval_s = signal.getitimer(signal.ITIMER_REAL)
+    return time.monotonic() + left_s if left_s and not interval_s else math.inf
 
 
 def _cancel(gate: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -116,6 +117,7 @@ def test_an_alarm_ends_the_wait_with_its_own_exception(store: kv.Client) -> None
     def wait(client: kv.Client) -> object:
         before = signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
         signal.setitimer(signal.ITIMER_REAL, 0.5)
+        threading.Timer(2.5, sys._clear_type_cache).start()  # an exception that Ray still held would be lost then
         try:
             return client.wait_for("never", timeout_s=LONG_S)
         finally:
