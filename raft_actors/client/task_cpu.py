@@ -63,7 +63,7 @@ def release_until(source: object, is_ready: Callable[[], bool], until_s: float, 
             _state.gate, _state.source = gate, source
             # From here on, no `wake` is missed.
             if not is_ready() and not _wait([gate, _state.anchor], min(until_s, alarm_s - ALARM_MARGIN_S)):
-                time.sleep(max(0.0, min(until_s, alarm_s) - time.monotonic()))
+                time.sleep(min(ALARM_MARGIN_S, max(0.0, until_s - time.monotonic())))
         finally:
             _state.gate = _state.source = None
             _cancel(gate)
