@@ -210,5 +210,8 @@ class World:
         await asyncio.sleep(limits.survey_every_s)
         history = self.checks.audit()
         require(history == members.store.history, "the copy catches up", f"{history} of {members.store.history}")
+        names = None
+        while names != (names := set(self.checks.survey().listing.objects)):  # an hour's snapshot may just be going
+            await asyncio.sleep(1)
         self.checks.require_bounded()
         self.checks.require_damage_is_noticed(self.rng, DAMAGES)
