@@ -51,7 +51,7 @@ def test_the_guides_test_on_ray_starts_a_ray_of_its_own(tmp_path: Path) -> None:
 
 
 def test_the_notebook_on_reading_a_run_has_no_error_and_a_picture(tmp_path: Path) -> None:
-    """The picture and the tables that it was committed with are those of a demo."""
+    """The pictures and the tables that it was committed with are those of a demo."""
     shutil.copy(READING, tmp_path)
     with RunWriter(tmp_path / "runs" / "one", RunFacts(cluster_size=3, began="created")) as writer:
         for number in range(300):
@@ -62,5 +62,5 @@ def test_the_notebook_on_reading_a_run_has_no_error_and_a_picture(tmp_path: Path
     subprocess.run(command, cwd=tmp_path, check=True, timeout=PROGRAM_S)
     for notebook in (tmp_path / "out.ipynb", READING):
         outputs = [output for cell in json.loads(notebook.read_text())["cells"] for output in cell.get("outputs", ())]
-        assert len(outputs) == 7
-        assert sum("image/png" in output["data"] for output in outputs) == 1
+        assert len(outputs) == 9
+        assert sum("image/png" in output["data"] for output in outputs) == 2
