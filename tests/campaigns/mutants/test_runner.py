@@ -46,6 +46,7 @@ def tree(tmp_path: Path) -> Path:
     files |= {
         "tests/simulation/sim/__main__.py": SIM.replace("ALWAYS", "False"),
         "tests/test_two.py": TEST,
+        "pytest.ini": "[pytest]\naddopts = --disable-plugin-autoload\n",  # this tree hides the package of our plugin
         ".gitignore": "junk\n",
     }
     for name, text in files.items():
