@@ -35,9 +35,7 @@ def _path_options(function: Callable[..., Any]) -> Callable[..., Any]:
 def list_points(common: Common, **where: Any) -> None:
     """The points of return, the newest first. A bucket that does not answer takes a minute to fail."""
     report = kv.inspect_copy(common.name, **where)
-    common.show([_row(point) for point in report.points], POINT_COLUMNS)
-    for flaw in report.flaws:
-        say(flaw)
+    _show_points(common, report)
     say(_outlook(report))
 
 
@@ -62,9 +60,7 @@ def verify(common: Common, **where: Any) -> None:
             bar.update(read_bytes - bar.pos)
 
         report = kv.verify_copy(common.name, **where, progress=advance)
-    common.show([_row(point) for point in report.points], POINT_COLUMNS)
-    for flaw in report.flaws:
-        say(flaw)
+    _show_points(common, report)
     if report.flaws:
         raise click.ClickException(f"the copy at {report.uri} is damaged; {_outlook(report)}")
     say(f"the copy at {report.uri} is sound, and has {report.size_bytes:,} bytes; {_outlook(report)}")
@@ -80,6 +76,12 @@ def delete(common: Common, yes: bool, **where: Any) -> None:
         click.confirm(f"Delete the copy at {report.uri}, with all its points of return?", abort=True, err=True)
     count = kv.delete_copy(common.name, **where, on_progress=say)
     say(f"the copy is deleted: {count:,} objects" if count else f"store {common.name!r} has no copy there")
+
+
+def _show_points(common: Common, report: kv.CopyReport) -> None:
+    common.show([_row(point) for point in report.points], POINT_COLUMNS)
+    for flaw in report.flaws:
+        say(flaw)
 
 
 def _row(item: kv.CopyPoint | kv.CopyOwner) -> dict[str, Any]:

@@ -351,9 +351,7 @@ def stale(method: F) -> F:
     Raises:
         ConfigError: The method has another mark.
     """
-    _require_unmarked(method)
-    setattr(method, MARKS, {"is_stale": True})
-    return method
+    return _mark(method, is_stale=True)
 
 
 def interleaved(method: F) -> F:
@@ -366,8 +364,12 @@ def interleaved(method: F) -> F:
     Raises:
         ConfigError: The method has another mark.
     """
+    return _mark(method, is_interleaved=True)
+
+
+def _mark(method: F, **marks: bool) -> F:
     _require_unmarked(method)
-    setattr(method, MARKS, {"is_interleaved": True})
+    setattr(method, MARKS, marks)
     return method
 
 

@@ -159,7 +159,7 @@ class Members(Group):
         super()._begin(member, storage)
         self.peers[member.member_id].start_uploads()
 
-    def tell_of(self, flight: Flight, what: str = "") -> None:
+    def trace_flight(self, flight: Flight, what: str = "") -> None:
         """The trace leaves out messages between peers."""
 
     def propose_all(self, member_id: MemberId, commands: Sequence[bytes]) -> None:

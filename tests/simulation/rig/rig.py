@@ -132,7 +132,7 @@ class Group(SteppedGroup):
     ) -> None:
         """Messages under way that match are lost, those on cut links too."""
         for flight in list(self.network.select(src=src, dst=dst, method=method, part=part, over_cuts=True)):
-            self.tell_of(flight, "lost: ")
+            self.trace_flight(flight, "lost: ")
             self.network.take(flight)
 
     def duplicate(

@@ -232,14 +232,14 @@ class SteppedGroup:
             if member.engine is not None:
                 self._event(member, PeerEngine.tick)
 
-    def tell_of(self, flight: Flight, what: str = "") -> None:
+    def trace_flight(self, flight: Flight, what: str = "") -> None:
         """A message arrives, or is lost; an invitation is news only where somebody waits for one."""
         if flight.method != "join" or (flight.part is Part.REQUEST and self._member(flight.dst).empty is not None):
             self.tell(f"{what}{flight}")
 
     def _arrive(self, flight: Flight) -> None:
         self.network.take(flight)
-        self.tell_of(flight)
+        self.trace_flight(flight)
         member = self._member(flight.dst)
         if flight.part is Part.REPLY:
             if member.engine is None or flight.caller_start != member.start:
