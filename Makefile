@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help bench-coordination bench-copy bench-serve demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-copies sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks lost-clusters clean release-data
+.PHONY: help bench-coordination bench-copy bench-serve demo lint test test-rest test-all test-without-ray test-worlds test-on-ray test-races test-floor test-platforms test-libraries test-s3 verify fix bench idle bench-against failover gallery soak snapshot-pause snapshot-bench replace dist-check sim sim-copies sim-speed catalogue endings chaos netns-chaos netns-head mutants storage-campaign power-cuts full-disks lost-clusters clean release-data
 
 help: ## say what there is
 	@awk -F ':.*## ' '/^##@ / { print substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' Makefile
@@ -87,6 +87,9 @@ test-worlds: $(STAMP)
 
 test-on-ray: $(STAMP)
 	$(BIN)/python -m pytest -m 'cluster and not catalogue and ($(WHICH))' --durations=10 tests/integration/cluster tests/repository
+
+test-races: $(STAMP) ## SEED=0: the unit tests, while their threads pause at random where they synchronize
+	$(BIN)/python -m pytest -q -n 4 -p tests.support.races $(addprefix --race-seed=,$(SEED)) tests/unit
 
 test-floor: build/floor.txt ## all tests, with the oldest Ray that pyproject.toml permits
 	$(MAKE) test-all VENV=build/floor CONSTRAINTS=$<

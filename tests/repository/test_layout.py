@@ -1,7 +1,8 @@
-"""Tests lie by their kind, and share their helpers through `tests/support`."""
+"""Tests lie by their kind, share their helpers through `tests/support`, and keep hold of their threads."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from tests.support.repository.sources import FOLDERS, ROOT, parse
@@ -29,3 +30,9 @@ def test_no_file_imports_from_a_test_module() -> None:
     imports = [(file.path, found.name) for file in files for found in file.imports if found.name.startswith("tests.")]
     assert len(imports) > 100
     assert [(path, name) for path, name in imports if ".test_" in name] == []
+
+
+def test_no_unit_test_starts_a_thread_that_it_cannot_join() -> None:
+    """It would race with the test's end, and its exception would fail whichever test runs then."""
+    unnamed = re.compile(r"\b(Thread|Timer)\((?!.*daemon=True).*\)\.start\(\)")
+    assert [path.name for path in (TESTS / "unit").rglob("*.py") if unnamed.search(path.read_text())] == []

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 from raft_actors import kv
 from raft_actors.kv.protocol.commands import PAUSE_MS, encode_skip
@@ -47,3 +49,20 @@ def until(holds: Callable[[], bool]) -> None:
     while not holds():
         assert time.monotonic() < deadline_s
         time.sleep(0.001)
+
+
+@contextmanager
+def meanwhile(after_s: float, action: Callable[..., object], *arguments: object) -> Iterator[None]:
+    """Another thread runs the action `after_s` into the block, whose end waits for it.
+
+    A watcher may see a write before its writer has the answer. So a test that has seen it must not yet close the client.
+    """
+
+    def run() -> None:
+        time.sleep(after_s)
+        action(*arguments)
+
+    with ThreadPoolExecutor(1) as pool:
+        done = pool.submit(run)
+        yield
+        done.result()

@@ -9,7 +9,7 @@ import random
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from itertools import islice
 from types import FrameType
 from typing import Any
@@ -27,7 +27,7 @@ from raft_actors.kv.recipes import subscription, watch, watch_hub
 from raft_actors.kv.server import change_log
 from raft_actors.kv.server.machine import KVMachine
 from tests.support.kv.apis import Api
-from tests.support.kv.waiters import until
+from tests.support.kv.waiters import meanwhile, until
 from tests.support.kv.watched import WatchedServers
 
 LONG_S = 10.0
@@ -379,8 +379,8 @@ class TestGaps:
         with store.watch() as changes:
             next(changes)
             slept_s = 1_000.0
-            threading.Timer(0.2, store.put, ["a", 2]).start()
-            assert next(changes).value == 2
+            with meanwhile(0.2, store.put, "a", 2):
+                assert next(changes).value == 2
 
     def test_a_restored_backup_is_another_life(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
@@ -423,7 +423,7 @@ class TestGaps:
         """A gap while the state is read: an answer that was asked for before it must not count as one for after."""
         monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
         page, join = Requests.page, watch_hub.Hub.join
-        pages = 0
+        pages, later = 0, ExitStack()
 
         def slow_page(*asked: Any) -> Any:
             nonlocal pages
@@ -434,7 +434,7 @@ class TestGaps:
                 servers.silence(0, 1, 2)
                 store.put("a", "missed")
                 forget(servers)
-                threading.Timer(0.1, servers.silence).start()
+                later.enter_context(meanwhile(0.1, servers.silence))
             else:
                 time.sleep(0.1)
                 store.put("a", "read")
@@ -447,7 +447,7 @@ class TestGaps:
         monkeypatch.setattr(Requests, "page", slow_page)
         monkeypatch.setattr(watch_hub.Hub, "join", slow_join)
         store.put("a", "first")
-        with store.watch() as changes:
+        with later, store.watch() as changes:
             assert next(changes).value == "read"
             store.put("a", "last")
             assert next(changes).value == "last"
@@ -632,8 +632,8 @@ class TestWaiting:
         """The store's answer takes longer than the caller waits for the value."""
         store.put("a", 1)
         servers.answering = False
-        threading.Timer(0.05, setattr, [servers, "answering", True]).start()
-        assert api.run(api.store.wait_for, "a", timeout_s=timeout_s) == 1
+        with meanwhile(0.05, setattr, servers, "answering", True):
+            assert api.run(api.store.wait_for, "a", timeout_s=timeout_s) == 1
 
     def test_the_store_decides_at_the_deadline(self, store: kv.Client, servers: WatchedServers, api: Api) -> None:
         """The value is written in time, and its notification never arrives."""
@@ -648,11 +648,11 @@ class TestWaiting:
 
     def test_for_a_key_and_for_a_value(self, store: kv.Client) -> None:
         store.put("ab", "a neighbour")
-        threading.Timer(0.05, lambda: [store.put("a", number) for number in range(4)]).start()
-        assert store.wait_for("a") is not None
-        assert store.wait_for("a", lambda value: value == 3) == 3
-        threading.Timer(0.05, store.delete, ["a"]).start()
-        assert store.wait_for("a", lambda value: value is None) is None
+        with meanwhile(0.05, lambda: [store.put("a", number) for number in range(4)]):
+            assert store.wait_for("a") is not None
+            assert store.wait_for("a", lambda value: value == 3) == 3
+        with meanwhile(0.05, store.delete, "a"):
+            assert store.wait_for("a", lambda value: value is None) is None
 
     def test_ends_in_time(self, store: kv.Client) -> None:
         with pytest.raises(kv.Timeout) as caught:
@@ -672,8 +672,8 @@ class TestWaiting:
         with kv.Client("test", timeout_s=0.1, make_client=lambda: GroupClient("test", servers)) as store:
             store.put("a", 1, timeout_s=LONG_S)
             servers.answering = False
-            threading.Timer(0.4, setattr, [servers, "answering", True]).start()
-            assert store.wait_for("a", timeout_s=LONG_S) == 1
+            with meanwhile(0.4, setattr, servers, "answering", True):
+                assert store.wait_for("a", timeout_s=LONG_S) == 1
 
 
 class TestInACoroutine:
