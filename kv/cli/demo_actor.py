@@ -6,6 +6,7 @@ Never:  a recorded store: a killed client takes the newest rows of its history w
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
@@ -16,7 +17,7 @@ import ray.util
 from raft_actors import kv
 from raft_actors.kv.cli.demo_kills import kill_process
 from raft_actors.kv.cli.options import say
-from raft_actors.network.actors import IN_NO_GROUP, head_timeout
+from raft_actors.network.actors import IN_NO_GROUP, head_timeout, was_restarted
 from raft_actors.network.head import ask_head
 
 CALL_COUNT: Final = 200
@@ -32,10 +33,17 @@ class Tickets:
 
     def take(self) -> int:
         self.issued += 1
+        if self.issued == CALL_COUNT and not _is_restarted():
+            time.sleep(TIMEOUT_S)  # the kill has to meet an open call, however late it comes
         return self.issued
 
     def process(self) -> tuple[int, str]:
         return os.getpid(), ray.util.get_node_ip_address()
+
+
+def _is_restarted() -> bool:
+    with head_timeout(TIMEOUT_S):
+        return ask_head(was_restarted)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -84,13 +85,14 @@ def test_flushes_across_a_leaders_death_and_then_a_successor(group_name: str, da
         asyncio.run(crowd())
         assert copied_index(uri) >= index
         address = ["--name", name, "--address", ray.get_runtime_context().gcs_address]
-        assert CliRunner().invoke(cli, [*address, "flush"]).exit_code == 0
-        assert f"the copy at {uri} (owner 1) is " in CliRunner().invoke(cli, [*address, "status"]).output
+        assert CliRunner().invoke(cli, [*address, "--timeout", str(PATIENCE_S), "flush"]).exit_code == 0
+        eventually(lambda: f"the copy at {uri} (owner 1) is " in CliRunner().invoke(cli, [*address, "status"]).output)
 
         watch = store.watch("none/")
         waiting = thread.submit(next, watch)
         assert complete(create_claim(open_bucket(uri), Owner(life=Life(2, "0123456789abcdef"), about={"job": "next"})))
-        store.put("b", 1)
+        with suppress(kv.Deposed):  # the leader's regular check may come first
+            store.put("b", 1)
         with pytest.raises(kv.Deposed, match=r"owner 2 \(job next\)"):
             store.flush()
         assert isinstance(waiting.exception(PATIENCE_S), kv.Deposed)

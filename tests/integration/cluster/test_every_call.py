@@ -22,6 +22,8 @@ from tests.support.cluster.world import FAST, PATIENCE_S, nothing_left_of
 pytestmark = pytest.mark.cluster
 
 CONFIG = kv.Config(raft=FAST)
+STEADY = raft_actors.RaftConfig(election_timeout_ms_min=2000, election_timeout_ms_max=4000, check_quorum_ms=4000)
+"""A member may stall for a second or two, and no leader or transfer is given up."""
 DURABLE_ACTORS = [name for name in kv.__all__ if ".durable_actors." in getattr(getattr(kv, name), "__module__", "")]
 """test_durable_actors.py uses these."""
 CLASSES = [
@@ -238,7 +240,7 @@ def test_each_call_of_an_operator(group_name: str, data_dir: str, tmp_path: Path
     admin, backup = Noted(kv, called), str(tmp_path / "backup")
 
     async def tour() -> None:
-        store = await admin.start(group_name, members=2, data_dir=data_dir, config=CONFIG)
+        store = await admin.start(group_name, members=2, data_dir=data_dir, config=kv.Config(raft=STEADY))
         await store.put("k", {1, 2})
         assert await admin.decode(ray.get(store.real.servers[kv.status(group_name).leader].get.remote("k"))) == {1, 2}
         members = await admin.membership(group_name)
@@ -253,7 +255,7 @@ def test_each_call_of_an_operator(group_name: str, data_dir: str, tmp_path: Path
         assert (await admin.status(group_name)).has_quorum
         await store.put("expiring", 1, ttl_s=3600)
         await store.set_quota(1)
-        other_quota = kv.Config(raft=FAST, limits=kv.Limits(state_bytes_max=10**6))
+        other_quota = kv.Config(raft=STEADY, limits=kv.Limits(state_bytes_max=10**6))
         assert kv.start(group_name, data_dir=data_dir, config=other_quota).quota().state_bytes_max == 1
         assert any(each.state_bytes and each.state_bytes_max == 1 for each in kv.status(group_name).members)
         await admin.save_snapshot(group_name, backup)
@@ -261,7 +263,7 @@ def test_each_call_of_an_operator(group_name: str, data_dir: str, tmp_path: Path
             await admin.recover_from_copy(group_name)
         await admin.shutdown(group_name)
         plan = await admin.plan_recovery(group_name, 2, data_dir=data_dir)
-        await admin.recover(plan, force_new_cluster=True, data_dir=data_dir, config=CONFIG)
+        await admin.recover(plan, force_new_cluster=True, data_dir=data_dir, config=kv.Config(raft=STEADY))
         assert await (await admin.connect(group_name)).get("k", timeout_s=PATIENCE_S) == {1, 2}
         await admin.shutdown(group_name, delete_data=True)
         restored = await admin.restore_snapshot(backup, group_name, members=1, data_dir=data_dir, config=CONFIG)

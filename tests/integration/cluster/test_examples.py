@@ -15,7 +15,7 @@ import pytest
 import ray
 
 from tests.integration.libraries.guests import SERVE_CAP
-from tests.support.cluster.world import REPOSITORY
+from tests.support.cluster.world import PATIENCE_S, REPOSITORY
 from tests.support.repository.blocks import PAGES_ON_RAY, blocks
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -54,7 +54,7 @@ def printed_by(program: Path, environment: dict[str, str]) -> str:
         env=environment,
         capture_output=True,
         text=True,
-        timeout=110,
+        timeout=2 * PATIENCE_S,
         check=False,
     )
     assert ended.returncode == 0, ended.stderr

@@ -124,6 +124,6 @@ def test_a_second_connect_asks_no_keeper_and_still_follows_the_store(group_name:
         os.kill(keeper_pid, signal.SIGCONT)
     kv.shutdown(group_name, delete_data=True)
     assert Connecting().key_bytes_max(group_name) is None
-    assert seen() is None
+    wait_for(lambda: seen() is None)  # Ray notifies each process of the keeper's end in its own time
     kv.start(group_name, members=1, data_dir=data_dir, config=with_keys_of(200)).close()
     assert seen() == Connecting().key_bytes_max(group_name) == 200

@@ -55,7 +55,7 @@ def until(holds: Callable[[], bool]) -> None:
 def meanwhile(after_s: float, action: Callable[..., object], *arguments: object) -> Iterator[None]:
     """Another thread runs the action `after_s` into the block, whose end waits for it.
 
-    A watcher may see a write before its writer has the answer. So a test that has seen it must not yet close the client.
+    A watcher may see a write before its writer has the answer. A test that has seen it must not yet close the client.
     """
 
     def run() -> None:
