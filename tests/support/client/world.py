@@ -9,6 +9,7 @@ from __future__ import annotations
 import queue
 import random
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -271,6 +272,18 @@ class FakeServers(MemoryServers):
     def release(self) -> None:
         """Answer the next call that is or will be held."""
         self._held.get(timeout=30.0)()
+
+    def wait_for_held(self) -> None:
+        deadline_s = time.monotonic() + 30.0
+        while self._held.empty():
+            assert time.monotonic() < deadline_s, "no call came"
+            time.sleep(0.001)
+
+    def release_all(self) -> None:
+        """Hold no more, and answer what is held. A client that has waited long may have repeated its call."""
+        self.holding = False
+        while not self._held.empty():
+            self.release()
 
     def handles(self, timeout_s: float) -> list[Any]:
         return [f"handle {member_id}" for member_id in self.group.members]

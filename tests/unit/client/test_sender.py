@@ -41,9 +41,9 @@ class TestFutures:
         servers = FakeServers()
         servers.answering = False
         with client(servers) as given:
-            before = threading.active_count()
+            before = set(threading.enumerate())
             futures = [given.submit(b"%d" % i, LONG_S) for i in range(1_000)]
-            assert threading.active_count() == before
+            assert set(threading.enumerate()) <= before
             assert not any(future.done() for future in futures)
         assert len(wait(futures, LONG_S).done) == 1_000
 

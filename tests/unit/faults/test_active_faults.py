@@ -34,12 +34,13 @@ def test_one_whose_time_is_over_ends_by_itself_and_says_once_when_that_was() -> 
     began_ns = time.monotonic_ns()
     active.begin("stop 1", done(undone, "stop 1"), 0.02)
     assert undone.get(timeout=DEADLINE_S) == "stop 1"
-    undone_ns = time.monotonic_ns()
     active.begin("a clock", done(undone, "later"), 0.05)
+    undone_ns = time.monotonic_ns()  # `begin` has waited for the lock, under which the first one got its time
     assert undone.get(timeout=DEADLINE_S) == "later"
+    asked_ns = time.monotonic_ns()
     ago_ns = active.end("stop 1")
     assert ago_ns is not None
-    assert ago_ns >= time.monotonic_ns() - undone_ns - 0.04e9, "not when it was asked"
+    assert ago_ns >= asked_ns - undone_ns, "not when it was asked"
     assert ago_ns <= time.monotonic_ns() - began_ns - 0.02e9
     assert active.end("stop 1") is None
 

@@ -359,7 +359,7 @@ class TestRecords:
             given.scan()
             servers.answering = False
             with pytest.raises(Timeout):
-                given.delete("a", timeout_s=0.01)
+                given.delete("a", timeout_s=0.3)
         columns = ("op", "key", "status", "error", "version", "value_size")
         assert [tuple(row.get(column) for column in columns) for row in recorder.rows] == [
             ("put", "a", "ok", None, 1, 4),
@@ -417,7 +417,7 @@ class TestRecords:
             given.put_many({})
             servers.answering = False
             with pytest.raises(Timeout):
-                given.put_many({"a": "3"}, timeout_s=0.01)
+                given.put_many({"a": "3"}, timeout_s=0.3)
         one, two, three = (str(Fingerprint.of("str", text)) for text in (b"1", b"2", b"3"))
         parts = [row["parts"] for row in recorder.rows]
         assert parts[:3] == [{"a": [1, one], "b": [2, two]}, {"a": [1, one], "c": [0, None]}, {"a": [1, one]}]

@@ -57,16 +57,19 @@ def peers() -> Iterator[dict[MemberId, Peer]]:
 
 
 def leader_of(peers: dict[MemberId, Peer]) -> Peer:
-    wait_for(lambda: any(peer.leads for peer in peers.values()))
-    return next(peer for peer in peers.values() if peer.leads)
+    leaders: list[Peer] = []
+
+    def is_found() -> bool:
+        leaders.extend(peer for peer in peers.values() if peer.leads)
+        return bool(leaders)
+
+    wait_for(is_found)
+    return leaders[0]
 
 
 @pytest.mark.slow
 def test_three_elect_commit_apply_and_read_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
-    answer = None
-    while not isinstance(answer, Started):  # whoever led may have lost it again on a starved machine
-        leader = leader_of(peers)
-        answer = leader.runtime.propose(join_batches([raw_batch([b"x"])]), 1000)
+    answer = propose(peers, b"x")
     wait_for(lambda: all(b"x" in peer.application.journal.commands for peer in peers.values()))
     read = None
     while not isinstance(read, ReadAt):
@@ -101,7 +104,7 @@ def test_members_can_be_looked_up_while_states_are_in_doubt_timing_sensitive(pee
             agreed=False,
             checkpoints=(Checkpoint(index=LogIndex(1024), chain=chain),),
         )
-        leader.runtime.query(partial(PeerEngine.chains_reported, report=report), 1000)
+        leader.runtime.query(partial(PeerEngine.chains_reported, report=report), int(LONG_S * 1000))
     assert engine.chains.in_doubt
     assert isinstance(leader.runtime.membership(int(LONG_S * 1000)), Membership)
 
@@ -197,11 +200,20 @@ def test_who_watches_reads_ends_though_it_has_just_found_that_there_are_none() -
     assert not daemon.is_alive()
 
 
-def propose(peers: dict[MemberId, Peer], *commands: bytes) -> None:
-    """Until each of these is in the log of a leader."""
-    data = join_batches([raw_batch(commands)])
-    while not isinstance(leader_of(peers).runtime.propose(data, 1000), Started):
+def propose(peers: dict[MemberId, Peer], *commands: bytes) -> Started:
+    """Until a leader has applied these. On a starved machine it may lose its office before."""
+
+    def attempt(leader: Peer) -> Started | None:
+        started = leader.runtime.propose(join_batches([raw_batch(commands)]), 1000)
+        if not isinstance(started, Started):
+            return None
+        engine = leader.runtime.engine
+        wait_for(lambda: engine.feed.applied_index >= started.index or engine.state.current_term != started.term)
+        return started if engine.state.current_term == started.term else None
+
+    while (started := attempt(leader_of(peers))) is None:
         pass
+    return started
 
 
 def save(peer: Peer, known: int) -> int:

@@ -19,6 +19,7 @@ from raft_actors.recording import writer as run_writer_module
 from raft_actors.recording.recorder import NullRecorder, Recorder, RunClock, RunExists, boot_id, compare
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunWriter, new_run_directory
+from tests.support.kv.waiters import until
 
 FACTS = RunFacts(cluster_size=3, nodes=("a", "b"), versions={"ray": "2.60.0"})
 EVENT: Row = {"time": 1, "member": 0, "kind": "leader", "details": {"term": 1}}
@@ -133,6 +134,7 @@ class TestRecordingNeverHurts:
         with RunWriter(tmp_path / "run", FACTS, spool_bytes_max=200, flush_interval_s=0.001) as writer:
             for _ in range(10):
                 writer.record("events", EVENT)
+                until((tmp_path / "run" / "events.jsonl").exists)
                 time.sleep(0.005)
         assert 0 < (tmp_path / "run" / "events.jsonl").stat().st_size <= 200
         found = meta(tmp_path / "run")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,7 +12,7 @@ from raft_actors import UnknownGroup, kv
 from raft_actors.kv.testing import ManualClock
 from raft_actors.serve import QueueLengthPolicy, autoscaling
 from tests.support.kv.tasks import App, Gate
-from tests.support.kv.waiters import until
+from tests.support.kv.waiters import LONG_S, until
 
 
 def context(replicas: int = 3, requests: int = 0) -> Any:
@@ -20,8 +21,11 @@ def context(replicas: int = 3, requests: int = 0) -> Any:
 
 
 @pytest.fixture
-def policy() -> QueueLengthPolicy:
-    return QueueLengthPolicy(queue_name="q", poll_interval_s=0.001)
+def policy(kv_store: kv.Client) -> Iterator[QueueLengthPolicy]:
+    """Its last poll ends before the store does."""
+    yield (given := QueueLengthPolicy(queue_name="q", poll_interval_s=0.001))
+    if given._polling is not None:
+        given._polling.join(LONG_S)
 
 
 def test_it_counts_requests_and_the_tasks_that_wait_or_run(

@@ -298,7 +298,7 @@ class TestACrowd:
             hanging = thread.submit(store.transact, hang_in_turn, timeout_s=60)
             until(lambda: bool(transact._turns._queues))
             store.transact(lambda t: t.put("b", t.get("b")), timeout_s=60)
-            store.transact(lambda t: t.put("c", t.get("a")), timeout_s=1)
+            store.transact(lambda t: t.put("c", t.get("a")), timeout_s=3)
             may_end.set()
             hanging.result(LONG_S)
 

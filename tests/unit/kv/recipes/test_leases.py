@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -431,11 +432,12 @@ class TestInACoroutine:
 
         async def main() -> None:
             lease = await store.aio.lease()
-            ending = asyncio.create_task(lease.end())
-            await asyncio.sleep(0)
-            ending.cancel()
-            with pytest.raises(asyncio.CancelledError) as cancelled:
-                await ending
+            with mock.patch.object(GroupClient, "_ring"):  # the sender sleeps on
+                ending = asyncio.create_task(lease.end())
+                await asyncio.sleep(0)
+                ending.cancel()
+                with pytest.raises(asyncio.CancelledError) as cancelled:
+                    await ending
             assert cancelled.value.__notes__ == [NOT_SENT]
 
         asyncio.run(main())

@@ -506,12 +506,11 @@ class TestInCoroutines:
 
         async def main() -> None:
             waiting = asyncio.create_task(store.aio.lock("x").acquire())
-            await asyncio.sleep(0.05)
+            await asyncio.to_thread(servers.wait_for_held)
             waiting.cancel()
 
         asyncio.run(main())
-        servers.holding = False
-        servers.release()
+        servers.release_all()
         until(lambda: servers.group.machines[0].write_count == 1 + 1 + 1)
         assert not caplog.records
 

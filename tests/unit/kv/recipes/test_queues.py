@@ -17,6 +17,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.client.limits import ClientLimits
+from raft_actors.client.operation import OperationKind
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.queues import Purge
@@ -112,11 +113,10 @@ class TestClaims:
 
         with ThreadPoolExecutor(1) as threads:
             working = threads.submit(work)
-            until(lambda: servers._held.qsize() == 1)
+            servers.wait_for_held()
             (item,) = renewal._renewer.held()
             item.mark_ended()  # as after a renewal
-            servers.holding = False
-            servers.release()
+            servers.release_all()
             working.result(LONG_S)
         assert jobs.state()[:3] == (0, 0, 0)
 
@@ -142,7 +142,8 @@ class TestClaims:
     def test_a_load_does_not_have_it_done_twice(self, clocks: Clocks, servers: WatchedServers) -> None:
         """Schedule 25: an acknowledgement is a release."""
         limits = ClientLimits(commands_max=2)
-        with kv.Client("test", make_client=lambda: GroupClient("test", servers, limits=limits)) as busy:
+        client = GroupClient("test", servers, limits=limits)
+        with kv.Client("test", make_client=lambda: client) as busy:
             jobs = busy.queue("jobs")
             jobs.put("a")
             with ThreadPoolExecutor(1) as threads, jobs.claim():  # type: ignore[union-attr]
@@ -150,8 +151,9 @@ class TestClaims:
                 load = [busy.submit_put("a", number) for number in range(2)]
                 with pytest.raises(kv.Overloaded):
                     busy.put("a", 2)
-                threads.submit(lambda: [servers.release() for _ in range(2)])
-            servers.holding = False
+                urgent = client._pools[OperationKind.URGENT]
+                before = urgent.begun_count
+                threads.submit(lambda: (until(lambda: urgent.begun_count > before), servers.release_all()))
             for each in load:
                 each.result(LONG_S)
             assert jobs.state()[:3] == (0, 0, 0)
@@ -193,10 +195,9 @@ class TestClaims:
         servers.holding = True
         with ThreadPoolExecutor(1) as threads:
             claiming = threads.submit(jobs.claim)
-            until(lambda: servers._held.qsize() == 1)
+            servers.wait_for_held()
             clocks.pass_time(20, awake=False)
-            servers.holding = False
-            servers.release()
+            servers.release_all()
             item = claiming.result(LONG_S)
         assert item is not None
         assert (item.alive, item.value, item.tries) == (True, "a", 1)
