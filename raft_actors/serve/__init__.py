@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from raft_actors.serve.autoscaling import QueueLengthPolicy
 from raft_actors.serve.config import AdapterConfig
-from raft_actors.serve.errors import TaskFailed, TaskInterrupted, TaskUnprocessable, UnknownTask
+from raft_actors.serve.errors import ResultDropped, TaskFailed, TaskInterrupted, TaskUnprocessable, UnknownTask
 
 if TYPE_CHECKING:
     from raft_actors.serve.adapter import Adapter
@@ -30,6 +30,7 @@ __all__ = [
     "Adapter",
     "AdapterConfig",
     "QueueLengthPolicy",
+    "ResultDropped",
     "TaskFailed",
     "TaskInterrupted",
     "TaskUnprocessable",

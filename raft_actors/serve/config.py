@@ -26,6 +26,8 @@ class AdapterConfig:
         ttl_s: Seconds after which another replica gets the tasks of one that has died, from 5 to a day. A task may run
             for any time, but a handler that holds the GIL for this long loses it. Default: 15.
         timeout_s: Seconds that enqueueing, a status or a cancellation may take. Default: 10.
+        room_timeout_s: Seconds that a replica's results and dead letters wait for room in a full store. From then on
+            those that do not fit are dropped, so that the queue drains. Default: 60.
         allow_pickle: Whether arguments, results and exceptions may be pickled and unpickled. Default: True.
 
     Raises:
@@ -37,12 +39,14 @@ class AdapterConfig:
     backoff_s: tuple[float, float] = (1, 60)
     ttl_s: float = 15
     timeout_s: float = 10
+    room_timeout_s: float = 60
     allow_pickle: bool = True
 
     def __post_init__(self) -> None:
         require_seconds("result_ttl_s", self.result_ttl_s, 0.001, YEAR_S)
         require_seconds("ttl_s", self.ttl_s, 5, DAY_S)
         require_seconds("timeout_s", self.timeout_s, 0.001, DAY_S)
+        require_seconds("room_timeout_s", self.room_timeout_s, 0, YEAR_S)
         match self.backoff_s:
             case [first_s, longest_s]:
                 require_seconds("backoff_s[0]", first_s, 0, YEAR_S)

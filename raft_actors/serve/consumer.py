@@ -19,6 +19,7 @@ from raft_actors.failures import Failures
 from raft_actors.serve.handlers import Handlers
 from raft_actors.serve.processing import LOG, ClaimedTask, ConsumerContext, with_retries
 from raft_actors.serve.records import consumers_prefix, describe
+from raft_actors.serve.shortage import Shortage
 from raft_actors.serve.tasks import Tasks, queue_of
 
 WAIT_S: Final = 30.0
@@ -106,6 +107,7 @@ class Consumer:
             handlers=self._handlers,
             failures=self._failures,
             is_stopping=self.is_stopping,
+            shortage=Shortage(self._config.adapter_config.room_timeout_s),
         )
         queue = queue_of(store, self._config.queue_name)
         try:

@@ -9,9 +9,13 @@ class UnknownTask(RefusedError, LookupError):
     """The store has no task with this id: none was enqueued, or its result has expired."""
 
 
+class ResultDropped(RaftActorsError):
+    """The handler has returned, but the store had no room for its result within `room_timeout_s`."""
+
+
 class TaskFailed(RaftActorsError):
     """Stands for a handler's exception that could not be stored, or cannot be unpickled here. It has that one's type
-    and message as its text."""
+    and message as its text; only their beginning, if the store was full."""
 
 
 class TaskInterrupted(RaftActorsError):

@@ -28,6 +28,7 @@ from raft_actors.serve.config import QueueConfig
 from raft_actors.serve.errors import TaskInterrupted, TaskUnprocessable
 from raft_actors.serve.handlers import HandlerEnd, Handlers
 from raft_actors.serve.records import TaskRecord, describe, task_key, text_of
+from raft_actors.serve.shortage import Shortage
 from raft_actors.serve.tasks import add_task, new_task_id, queue_of, read_record
 
 T = TypeVar("T")
@@ -79,6 +80,7 @@ class ConsumerContext:
     handlers: Handlers
     failures: Failures
     is_stopping: Callable[[], bool]
+    shortage: Shortage
     counts: Counter[str] = field(default_factory=Counter)
     """How many tasks have ended with each status, and under "RETRY" how many runs were followed by another."""
 
@@ -216,9 +218,26 @@ class ClaimedTask:
         return "<unreadable>", "<unreadable>"
 
     async def _finish(self, ended: TaskRecord, letter: _DeadLetter | None = None) -> None:
-        """Ends the task in one commit. A task that was revoked meanwhile stays so."""
+        """Ends the task, with less than its whole end if that finds no room (hazards.md#full-of-tasks)."""
 
-        async def finish(t: kv.AsyncTransaction) -> TaskRecord:
+        async def finish() -> TaskRecord:
+            try:
+                return await self._commit_end(ended, letter)
+            except (kv.StoreFull, kv.Full, kv.ValueTooLarge, kv.BatchTooLarge) as refusal:
+                if isinstance(refusal, TRANSIENT) and self._context.shortage.may_wait(time.monotonic()):
+                    raise
+                LOG.error("task %s (%s) ends without its result or dead letter: %s", self._id, ended.name, refusal)
+            if await read_record(self._store, self._id) is None:  # a stray item frees too little for a record
+                await self._claim.ack(timeout_s=COMMIT_S)
+                return ended
+            return await self._commit_end(ended.shortened(), None)
+
+        self._context.counts[(await self._retrying(finish)).status] += 1
+
+    async def _commit_end(self, ended: TaskRecord, letter: _DeadLetter | None) -> TaskRecord:
+        """Ends the task in one commit, and returns its record. A task that was revoked meanwhile stays so."""
+
+        async def end(t: kv.AsyncTransaction) -> TaskRecord:
             t.ack(self._claim)
             record = await self._read(t)
             if record.status == "PENDING":
@@ -228,8 +247,7 @@ class ClaimedTask:
             t.put(task_key(self._id), record.stored(), ttl_s=self._config.adapter_config.result_ttl_s)
             return record
 
-        record = await self._retrying(lambda: self._store.transact(finish, timeout_s=COMMIT_S))
-        self._context.counts[record.status] += 1
+        return await self._store.transact(end, timeout_s=COMMIT_S)
 
     # -- the store ----------------------------------------------------------------------------------------------------
 

@@ -13,11 +13,16 @@ from urllib.parse import quote
 
 from raft_actors import kv
 from raft_actors.errors import VersionDiffers
-from raft_actors.serve.errors import TaskFailed
+from raft_actors.serve.errors import ResultDropped, TaskFailed
 
 FORMAT: Final = 1
 TEXT_CHARACTERS_MAX: Final = 50_000
 """Length of an error, a traceback or arguments as text. A dead letter has four such texts, which fit in 1 MiB."""
+SHORT_ERROR_BYTES_MAX: Final = 200
+"""Size of the error in a shortened record. The smallest item frees over 400 bytes of the quota, and an expiry takes
+about 100."""
+DROPPED: Final = "result dropped"
+"""The `error` of a task whose result has found no room. No exception's description is like it."""
 
 TaskStatus: TypeAlias = Literal["PENDING", "SUCCESS", "FAILURE", "REVOKED"]
 
@@ -83,8 +88,15 @@ class TaskRecord:
         store.encode(record.stored())  # the result may fit alone, and not with the other fields
         return record
 
+    def shortened(self) -> Self:
+        """Returns this ended record in a form that grows the store by less than the task's item frees."""
+        error = (self.error or DROPPED).encode()[:SHORT_ERROR_BYTES_MAX].decode(errors="ignore")
+        return replace(self, status="FAILURE", error=error, result=None)
+
     def decoded_result(self, allow_pickle: bool) -> Any:
         """Returns the result, the exception, or None. Raises `ValueUnreadable` and `ValueOpaque` for a result only."""
+        if self.error == DROPPED:
+            return ResultDropped("the task has run, but the store had no room for its result: raise the store's quota")
         stand_in = None if self.error is None else TaskFailed(self.error)
         try:
             return stand_in if self.result is None else kv.decode(kv.Encoded(self.result), allow_pickle)

@@ -14,6 +14,7 @@ from raft_actors import kv, serve
 from raft_actors.kv import testing
 from raft_actors.kv.testing import ManualClock
 from raft_actors.serve.processing import LOG
+from raft_actors.serve.shortage import Shortage
 from tests.support.kv.tasks import EXPIRY_S, App, Gate
 from tests.support.kv.waiters import LONG_S, until
 
@@ -94,23 +95,57 @@ class TestResults:
         assert (status, type(result), app.store.queue("serve/failed").qsize()) == ("FAILURE", serve.TaskFailed, 1)
         assert text in str(result)
 
-    def test_one_waits_for_room_in_a_full_store(self, app: App, caplog: pytest.LogCaptureFixture) -> None:
-        gate = Gate()
+
+class TestNoRoom:
+    def test_a_result_waits_for_room(self, apps: Apps, caplog: pytest.LogCaptureFixture) -> None:
+        app, calls = apps(own={"room_timeout_s": 3600}), []
         task = app.enqueue("make")
         app.store.set_quota(1)
-        app.start(make=lambda: gate(bytes(5000)))
-        gate.open()
+        app.start(make=lambda: calls.append(1) or bytes(5000))
         until(lambda: "a claimed task waits for the store" in caplog.text)
         assert app.status(task)[0] == "PENDING"
         app.store.set_quota(2**20)
-        assert (app.ended(task), len(gate.entered)) == (("SUCCESS", bytes(5000)), 1)
+        assert (app.ended(task), calls) == (("SUCCESS", bytes(5000)), [1])
 
-    def test_a_full_store_is_drained_of_tasks_with_small_results(self, apps: Apps) -> None:
-        app, outcomes = apps(own={"backoff_s": (0, 0)}), iter([0, 0, 1])
+    def test_small_results_and_retries_need_none(self, apps: Apps) -> None:
+        app, outcomes = apps(own={"backoff_s": (0, 0), "room_timeout_s": 3600}), iter([0, 0, 1])
         task = app.enqueue("invert")
         app.store.set_quota(1)
         app.start(invert=lambda: 1 / next(outcomes))
         assert app.ended(task) == ("SUCCESS", 1)
+
+    def test_a_full_store_is_drained_whatever_its_tasks_end_in(self, apps: Apps) -> None:
+        """The names are as short as can be, so each item frees the least."""
+        app, calls = apps(max_retries=0, own={"room_timeout_s": 0.01}), []
+        for name in "abcd":
+            app.enqueue(name, task_id=name)
+        app.cancel("d")
+        app.queue.put(None, key="e")
+        app.store.set_quota(1)
+        app.start(a=lambda: calls.append(1) or bytes(5000), b=raising(ValueError("\U0001f600" * 5000)))
+        app.queue.join(timeout_s=LONG_S)
+        ends = [app.status(name) for name in "abcd"]
+        assert [status for status, _ in ends] == ["FAILURE", "FAILURE", "FAILURE", "REVOKED"]
+        assert (type(ends[0][1]), calls) == (serve.ResultDropped, [1])
+        assert str(ends[1][1]).startswith("ValueError: \U0001f600")
+        assert "no handler named 'c'" in str(ends[2][1])
+
+    def test_a_full_queue_of_dead_letters_holds_up_no_task(self, apps: Apps) -> None:
+        app = apps(max_retries=0, own={"room_timeout_s": 0})
+        app.store.queue("serve/failed", maxsize=1).put([["earlier"], {}])
+        app.start(fail=raising(KeyError()))
+        assert (app.ended(app.enqueue("fail"))[0], app.letters("failed")) == ("FAILURE", [["earlier"]])
+
+    @pytest.mark.parametrize("kv_store_options", [{"config": kv.Config(limits=kv.Limits(value_bytes_max=2000))}])
+    def test_a_failure_ends_its_task_in_a_store_of_small_values(self, apps: Apps) -> None:
+        app = apps(max_retries=0, own={"room_timeout_s": 3600})
+        app.start(fail=raising(ValueError("x" * 5000)))
+        assert str(app.ended(app.enqueue("fail"))[1]).startswith("ValueError: xxx")
+
+    def test_a_consumer_waits_once_for_each_shortage(self) -> None:
+        shortage = Shortage(timeout_s=100)
+        times_s = [0, 50, 99, 100, 101, 150, 300, 350, 400]
+        assert [now_s for now_s in times_s if not shortage.may_wait(now_s)] == [100, 101, 150, 400]
 
 
 class TestRetries:

@@ -156,6 +156,7 @@ def test_blocking_calls_work_on_an_event_loop(app: App) -> None:
         ({"adapter_config": {"broker_url": "x"}}, "broker_url"),
         ({"adapter_config": {"ttl_s": 1}}, "ttl_s"),
         ({"adapter_config": {"result_ttl_s": None}}, "result_ttl_s"),
+        ({"adapter_config": {"room_timeout_s": -1}}, "room_timeout_s"),
         ({"adapter_config": {"timeout_s": float("nan")}}, "timeout_s"),
         ({"adapter_config": {"backoff_s": 1}}, "backoff_s"),
         ({"adapter_config": {"backoff_s": [2, 1]}}, "backoff_s"),
