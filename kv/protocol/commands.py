@@ -171,7 +171,7 @@ def encode_put(key: str, value: Encoded, *, if_version: int | None = None, lease
     if len(value.data) > limits.value_bytes_max:  # saves a call for each put
         limits.check_value(value.size_bytes)
     encoded = _key(key, limits)
-    version = -1 if if_version is None else _version(if_version)
+    version = -1 if if_version is None else check_version(if_version)
     return _PUT.pack(_PUT_OPCODE, version, lease_id, len(encoded)) + encoded + value.data
 
 
@@ -184,7 +184,7 @@ def encode_append(key: str, value: Encoded, *, lease_id: int = 0, limits: Limits
 
 def encode_delete(key: str, *, if_version: int | None = None, limits: Limits) -> bytes:
     """Raises `KeyInvalid`, `KeyTooLarge`, `ArgumentInvalid`."""
-    return _DELETE.pack(Opcode.DELETE, -1 if if_version is None else _version(if_version)) + _key(key, limits)
+    return _DELETE.pack(Opcode.DELETE, -1 if if_version is None else check_version(if_version)) + _key(key, limits)
 
 
 def encode_put_many(values: Mapping[str, Encoded], *, lease_id: int = 0, limits: Limits) -> bytes:
@@ -223,7 +223,7 @@ def encode_commit(
         if isinstance(operand, Scanned):
             asked += (kind, _text("prefix", key, limits), pack(*operand))
         else:
-            asked += (kind, _key(key, limits), operand.data if isinstance(operand, Encoded) else _version(operand))
+            asked += (kind, _key(key, limits), operand.data if isinstance(operand, Encoded) else check_version(operand))
     changes: list[bytes | int | None] = []
     for key, value in (*then.items(), *otherwise.items()):
         if value is not None:
@@ -350,7 +350,8 @@ def _text(name: str, text: str, limits: Limits) -> bytes:
     return encoded
 
 
-def _version(version: int) -> int:
+def check_version(version: int) -> int:
+    """Returns the version. Raises `ArgumentInvalid`."""
     if type(version) is not int or not 0 <= version < 2**63:
         raise ArgumentInvalid(
             f"{version!r} is not a version: use one that put or get_versioned returned, or 0 (no such key)"

@@ -33,8 +33,9 @@ from raft_actors.kv.errors import (
     KVError,
     NotANumber,
     TooManyKeys,
+    VersionMismatch,
 )
-from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX, ConditionKind, Scanned
+from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX, ConditionKind, Scanned, check_version
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, Versioned, int_in, int_value
 from raft_actors.kv.protocol.queues import NewItem
 from raft_actors.kv.protocol.requests import LeaseToken, StoreRequest, check_count, each_once, key_ttl_ms
@@ -67,6 +68,8 @@ class _Transaction:
         """The lease id of each key that is put with a lease."""
         self._ttls_ms: dict[str, int] = {}
         """The time to live of each key that is put with one."""
+        self._expected: dict[str, int] = {}
+        """The `if_version` of each key that is written with one."""
         self._adds: dict[str, int] = {}
         """What is added to each counter. No key is both here and in `_changes`."""
         self._acks: dict[HeldClaim, None] = {}
@@ -92,12 +95,22 @@ class _Transaction:
         self.versions: dict[str, int] = {}
         """The write number of each changed key, set by the commit. 0: there was nothing to delete."""
 
-    def put(self, key: str, value: Any, *, ttl_s: float | None = None, lease: LeaseToken | None = None) -> None:
+    def put(
+        self,
+        key: str,
+        value: Any,
+        *,
+        if_version: int | None = None,
+        ttl_s: float | None = None,
+        lease: LeaseToken | None = None,
+    ) -> None:
         """Set the key when the transaction is committed. Later reads in it find this value.
 
         Args:
             key: The key, a str of at least one character.
             value: The value.
+            if_version: The version that the key must have before the commit; 0: it must be missing. Otherwise the
+                commit raises `VersionMismatch`, and writes nothing. This saves the read of a key that the caller knows.
             ttl_s: The key expires so many seconds after the commit, as in `Client.put`.
             lease: The key is deleted when this lease ends, unless it was overwritten.
         """
@@ -106,7 +119,7 @@ class _Transaction:
         lease_id = 0 if lease is None else self._requests.lease_id(lease)
         ttl_ms = 0 if ttl_s is None else key_ttl_ms(ttl_s)
         encoded = self._requests.encode(value)
-        self._name((key,))
+        self._name_written(key, if_version)
         self._changes[key] = encoded
         self._adds.pop(key, None)
         self._leases.pop(key, None)
@@ -116,15 +129,16 @@ class _Transaction:
         if ttl_ms:
             self._ttls_ms[key] = ttl_ms
 
-    def delete(self, key: str) -> None:
+    def delete(self, key: str, *, if_version: int | None = None) -> None:
         """Remove the key when the transaction is committed, if it is there.
 
         Args:
             key: The key, a str of at least one character.
+            if_version: As for `put`.
         """
         self._require_open()
         key = self._requests.key(key)
-        self._name((key,))
+        self._name_written(key, if_version)
         self._changes[key] = None
         self._adds.pop(key, None)
         self._leases.pop(key, None)
@@ -200,6 +214,15 @@ class _Transaction:
         check_count(len(self._named) + len(new) + self._item_count, "keys")
         self._named |= new
 
+    def _name_written(self, key: str, if_version: int | None) -> None:
+        """Counts the key, and records its condition, which no later write of the key lifts."""
+        version = None if if_version is None else check_version(plain(if_version))
+        self._name((key,))
+        if version is not None and self._expected.setdefault(key, version) != version:
+            raise ArgumentInvalid(
+                "a key has one version before the commit: give each of its writes the same if_version"
+            )
+
     def _count_items(self, count: int) -> None:
         check_count(len(self._named) + self._item_count + count, "keys and items")
         self._item_count += count
@@ -245,14 +268,16 @@ class _Transaction:
         return [*versions, *self._scanned]
 
     async def _commit(self) -> dict[str, int]:
-        """Commits the writes if nothing read has changed. Returns their write numbers by key. Raises `Conflict`."""
+        """Commits the writes if nothing read has changed. Returns their write numbers by key. Raises `Conflict` and
+        `VersionMismatch`."""
         if not self._has_writes and self._fence is None:
             return {}
         # Without writes only the fence is in question: held now, it was held at the point of the reads too.
         conditions = self._conditions() if self._has_writes else []
         versions = {key: _version(found) for key, found in self._found.items()} if conditions else {}
+        expected = [(ConditionKind.VERSION_IS, key, version) for key, version in self._expected.items()]
         request = self._requests.commit_encoded(
-            conditions, self._changes, {}, versions, self._leases, ttls_ms=self._ttls_ms
+            conditions + expected, self._changes, {}, versions, self._leases, ttls_ms=self._ttls_ms
         )
         request = self._requests.fenced(self._with_further_writes(request), self._fence)
         with ExitStack() as acknowledging:
@@ -262,12 +287,19 @@ class _Transaction:
                 committed = await self._call(request)
             except Full as full:
                 raise QueueFull(full.message, outcome="not_done", count=full.count, count_max=full.count_max) from None
+            if committed.failed is not None and committed.failed >= len(conditions):
+                raise await self._mismatch(expected[committed.failed - len(conditions)][1])
             if committed.failed is not None:
                 self._changed = conditions[committed.failed][1]
                 raise _conflict()
         for queue, _ in self._enqueues:
             queue._mark_compared()
         return committed.versions
+
+    async def _mismatch(self, key: str) -> VersionMismatch:
+        """Returns the error for a key's `if_version`. A refused commit names no versions, so the key is read."""
+        found = await self._call(self._requests.get_encoded([key]))
+        return VersionMismatch.of(current=_version(found.get(key)), expected=self._expected[key])
 
     def _with_further_writes(self, commit: StoreRequest[Committed]) -> StoreRequest[Committed]:
         """Joins the adds, acks and enqueues to the commit of the keys. Raises `ClaimLost`."""

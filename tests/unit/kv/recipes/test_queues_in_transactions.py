@@ -93,6 +93,38 @@ def test_after_an_abort_nothing_happened_and_the_claim_is_held(
     assert counts(store.queue("jobs")) == (0, 0)
 
 
+@pytest.mark.parametrize("write", ["put", "delete"])
+def test_a_write_with_another_version_refuses_the_commit(
+    store: kv.Client, run: Any, api: Api, job: Any, write: str
+) -> None:
+    def step_if(version: int) -> Any:
+        async def function(t: Any) -> None:
+            await done(t.get("other"))
+            t.put("known", 2, if_version=version) if write == "put" else t.delete("known", if_version=version)
+            t.put("known", 3)
+            await step(api.store, job)(t)
+
+        return function
+
+    current = store.put("known", 1)
+    for version in (0, current - 1):
+        with pytest.raises(kv.VersionMismatch) as caught:
+            run(step_if(version))
+        assert (caught.value.current, caught.value.expected, caught.value.outcome) == (current, version, "not_done")
+    assert (store.scan(), job.alive) == ({"known": 1}, True)
+    run(step_if(current))
+    assert (store.scan(), counts(store.queue("jobs"))) == ({"count": 1, "known": 3, "result": 1}, (0, 0))
+
+
+@pytest.mark.parametrize("version", [-1, "1", 2], ids=["negative", "text", "a second one"])
+def test_a_bad_version_is_refused_at_once(store: kv.Client, version: Any) -> None:
+    with store.transaction() as t:
+        t.put("a", 1, if_version=0)
+        with pytest.raises(kv.ArgumentInvalid):
+            t.delete("a", if_version=version)
+    assert store.scan() == {"a": 1}
+
+
 def test_a_second_run_writes_once(store: kv.Client, api: Api, job: Any) -> None:
     async def conflict_once(t: Any) -> None:
         await step(api.store, job)(t)
