@@ -10,7 +10,7 @@ Every member decodes every command, so single-key commands have a fixed header, 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from enum import IntEnum
 from struct import Struct
 from struct import error as StructError
@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.kv.config import STATE_BYTES_LARGEST, Limits
 from raft_actors.kv.errors import HALF_CHARACTER, ArgumentInvalid, CommandMalformed, KeyInvalid, TooManyKeys
-from raft_actors.kv.protocol.encoded import KIND_BYTES, Encoded, is_encoded, pack, pack_many, unpack, unpack_many
+from raft_actors.kv.protocol.encoded import KIND_BYTES, Encoded, Field, is_encoded, pack, pack_many, unpack, unpack_many
 
 CALL_KEYS_MAX: Final = 10_000
 """Keys or items in one call, for reads and writes alike. The client checks it, and so does the store."""
@@ -154,7 +154,8 @@ _NUMBER: Final = Struct("<BQ")
 _PUT_OPCODE: Final = Opcode.PUT.value
 _PUT_MANY: Final = bytes((Opcode.PUT_MANY,))
 _COMMIT: Final = bytes((Opcode.COMMIT,))
-_VALUE_KINDS: Final = (ConditionKind.VALUE_IS, ConditionKind.VALUE_IS_NOT)
+_VERSION_KINDS: Final = {kind.value: kind for kind in ConditionKind if kind < ConditionKind.VALUE_IS}
+_VALUE_KINDS: Final = {kind.value: kind for kind in (ConditionKind.VALUE_IS, ConditionKind.VALUE_IS_NOT)}
 _GET: Final = bytes((Opcode.GET,))
 _GET_MANY: Final = bytes((Opcode.GET_MANY,))
 _SCAN: Final = bytes((Opcode.SCAN,))
@@ -204,7 +205,7 @@ def encode_put_many(values: Mapping[str, Encoded], *, lease_id: int = 0, limits:
 
 
 def encode_commit(
-    conditions: Iterable[tuple[ConditionKind, str, Any]],
+    conditions: Collection[tuple[ConditionKind, str, Any]],
     then: Mapping[str, Encoded | None],
     otherwise: Mapping[str, Encoded | None],
     *,
@@ -218,20 +219,25 @@ def encode_commit(
     Raises the errors of `encode_put_many`, and `ArgumentInvalid` for an invalid version. The scanned ranges may hold
     `SCAN_LIMIT_MAX` keys in total.
     """
-    asked: list[bytes | int] = []
+    fields: list[Field] = [len(conditions), len(then)]
+    size_bytes = 0
     for kind, key, operand in conditions:
-        if isinstance(operand, Scanned):
-            asked += (kind, _text("prefix", key, limits), pack(*operand))
+        compared: bytes | int
+        if type(operand) is Scanned:
+            encoded, compared = _text("prefix", key, limits), pack(*operand)
         else:
-            asked += (kind, _key(key, limits), operand.data if isinstance(operand, Encoded) else check_version(operand))
-    changes: list[bytes | int | None] = []
+            encoded, compared = _key(key, limits), operand.data if type(operand) is Encoded else check_version(operand)
+        fields += (kind, encoded, compared)
+        size_bytes += len(encoded) + (len(compared) if type(compared) is bytes else 0)
     for key, value in (*then.items(), *otherwise.items()):
-        if value is not None:
-            limits.check_value(value.size_bytes)
-        changes += (_key(key, limits), None if value is None else value.data, leases.get(key, 0), ttls_ms.get(key, 0))
-    # Checked before packing as well, as for put_many.
-    limits.check_batch(sum(len(field) for field in (*asked, *changes) if isinstance(field, bytes)))
-    command = _COMMIT + pack_many((len(asked) // 3, len(then), *asked, *changes))
+        data = b"" if value is None else value.data
+        if len(data) > limits.value_bytes_max:  # saves a call for each key
+            limits.check_value(len(data) - 1)
+        encoded = _key(key, limits)
+        fields += (encoded, data or None, leases.get(key, 0), ttls_ms.get(key, 0))
+        size_bytes += len(encoded) + len(data)
+    limits.check_batch(size_bytes)  # before packing as well, as for put_many
+    command = _COMMIT + pack_many(fields)
     limits.check_batch(len(command))
     return command
 
@@ -414,26 +420,36 @@ def decode_commit(command: bytes) -> tuple[list[EncodedCondition], list[Change],
     condition_count, then_count, *fields = fields_of(command, least=2)
     if not (is_count(condition_count) and is_count(then_count)):
         raise CommandMalformed.of()
-    changes_at = 3 * condition_count
-    asked, changed = fields[:changes_at], fields[changes_at:]
-    if len(asked) != changes_at or len(changed) % 4 or 4 * then_count > len(changed):
+    then_at = 3 * condition_count
+    otherwise_at = then_at + 4 * then_count
+    if otherwise_at > len(fields) or (len(fields) - otherwise_at) % 4:
         raise CommandMalformed.of()
-    require_count(max(condition_count - asked[::3].count(ConditionKind.RANGE_IS), len(set(changed[::4]))))
-    conditions = [_condition(*each) for each in zip(asked[::3], asked[1::3], asked[2::3], strict=True)]
-    if sum(operand.key_count for _, _, operand in conditions if isinstance(operand, Scanned)) > SCAN_LIMIT_MAX:
-        raise CommandMalformed.of()
-    return conditions, _changes(changed[: 4 * then_count]), _changes(changed[4 * then_count :])
+    if len(fields) > CALL_KEYS_MAX:
+        range_count = fields[:then_at:3].count(ConditionKind.RANGE_IS)
+        require_count(max(condition_count - range_count, len(set(fields[then_at::4]))))
+    then, otherwise = fields[then_at:otherwise_at], fields[otherwise_at:]
+    return _conditions(fields[:then_at]), _changes(then), otherwise and _changes(otherwise)
 
 
-def _condition(kind: object, key: object, operand: object) -> EncodedCondition:
-    if type(kind) is int and type(key) is bytes:
-        if kind == ConditionKind.RANGE_IS and type(operand) is bytes:
-            return ConditionKind.RANGE_IS, key, _scanned(operand)
-        if kind in _VALUE_KINDS and is_encoded(operand):
-            return ConditionKind(kind), key, operand
-        if 0 <= kind < ConditionKind.VALUE_IS and is_count(operand):
-            return ConditionKind(kind), key, operand
-    raise CommandMalformed.of()
+def _conditions(fields: list[Any]) -> list[EncodedCondition]:
+    conditions: list[EncodedCondition] = []
+    scanned_count = 0
+    for at in range(0, len(fields), 3):
+        kind, key, operand = fields[at : at + 3]
+        if type(kind) is not int or type(key) is not bytes:
+            raise CommandMalformed.of()
+        if kind in _VERSION_KINDS and is_count(operand):
+            conditions.append((_VERSION_KINDS[kind], key, operand))
+        elif kind in _VALUE_KINDS and is_encoded(operand):
+            conditions.append((_VALUE_KINDS[kind], key, operand))
+        elif kind == ConditionKind.RANGE_IS and type(operand) is bytes:
+            conditions.append((ConditionKind.RANGE_IS, key, scanned := _scanned(operand)))
+            scanned_count += scanned.key_count
+        else:
+            raise CommandMalformed.of()
+    if scanned_count > SCAN_LIMIT_MAX:
+        raise CommandMalformed.of()
+    return conditions
 
 
 def _scanned(row: bytes) -> Scanned:
@@ -450,15 +466,16 @@ def _scanned(row: bytes) -> Scanned:
     raise CommandMalformed.of()
 
 
-def _changes(fields: Sequence[Any]) -> list[Change]:
-    keys, values, leases, ttls_ms = fields[::4], fields[1::4], fields[2::4], fields[3::4]
-    if not all(type(key) is bytes for key in keys) or len(set(keys)) != len(keys) or not all(map(is_count, leases)):
-        raise CommandMalformed.of()
-    if not all(value is None or is_encoded(value) for value in values):
-        raise CommandMalformed.of()
-    if not all(is_count(ttl_ms) and ttl_ms <= KEY_TTL_MS_MAX for ttl_ms in ttls_ms):
-        raise CommandMalformed.of()
-    return list(zip(keys, values, leases, ttls_ms, strict=True))
+def _changes(fields: list[Any]) -> list[Change]:
+    changes: dict[bytes, Change] = {}
+    for at in range(0, len(fields), 4):
+        key, value, lease_id, ttl_ms = fields[at : at + 4]
+        if type(key) is not bytes or key in changes or not (value is None or is_encoded(value)):
+            raise CommandMalformed.of()
+        if not (type(lease_id) is type(ttl_ms) is int and lease_id >= 0 and 0 <= ttl_ms <= KEY_TTL_MS_MAX):
+            raise CommandMalformed.of()
+        changes[key] = key, value, lease_id, ttl_ms
+    return list(changes.values())
 
 
 def is_count(number: object) -> bool:

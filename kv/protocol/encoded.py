@@ -21,7 +21,8 @@ import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from itertools import islice
+from typing import Any, Final, Generic, NoReturn, TypeAlias, TypeVar
 
 import msgpack
 
@@ -179,6 +180,8 @@ class Rope:
 Field: TypeAlias = bool | int | str | bytes | None
 
 ROW_FIELDS_MAX: Final = 8
+_NIL: Final = b"\xc0"
+"""The field None."""
 
 
 def pack(*fields: Field) -> bytes:
@@ -200,25 +203,32 @@ def unpack(row: bytes) -> list[Any]:
 
 def pack_many(fields: Iterable[Field]) -> bytes:
     """Any number of fields, one after the other."""
-    packer = msgpack.Packer(autoreset=False)
-    for field in fields:
-        packer.pack(field)
-    return bytes(packer.bytes())
+    return b"".join(map(msgpack.Packer().pack, fields))
 
 
 def unpack_many(row: bytes, count_max: int = sys.maxsize) -> list[Any]:
     """The reverse of `pack_many`, up to `count_max` fields; anything that is no such row is a ValueError."""
-    if not row:
-        return []
-    unpacker = msgpack.Unpacker(max_buffer_size=len(row), max_array_len=0, max_map_len=0, max_ext_len=0)
+    unpacker = msgpack.Unpacker(
+        max_buffer_size=len(row) + len(_NIL),
+        max_array_len=0,
+        max_map_len=0,
+        max_ext_len=0,
+        list_hook=_refuse_container,
+        object_hook=_refuse_container,
+    )
     unpacker.feed(row)
-    fields = []
     try:
-        # Not list(unpacker), which silently drops a truncated last field.
-        for _ in range(count_max):
-            if unpacker.tell() == len(row):
-                break
-            fields.append(unpacker.unpack())
+        fields = list(islice(unpacker, count_max))
+        if len(fields) < count_max:
+            # The iteration silently drops a truncated last field. Such a field would swallow a further one.
+            unpacker.feed(_NIL)
+            if unpacker.unpack() is not None:
+                raise ValueError("a truncated field")
     except (ValueError, msgpack.UnpackException) as broken:
         raise ValueError("not a row of fields") from broken
     return fields
+
+
+def _refuse_container(_: object) -> NoReturn:
+    """An empty container passes the limits on lengths, and a decoder could not hash it."""
+    raise ValueError("a container")

@@ -294,10 +294,13 @@ class Requests:
         ttl_s: float | None = None,
     ) -> StoreRequest[Committed]:
         """Request for a commit. Its result says whether all conditions held, and gives the new versions."""
-        compared = _bounded(compare if isinstance(compare, Iterable) else (compare,), "conditions")
-        conditions = [self._encode_condition(condition) for condition in compared]
-        changes = self._encode_changes(then), self._encode_changes(otherwise)
-        check_count(len(each_once([*(key for _, key, _ in conditions), *changes[0], *changes[1]])), "keys")
+        if type(compare) is Condition or not isinstance(compare, Iterable):
+            conditions = [self._encode_condition(compare)]
+        else:
+            conditions = list(map(self._encode_condition, _bounded(compare, "conditions")))
+        changes = self._encode_changes(then), {} if otherwise is NOTHING else self._encode_changes(otherwise)
+        if len(conditions) + len(changes[0]) + len(changes[1]) > CALL_KEYS_MAX:
+            check_count(len(each_once([*(key for _, key, _ in conditions), *changes[0], *changes[1]])), "keys")
         leases = {} if lease is None else dict.fromkeys({**changes[0], **changes[1]}, self.lease_id(lease))
         ttls_ms = {} if ttl_s is None else dict.fromkeys({**changes[0], **changes[1]}, key_ttl_ms(ttl_s))
         request = self.commit_encoded(conditions, *changes, {}, leases, ttls_ms=ttls_ms)
@@ -317,15 +320,18 @@ class Requests:
         """Like `commit`, for encoded values. `found`: the versions that the conditions imply, for the record. `leases`
         maps a written key to its lease, and `ttls_ms` to its time to live."""
         data = commands.encode_commit(conditions, then, otherwise, leases=leases, ttls_ms=ttls_ms, limits=self.limits)
-        versions = {key: version for kind, key, version in conditions if kind is ConditionKind.VERSION_IS}
+        versions, count = dict(found), len(conditions) + len(then) + len(otherwise)
+        for kind, key, operand in conditions:
+            if kind is ConditionKind.VERSION_IS:
+                versions[key] = operand
+            elif kind is ConditionKind.RANGE_IS:
+                count += operand.key_count
         decode = partial(results.decode_committed, then=tuple(then), otherwise=tuple(otherwise))
-        record = rows.CommitRecord({**found, **versions}, then, otherwise, bool(leases), decode, bool(ttls_ms))
-        count = len(conditions) + len(then) + len(otherwise)
-        count += sum(operand.key_count for _, _, operand in conditions if isinstance(operand, commands.Scanned))
+        record = rows.CommitRecord(versions, then, otherwise, bool(leases), decode, bool(ttls_ms))
         if then or otherwise:
-            request = StoreRequest("commit", data, decode, row=record.asked, measure=record.answered, count=count)
-            request.keys = (*then, *otherwise)
-            request.is_exempt = all(value is None for value in (*then.values(), *otherwise.values()))
+            request = StoreRequest("commit", data, decode, None, record.asked, (), record.answered, (*then, *otherwise))
+            request.count = count
+            request.is_exempt = not (any(then.values()) or any(otherwise.values()))  # it only deletes
             return request
         return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.answered, count=count)
 

@@ -247,16 +247,18 @@ def decode_versions(result: bytes, keys: Iterable[str]) -> dict[str, int]:
 
 
 def decode_committed(result: bytes, then: Collection[str], otherwise: Collection[str]) -> Committed:
-    match fields_of(result):
-        case [None | int() as failed, int(number), *places] if all(type(place) is int for place in places):
-            idle, versions = set(places), {}
-            for place, key in enumerate(then if failed is None else otherwise):
-                is_idle = place in idle
-                versions[key] = 0 if is_idle else number
-                number += not is_idle
-            return Committed(failed=failed, versions=versions)
-        case _:
-            raise malformed()
+    fields = fields_of(result)
+    if len(fields) < 2 or not (fields[0] is None or type(fields[0]) is int) or set(map(type, fields[1:])) != {int}:
+        raise malformed()
+    failed, number, *places = fields
+    idle, versions = set(places), {}
+    for place, key in enumerate(then if failed is None else otherwise):
+        if place in idle:
+            versions[key] = 0
+        else:
+            versions[key] = number
+            number += 1
+    return Committed(failed=failed, versions=versions)
 
 
 def decode_number(result: bytes) -> int:

@@ -191,17 +191,18 @@ def _foreign(value: Any, value_bytes_max: int) -> str | None:
         below: list[Any] = []
         for element in level:
             kind = type(element)
+            if kind in _LEAVES or (kind is int and INT64_MIN <= element <= INT64_MAX):
+                continue
             if kind is int:
-                if not INT64_MIN <= element <= INT64_MAX:
-                    return "an int beyond 64 bits"
-            elif kind is list or kind is tuple:
+                return "an int beyond 64 bits"
+            if kind is list or kind is tuple:
                 below.extend(element)
             elif kind is dict:
                 for key in element:
                     if type(key) is not str and type(plain(key)) is not str:
                         return f"a dict with a key of type {_name_of(type(key))}"
                 below.extend(element.values())
-            elif kind not in _LEAVES:
+            else:
                 known = plain(element)
                 if known is element or (type(known) is int and known > INT64_MAX):
                     return f"a {_name_of(kind)}"

@@ -65,6 +65,7 @@ ITEM_OVERHEAD_BYTES: Final = 32
 DUE_WORK_MAX: Final = LEASE_KEYS_MAX + 1
 """Leases and keys that one entry ends or removes before its commands run. The largest lease just fits."""
 _EMPTY_KEY_BYTES: Final = counted_bytes(0, 0)
+_EMPTY_EXPIRING_BYTES: Final = counted_bytes(0, 0, expires=True)
 
 
 class _Sum(NamedTuple):
@@ -272,7 +273,11 @@ class KVMachine:
 
     def _commit(self, command: bytes) -> bytes:
         failed, changes = self._choose_changes(command)
-        self._keys.require_room(self._check_changes(changes))
+        self._check_leases(changes)
+        keys = self._keys
+        # As for a put. A key that expires counts twice.
+        if keys.size_bytes + 2 * len(command) + len(changes) * _EMPTY_EXPIRING_BYTES > keys.size_bytes_max:
+            keys.require_room(self._growth_bytes(changes))
         return self._change(failed, changes)
 
     def _transact(self, command: bytes) -> bytes:
@@ -289,7 +294,8 @@ class KVMachine:
         acks = list(map(lease_commands.decode_for_lease, transact.acks))
         plan = self._plan(acks, transactions.decode_enqueues(transact))
         commands.require_count(len(keys) + len(plan.added) + len(plan.removed))
-        growth_bytes = self._check_changes(changes) + sum(each.growth_bytes for each in sums)
+        self._check_leases(changes)
+        growth_bytes = self._growth_bytes(changes) + sum(each.growth_bytes for each in sums)
         self._keys.require_room(growth_bytes + self._queues.growth_bytes(plan))
         result = transactions.encode_transacted(self._change(None, changes), list(map(self._write_sum, sums)))
         self._apply_plan(plan)  # last: it ends the claims, which a change may name as its lease
@@ -307,37 +313,40 @@ class KVMachine:
         failed = self._failed(conditions)
         return failed, then if failed is None else otherwise
 
-    def _check_changes(self, changes: list[Change]) -> int:
-        """Checks the leases of the changes. Returns by how many bytes they would grow the state."""
+    def _check_leases(self, changes: list[Change]) -> None:
         leased: dict[int, list[bytes]] = {}
         for key, _, lease_id, _ in changes:
             if lease_id:
                 leased.setdefault(lease_id, []).append(key)
         for lease_id, keys in leased.items():
             self._leases.check(lease_id, keys)
+
+    def _growth_bytes(self, changes: list[Change]) -> int:
         return sum(self._keys.growth_bytes(key, value, expires=ttl_ms > 0) for key, value, _, ttl_ms in changes)
 
     def _change(self, failed: int | None, changes: list[Change]) -> bytes:
         """Makes the changes, and returns the commit's result."""
-        first = self._keys.write_count + 1
-        numbers = [
-            self._keys.remove(key)
-            if value is None
-            else self._keys.write(key, value, lease_id, ttl_ms and self.now_ms + ttl_ms)
-            for key, value, lease_id, ttl_ms in changes
-        ]
-        return results.encode_committed(failed, first, (place for place, number in enumerate(numbers) if not number))
+        first, idle = self._keys.write_count + 1, []
+        for place, (key, value, lease_id, ttl_ms) in enumerate(changes):
+            if value is not None:
+                self._keys.write(key, value, lease_id, ttl_ms and self.now_ms + ttl_ms)
+            elif not self._keys.remove(key):
+                idle.append(place)
+        return results.encode_committed(failed, first, idle)
 
     def _failed(self, conditions: Iterable[EncodedCondition]) -> int | None:
         """Returns the index of the first condition that does not hold, or None."""
-        return next((place for place, condition in enumerate(conditions) if not self._holds(condition)), None)
+        for place, condition in enumerate(conditions):
+            if not self._holds(condition):
+                return place
+        return None
 
     def _holds(self, condition: EncodedCondition) -> bool:
         kind, key, operand = condition
-        if isinstance(operand, Scanned):
-            return self._is_unchanged(key, operand)
         if kind in _COMPARED_VERSIONS:
             return _COMPARED_VERSIONS[kind](self._keys.version(key), operand)
+        if isinstance(operand, Scanned):
+            return self._is_unchanged(key, operand)
         stored = self._keys.joined(key)
         return (stored is not None and stored.parts[0] == operand) == (kind is ConditionKind.VALUE_IS)
 

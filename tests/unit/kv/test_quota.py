@@ -52,6 +52,7 @@ GROWING: dict[str, Call] = {
     "transact": lambda store: store.transact(lambda t: t.put("new", 1)),
     "an add in a transaction": lambda store: store.transact(lambda t: t.add(store.counter("new"))),
     "an enqueue in a transaction": lambda store: store.transact(lambda t: t.enqueue(store.queue("jobs"), 3)),
+    "a commit of long keys that expire": lambda store: store.commit(then={"a" * 200: 1, "b" * 200: 1}, ttl_s=60),
     "a new counter": lambda store: store.counter("new").add(1),
     "a longer count": lambda store: store.counter("count").add(2**40),
     "configure": lambda store: store.rate_limiter("llm").configure(per_s=5),

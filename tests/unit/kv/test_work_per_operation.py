@@ -55,6 +55,14 @@ def test_applying_a_put() -> None:
         machine.apply_batch([put] * COUNT)
 
 
+def test_applying_a_commit() -> None:
+    machine, requests = KVMachine(Limits()), Requests(group="test", allow_pickle=False, limits=Limits())
+    commit = requests.commit(kv.version_of("a") >= 0, dict.fromkeys("abc", "x"), {}).data
+    machine.apply(1, commit)
+    with calls_at_most(37):
+        machine.apply_batch([commit] * COUNT)
+
+
 def test_answering_a_get() -> None:
     machine, requests = KVMachine(Limits()), Requests(group="test", allow_pickle=False, limits=Limits())
     machine.apply(1, requests.put("a", "x", None).data)

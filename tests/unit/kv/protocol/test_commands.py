@@ -389,7 +389,7 @@ class TestRowsOfFields:
         with pytest.raises(ValueError, match="not a row of fields"):
             unpack(row)
 
-    @pytest.mark.parametrize("row", [b"\x91\x01", b"\x81\x01\x01", b"\xd4\x01x"])
+    @pytest.mark.parametrize("row", [b"\x91\x01", b"\x81\x01\x01", b"\xd4\x01x", b"\x90", b"\x01\x80\x01"])
     def test_containers_are_refused_in_long_rows(self, row: bytes) -> None:
         with pytest.raises(ValueError, match="not a row of fields"):
             unpack_many(row)

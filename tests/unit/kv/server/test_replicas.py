@@ -40,7 +40,7 @@ SETTINGS: dict[NameKind, dict[str, list[Any]]] = {
     NameKind.QUEUE: {"maxsize": [0, 1, 4], "tries": [1, 3], "backoff_s": [(0, 0), (0.5, 2)]},
     NameKind.RATE_LIMITER: {"per_s": [0.5, 2, 2.0], "burst": [1, 3]},
 }
-ODD_FIELDS = (None, True, -1, 0, 2**63 - 1, 2**64 - 1, 0.5, "text", b"", b"\xff", b"\xfe")
+ODD_FIELDS: tuple[Any, ...] = (None, True, -1, 0, 2**63 - 1, 2**64 - 1, 0.5, "text", b"", b"\xff", b"\xfe", [], {})
 COMMON = (Opcode.ENTER, Opcode.ENQUEUE, Opcode.CLAIM, Opcode.PUT, Opcode.AWAIT_ROOM, Opcode.RELEASE)
 OPCODES = (*Opcode, *COMMON * 3)
 
