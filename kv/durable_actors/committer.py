@@ -59,12 +59,23 @@ class EndedCall:
     items: Sequence[OutgoingItem] = ()
     record: tuple[str, Encoded] | None = None
     """Its id and its result; None: it is not remembered."""
-    undo: Changes = field(default_factory=dict)
-    fate: Future[CallFate | Exception] = field(default_factory=new_future)
+    undo: Changes = field(init=False)
+    """Set when it joins the queue."""
+    fate: CallFate | Exception | None = None
+    """None: it is in the queue."""
+    decided: Future[None] | None = None
+    """Ends when it has its fate; None: no call has had to wait for that."""
 
     @property
     def writes(self) -> bool:
         return bool(self.changes or self.items or self.record)
+
+
+def _wake(calls: list[EndedCall]) -> None:
+    """For calls that have their fates. The lock is not held: a woken thread would only wait for it."""
+    for call in calls:
+        if call.decided is not None:
+            call.decided.set_result(None)
 
 
 class Committer:
@@ -122,9 +133,9 @@ class Committer:
         """Puts the call into the queue, unless its fate is known already."""
         with self._lock:
             if self._undone or self.is_outdated:
-                call.fate.set_result(CallFate.UNDONE)
+                call.fate = CallFate.UNDONE
             elif is_stale and not any(each.changes for each in self._queue):
-                call.fate.set_result(CallFate.COMMITTED)
+                call.fate = CallFate.COMMITTED
             else:
                 call.undo = self.memory.apply(call.changes)
                 self._queue.append(call)
@@ -146,8 +157,13 @@ class Committer:
                     self._thread.submit(self._commit_all)
         elif is_first:
             self._thread.submit(self._commit_all)
-        await waiter.wait(call.fate)
-        return call.fate.result()
+        with self._lock:
+            if call.fate is not None:
+                return call.fate
+            decided = call.decided = call.decided or new_future()
+        await waiter.wait(decided)
+        assert call.fate is not None
+        return call.fate
 
     def _commit_all(self) -> None:
         while self._has_more():
@@ -190,16 +206,18 @@ class Committer:
 
     def _try_commit(self, calls: list[EndedCall]) -> KVError | None:
         """Commits the calls and answers them, or returns the store's refusal of something that they do."""
-        record, expired = None, list[CallsRecord]()
+        record = None
+        expired: Sequence[CallsRecord] = ()
         try:
-            if any(call.writes for call in calls):
-                changes = self._merge(calls)
-                items = [item for call in calls for item in call.items]
+            changes, items, results = self._merge(calls)
+            if changes or items or results:
+                now_s = time.monotonic()
                 room = max(0, CALL_KEYS_MAX - OWN_KEYS - len(changes) - len(items))
-                expired = self._remembered.expired(time.monotonic(), min(room, FORGOTTEN_AT_ONCE))
-                changes.update((self._records_prefix + each.name, MISSING) for each in expired)
-                if results := dict(call.record for call in calls if call.record is not None):
-                    record = self._remembered.next_record(results, time.monotonic())
+                expired = self._remembered.expired(now_s, min(room, FORGOTTEN_AT_ONCE))
+                for each in expired:
+                    changes[self._records_prefix + each.name] = MISSING
+                if results:
+                    record = self._remembered.next_record(results, now_s)
                     changes[self._records_prefix + record.name] = record.encode()
                 self.owner.write(changes, items)
             else:
@@ -215,20 +233,24 @@ class Committer:
             if record is not None:
                 self._remembered.add(record, time.monotonic())
             for call in calls:
-                self._queue.popleft()
+                self._queue.popleft().fate = CallFate.COMMITTED
                 if call.record is not None:
                     del self._open[call.record[0]]
-        for call in calls:
-            call.fate.set_result(CallFate.COMMITTED)
+        _wake(calls)
         return None
 
-    def _merge(self, calls: list[EndedCall]) -> dict[str, Any]:
-        """Returns the changes of all these calls, by key."""
-        return {
-            self._fields_prefix + path: MISSING if value is None else value
-            for call in calls
-            for path, value in call.changes.items()
-        }
+    def _merge(self, calls: list[EndedCall]) -> tuple[dict[str, Any], list[OutgoingItem], dict[str, Encoded]]:
+        """Returns the changes of all these calls by key, their items, and their results by id."""
+        changes: dict[str, Any] = {}
+        items: list[OutgoingItem] = []
+        results: dict[str, Encoded] = {}
+        for call in calls:
+            for path, value in call.changes.items():
+                changes[self._fields_prefix + path] = MISSING if value is None else value
+            items += call.items
+            if call.record is not None:
+                results[call.record[0]] = call.record[1]
+        return changes, items, results
 
     def _give_up(self, sent: list[EndedCall], fate: CallFate | Exception) -> None:
         with self._lock:
@@ -243,5 +265,6 @@ class Committer:
             self._undone += calls
             self._queue.clear()
             self._open.clear()
-        for call in calls:
-            call.fate.set_result(fates.get(call, otherwise))
+            for call in calls:
+                call.fate = fates.get(call, otherwise)
+        _wake(calls)

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable
 from contextvars import ContextVar, Token
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raft_actors.errors import Deposed, RaftActorsError, UnknownGroup
 from raft_actors.kv.durable_actors.arguments import copy_arguments, copy_result, own_id, require_small
@@ -23,7 +23,7 @@ from raft_actors.kv.durable_actors.owner import LOG, OUTAGES, HeadOwner, OutageW
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.turn import BodyTurn
 from raft_actors.kv.durable_actors.waiting import BackgroundThread, Blocking, CallWaiter, current_flow, is_on_event_loop
-from raft_actors.kv.durable_actors.workspace import Workspace, unavailable
+from raft_actors.kv.durable_actors.workspace import IMMUTABLE, Workspace, unavailable
 from raft_actors.kv.errors import Conflict, KVError, UseAio
 from raft_actors.kv.protocol.values import decode
 
@@ -33,7 +33,8 @@ MAY_ONLY_READ: Final = (
 )
 
 
-class BodyEnding(NamedTuple):
+@dataclass(slots=True)
+class BodyEnding:
     """How a body has ended. The exception is a value here, because a coroutine could not pass on a `StopIteration`."""
 
     result: Any = None
@@ -45,7 +46,7 @@ class BodyEnding(NamedTuple):
         return self.result
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Scope:
     """Marks the thread or task in which a body runs, and the tasks that it starts."""
 
@@ -55,7 +56,8 @@ class Scope:
     """The task or thread of the body itself."""
 
 
-class Body(NamedTuple):
+@dataclass(slots=True)
+class Body:
     """A body that has the turn."""
 
     committer: Committer
@@ -266,7 +268,8 @@ class DurableInstance:
             call = EndedCall(body.workspace.changes(), body.workspace.items)
             if call.writes or method.once_by is not None:
                 encoded = committer.owner.encode(result)
-                result = decode(encoded)  # what a repeat gets, and no later call can change it
+                if type(result) not in IMMUTABLE:
+                    result = decode(encoded)  # what a repeat gets, and no later call can change it
                 require_small(result, encoded)
                 call.record = None if call_id is None else (call_id, encoded)
             else:

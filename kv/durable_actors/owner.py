@@ -29,7 +29,7 @@ from raft_actors.kv.durable_actors.errors import ActorReplaced
 from raft_actors.kv.durable_actors.host import Host
 from raft_actors.kv.durable_actors.layout import ActorHead, ActorKeys
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.errors import AnswerMalformed, Conflict, KVError
+from raft_actors.kv.errors import AnswerMalformed, KVError, VersionMismatch
 from raft_actors.kv.protocol.conditions import MISSING, Condition, version_of
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.retry import Backoff
@@ -180,12 +180,9 @@ class HeadOwner:
         return [version_of(self.keys.head) == self._written.version]
 
     def _transact(self, head: str, changes: Mapping[str, Any], items: Sequence[OutgoingItem]) -> None:
-        """A transaction compares the version of the head that it has read, and no two writes have the same head."""
         try:
             with self.store.transaction() as transaction:
-                if transaction.get(self.keys.head) != self._written.value:
-                    raise HeadChanged
-                transaction.put(self.keys.head, head)
+                transaction.put(self.keys.head, head, if_version=self._written.version)
                 for key, value in changes.items():
                     if value is MISSING:
                         transaction.delete(key)
@@ -194,7 +191,7 @@ class HeadOwner:
                 for queue, value, item_key, delay_s in items:
                     handle = self.store.queue(queue) if isinstance(queue, str) else queue
                     transaction.enqueue(handle, value, key=item_key, delay_s=delay_s)
-        except Conflict:
+        except VersionMismatch:
             raise HeadChanged from None
         self._written = Versioned(head, transaction.versions[self.keys.head])
 

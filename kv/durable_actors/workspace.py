@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left, insort
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
@@ -39,8 +38,9 @@ class Memory:
 
     def apply(self, changes: Mapping[str, Encoded | None]) -> Changes:
         """Makes the changes, and returns those that undo them."""
-        undo = {path: self.values.get(path) for path in changes}
+        undo: Changes = {}
         for path, value in changes.items():
+            undo[path] = self.values.get(path)
             if value is None:
                 del self.values[path]
                 del self.paths[bisect_left(self.paths, path)]
@@ -66,7 +66,7 @@ class Workspace:
         """How each pickled value was encoded here when it was taken. Another process may have pickled it otherwise."""
         self._added: dict[str, set[str]] = {}
         """The paths of each dict that are not in memory."""
-        self._removed: Counter[str] = Counter()
+        self._removed: dict[str, int] = {}
         """How many paths of each dict are in memory, but removed."""
         self._places: dict[str, range] = {}
         """Where each dict's paths lie in memory, without the removed ones at both ends: draining it is not
@@ -113,7 +113,7 @@ class Workspace:
         was_there, is_there = self.has(path), value is not MISSING
         self.put(path, value)
         if path in self._memory.values:
-            self._removed[field] += was_there - is_there
+            self._removed[field] = self._removed.get(field, 0) + was_there - is_there
             if is_there and not was_there:
                 self._places.pop(field, None)
         elif is_there:
@@ -122,7 +122,7 @@ class Workspace:
             self._added[field].remove(path)
 
     def count(self, field: str) -> int:
-        return len(self._memory.places(field)) + len(self._added.get(field, ())) - self._removed[field]
+        return len(self._memory.places(field)) + len(self._added.get(field, ())) - self._removed.get(field, 0)
 
     def keys(self, field: str, *, reverse: bool = False) -> Iterator[str]:
         """Yields a dict's keys in order. It skips those that are removed meanwhile, and those that are added."""
