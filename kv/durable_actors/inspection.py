@@ -53,20 +53,28 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
         UnknownActor: The store has no state with this key.
     """
     keys = ActorKeys(_checked(key))
-    found = store.get_versioned(keys.manifest, consistency="linearizable")
-    while found is not None:
-        manifest = ActorManifest.decode(found.value)
-        prefix, values = keys.prefix(manifest.fields_generation), {}
-        with store.watch(prefix) as watch:  # unlike the pages of a scan, its first state is of one moment
-            while not watch.synced:
-                change = next(watch)
-                values[change.key.removeprefix(prefix)] = change.value
-        before, found = found, store.get_versioned(keys.manifest, consistency="linearizable")
-        if found == before:
-            return manifest.assemble(dict(sorted(values.items())))
+    while (manifest := _read_manifest(store, keys)) is not None:
+        if (values := read_fields(store, keys, manifest)) is not None:
+            return manifest.assemble(values)
     raise UnknownActor(
         f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys"
     )
+
+
+def read_fields(store: Client, keys: ActorKeys, manifest: ActorManifest) -> dict[str, Any] | None:
+    """Returns the values by path, as of one moment, although an instance may be writing. None: the manifest is no
+    longer this one."""
+    prefix, values = keys.prefix(manifest.fields_generation), {}
+    with store.watch(prefix) as watch:  # unlike the pages of a scan, its first state is of one moment
+        while not watch.synced:
+            change = next(watch)
+            values[change.key.removeprefix(prefix)] = change.value
+    return dict(sorted(values.items())) if _read_manifest(store, keys) == manifest else None
+
+
+def _read_manifest(store: Client, keys: ActorKeys) -> ActorManifest | None:
+    found = store.get_versioned(keys.manifest, consistency="linearizable")
+    return None if found is None else ActorManifest.decode(found.value)
 
 
 def delete_durable(store: Client, key: str) -> bool:

@@ -11,6 +11,7 @@ from typing import Any
 
 from raft_actors.kv.durable_actors.errors import ClassOutdated, MigrationFailed
 from raft_actors.kv.durable_actors.fields import PersistedField, checked_entries
+from raft_actors.kv.durable_actors.inspection import read_fields
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorManifest, CallsRecord, entry_path, new_generation
 from raft_actors.kv.durable_actors.owner import HeadChanged, HeadOwner
 from raft_actors.kv.durable_actors.settings import DurableSettings
@@ -45,7 +46,7 @@ class Loader:
         while True:
             try:
                 state = self._read(self._take())
-                if self.settings.migrate is not None and state.manifest.version < self.settings.version:
+                if self._has_to_migrate(state.manifest):
                     state = self._migrate(state)
                 state = self._complete(state)
                 self.owner.compare()  # the pages were of one state only if no successor wrote between them
@@ -57,11 +58,19 @@ class Loader:
         """Takes the head, unless this class could not use the state: it would depose an instance that can."""
         head_version = self.owner.require_latest()
         found = self.owner.store.get_versioned(self.owner.keys.manifest)
-        manifest = None if found is None else ActorManifest.decode(found.value)
-        if manifest is not None:
-            self._require_usable(manifest)
-        self.owner.take(head_version, 0 if found is None else found.version)
+        manifest = None
+        if found is not None:
+            manifest = ActorManifest.decode(found.value)
+            try:
+                self._require_usable(manifest)
+            except MigrationFailed:
+                self.owner.note_refusal(found.version)
+                raise
+        self.owner.take(head_version, found)
         return manifest
+
+    def _has_to_migrate(self, manifest: ActorManifest) -> bool:
+        return self.settings.migrate is not None and manifest.version < self.settings.version
 
     def _require_usable(self, manifest: ActorManifest) -> None:
         version = self.settings.version
@@ -70,7 +79,11 @@ class Loader:
                 f"the state of {self.owner.key!r} has version {manifest.version}, and {self.class_name} has {version}: "
                 "create the actor from the newer class"
             )
-        if manifest.version == version or self.settings.migrate is None:
+        if self._has_to_migrate(manifest):
+            if (values := read_fields(self.owner.store, self.owner.keys, manifest)) is None:
+                raise HeadChanged
+            self._migrated(manifest, values)  # a trial: the present owner may go on changing the fields
+        else:
             for name, field in self.fields.items():
                 if (kind := manifest.fields.get(name, field.kind)) != field.kind:
                     raise MigrationFailed(
@@ -99,24 +112,26 @@ class Loader:
         self._write_in_steps(leftovers)
         return state
 
-    def _migrate(self, old: StoredState) -> StoredState:
-        """Writes the migrated fields as a new generation, and switches to it by one commit."""
+    def _migrated(self, old: ActorManifest, values: Mapping[str, Any]) -> tuple[ActorManifest, dict[str, Encoded]]:
+        """Runs the class's `migrate` on values by path, and returns the new generation. Raises `MigrationFailed`."""
         assert self.settings.migrate is not None
         try:
-            opened = {path: decode(value, self.settings.allow_pickle) for path, value in old.values.items()}
-            fields: Any = self.settings.migrate(old.manifest.assemble(opened), old.manifest.version)
+            opened = {path: decode(value, self.settings.allow_pickle) for path, value in values.items()}
+            fields: Any = self.settings.migrate(old.assemble(opened), old.version)
             if not isinstance(fields, Mapping) or not fields.keys() <= self.fields.keys():
                 raise TypeError(f"migrate must return a dict with no other keys than {', '.join(self.fields)}")
-            values = self._encode(fields)
+            encoded = self._encode(fields)
         except Exception as failure:  # the user's function may raise anything
             raise MigrationFailed(
-                f"the state of {self.owner.key!r} stays at version {old.manifest.version}, because its migration "
-                f"raised {type(failure).__name__}: mend migrate=, and create the actor again"
+                f"the state of {self.owner.key!r} stays at version {old.version}, because its migration raised "
+                f"{type(failure).__name__}: mend migrate=, and create the actor again"
             ) from failure
         kinds = {name: self.fields[name].kind for name in fields}
-        manifest = replace(
-            old.manifest, version=self.settings.version, fields=kinds, fields_generation=new_generation()
-        )
+        return replace(old, version=self.settings.version, fields=kinds, fields_generation=new_generation()), encoded
+
+    def _migrate(self, old: StoredState) -> StoredState:
+        """Writes the migrated fields as a new generation, and switches to it by one commit."""
+        manifest, values = self._migrated(old.manifest, old.values)
         prefix, old_prefix = map(self.owner.keys.prefix, (manifest.fields_generation, old.manifest.fields_generation))
         self._write_in_steps([(prefix + path, value) for path, value in values.items()])
         self.owner.write({self.owner.keys.manifest: manifest.encode()})

@@ -92,6 +92,9 @@ class HeadOwner:
         """What this instance has sent last."""
         self._written = Versioned("", 0)
         """The head after this instance's last write that was applied."""
+        self._refused_at = 0
+        """The manifest's version when this instance first found that the state does not fit; 0: it never has. Every
+        later start has a higher beginning."""
         self._replaced: str | None = None
         """Why this instance has lost; None: it has not, as far as it knows."""
 
@@ -111,16 +114,20 @@ class HeadOwner:
     def require_latest(self) -> int | None:
         """Ends this instance if the head names a later one. Otherwise returns the head's version, for `take`; None at a
         start. Raises `ActorReplaced`."""
-        if not self._head.began:
+        if not (began := self._head.began or self._refused_at):
             return None
         if self._replaced is None:
-            if (found := self.store.get_versioned(self.keys.head)) is None:
-                return 0
-            head = ActorHead.decode(found)
-            if head.instance == self._head.instance or head.began < self._head.began:
-                return found.version
+            found = self.store.get_versioned(self.keys.head)
+            head = None if found is None else ActorHead.decode(found)
+            if head is None or head.instance == self._head.instance or head.began < began:
+                return _version(found) if self._head.began else None
             self._yield_to(head)
         raise ActorReplaced(str(self._replaced))
+
+    def note_refusal(self, manifest_version: int) -> None:
+        """The state does not fit this instance's class. Its further tries must not depose an actor that starts later,
+        such as one with the mended class."""
+        self._refused_at = self._refused_at or manifest_version
 
     def _yield_to(self, successor: ActorHead) -> None:
         if successor.actor == self._head.actor:
@@ -133,12 +140,17 @@ class HeadOwner:
         LOG.error("%s", self._replaced)
         self._host.end()
 
-    def take(self, head_version: int | None, manifest_version: int) -> None:
-        """Names this instance in the head, provided that both keys have these versions. Raises `HeadChanged`."""
-        conditions = [version_of(self.keys.manifest) == manifest_version]
+    def take(self, head_version: int | None, manifest: Versioned[Any] | None) -> None:
+        """Names this instance in the head, provided that both keys are as they were read. Raises `HeadChanged`.
+
+        It writes the manifest again, so a start that arrives late cannot depose one that has come in between. Without a
+        manifest no instance is busy, and the head's own version serves."""
+        if manifest is None and head_version is None:
+            head_version = _version(self.store.get_versioned(self.keys.head))
+        conditions = [version_of(self.keys.manifest) == _version(manifest)]
         if head_version is not None:
             conditions.append(version_of(self.keys.head) == head_version)
-        self._commit_if(conditions, self._next_head(), {})
+        self._commit_if(conditions, self._next_head(), {} if manifest is None else {self.keys.manifest: manifest.value})
         self._head = self._head._replace(began=self._head.began or self._written.version)
 
     def _next_head(self) -> str:
@@ -214,3 +226,7 @@ class HeadOwner:
             raise HeadChanged(is_in_doubt=True)
         self._written = found
         return bool(found.value == sent)
+
+
+def _version(found: Versioned[Any] | None) -> int:
+    return 0 if found is None else found.version

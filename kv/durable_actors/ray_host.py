@@ -18,8 +18,9 @@ from raft_actors.network.head import ask_head
 
 ANONYMOUS_NAMESPACE: Final = re.compile("[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
 """Ray gives a job without a namespace a random UUID."""
-END_AFTER_S: Final = 1.0
-"""Seconds for which a replaced actor still answers its calls with `ActorReplaced`."""
+END_AFTER_S: Final = 5.0
+"""Seconds for which a replaced actor still answers its calls with `ActorReplaced`. Ray does not say when an answer has
+left, and on a busy node that takes a while."""
 
 
 def is_actor_factory(cls: type) -> bool:

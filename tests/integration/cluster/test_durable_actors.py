@@ -18,6 +18,7 @@ import ray
 from ray.exceptions import ActorDiedError
 
 from raft_actors import UnknownGroup, kv
+from raft_actors.kv.durable_actors import ray_host
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, nothing_left_of
 
 pytestmark = pytest.mark.cluster
@@ -93,8 +94,15 @@ def test_a_call_whose_answer_died_with_the_process_counts_once(store: kv.Client,
 
     successor = ray.remote(**RESTARTING)(counter_class(key="app/counter")).remote()
     assert get(successor.add.remote()) == 6
+    get(counter.__ray_call__.remote(lambda _: setattr(ray_host, "END_AFTER_S", 10 * PATIENCE_S)))
     with pytest.raises(kv.ActorReplaced):
         get(counter.add.remote())
+
+    def let_the_time_pass(_: object) -> None:
+        [timer] = [thread for thread in threading.enumerate() if isinstance(thread, threading.Timer)]
+        timer.function(*timer.args, **timer.kwargs)
+
+    counter.__ray_call__.remote(let_the_time_pass)
 
     def has_ended() -> bool:
         with pytest.raises(ActorDiedError):

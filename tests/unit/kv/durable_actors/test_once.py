@@ -276,6 +276,24 @@ def test_a_busy_predecessor_cannot_keep_a_start_from_taking_over(rig: DurableRig
     assert (Counter().peek(), rig.write_count) == (1, 2)
 
 
+@pytest.mark.parametrize(("has_state", "writes"), [(True, 1), (False, 1), (False, 2)])
+def test_the_late_start_of_a_dead_actor_does_not_depose_a_later_actor(
+    has_state: bool, writes: int, rig: DurableRig
+) -> None:
+    def die(_: object) -> None:
+        raise Exited
+
+    if has_state:
+        Counter()
+    late = Delayed()
+    rig.writes.extend([late, die])
+    with pytest.raises(Exited):
+        Counter()
+    rig.actor = 2
+    rig.writes.extend([*[passes] * writes, after(late.arrive)])
+    assert (Counter().add(), rig.hosts[-1].has_ended, len(rig.writes)) == (1, False, 0)
+
+
 def test_a_load_that_a_successor_has_overtaken_is_not_used(rig: DurableRig) -> None:
     Counter().add()
     rig.reads.extend([passes, after(lambda: Counter().add())])  # before the scan

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from fractions import Fraction
 from typing import Any
 
 import pytest
@@ -67,6 +68,11 @@ def test_a_migration_that_dies_at_any_write_happens_once(
     assert store.count(".durable/data/") == 4
 
 
+def test_a_migration_opens_pickles() -> None:
+    First().add(Fraction(1, 2))  # type: ignore[arg-type]
+    assert second(lambda fields, _: {"names": {str(fields["names"][0] * 2): 0}}).add("1") == 1
+
+
 def test_a_migration_may_be_larger_than_a_commit(store: kv.Client) -> None:
     First()
     assert second(lambda *_: {"names": dict.fromkeys("abcdefghij", bytes(2**20))}).add("k") == 11
@@ -94,11 +100,44 @@ def test_an_older_class_that_was_about_to_start_is_refused_too(rig: DurableRig) 
     ("migrate", "version"),
     [(None, 2), (to_a_dict, 1), (lambda *_: 1 / 0, 2), (lambda *_: None, 2), (lambda *_: {"other": 1}, 2)],
 )
-def test_a_state_that_does_not_fit_stays_as_it_is(migrate: Any, version: int, store: kv.Client) -> None:
+def test_a_state_that_does_not_fit_stays_with_its_actor(migrate: Any, version: int, rig: DurableRig) -> None:
+    old = First()
+    old.add("x")
+    rig.actor = 2
+    unfit = second(migrate, version)
+    for count in (2, 3):
+        with pytest.raises(kv.MigrationFailed):
+            unfit.add("y")
+        assert old.add("z") == count
+    rig.actor = 3
+    mended = second()
+    with pytest.raises(kv.ActorReplaced):
+        unfit.add("y")
+    assert mended.add("y") == 3
+
+
+def test_a_migration_that_failed_is_tried_again_and_takes_the_latest_state(rig: DurableRig) -> None:
+    old, failures = First(), [OSError()]
+
+    def migrate(fields: dict[str, Any], version: int) -> dict[str, Any]:
+        if failures:
+            raise failures.pop()
+        return to_a_dict(fields, version)
+
+    new = second(migrate)
+    rig.writes.append(after(lambda: old.add("x")))
+    assert (new.add("y"), rig.writes) == (2, type(rig.writes)())
+
+
+def test_the_trial_of_a_migration_gets_no_state_that_is_being_removed(rig: DurableRig, store: kv.Client) -> None:
+    def migrate(fields: dict[str, Any], version: int) -> dict[str, Any]:
+        given.append(fields)
+        return to_a_dict(fields, version)
+
+    given = list[Any]()
     First().add("x")
-    with pytest.raises(kv.MigrationFailed):
-        second(migrate, version).add("y")
-    assert First().add("z") == 2
+    rig.reads.append(lambda send: (send(), kv.delete_durable(store, "it"))[0])  # after the manifest is read
+    assert (second(migrate).add("y"), given) == (1, [])
 
 
 def test_a_newer_format_is_refused_by_name_and_unknown_fields_are_borne(store: kv.Client) -> None:
