@@ -8,7 +8,7 @@ import pickle
 import uuid
 from collections.abc import Callable
 from numbers import Integral
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.fields import as_value
 from raft_actors.kv.durable_actors.settings import Method
@@ -16,7 +16,7 @@ from raft_actors.kv.durable_actors.workspace import IMMUTABLE
 from raft_actors.kv.errors import ArgumentInvalid, ResultTooLarge
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 
-T = TypeVar("T")
+Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 
 RESULT_BYTES_MAX: Final = 96 * 1024
 """Ray sends a result of up to 100 KiB with the answer. A larger one stays on the actor's node, and if that is lost, Ray
@@ -42,11 +42,14 @@ def own_id(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str
             )
 
 
-def copy_arguments(arguments: T) -> T | None:
+def copy_arguments(arguments: Arguments) -> Arguments | None:
     """Returns a copy that the body cannot change; None if an argument may change and is no plain container. Such an
     object may be large, or mean something else as a copy."""
+    args, kwargs = arguments
+    if IMMUTABLE.issuperset(map(type, (*args, *kwargs.values()))):
+        return arguments
     try:
-        copied: T = _copy_containers(arguments, _require_constant)
+        copied: Arguments = _copy_containers(arguments, _require_constant)
     except (_MayChange, RecursionError):
         return None
     return copied
@@ -79,11 +82,10 @@ class _MayChange(Exception):
 
 def _require_constant(value: Any) -> Any:
     """Passes what is hashable by its value, such as a handle or a frozen dataclass, and an array that is read-only."""
-    with contextlib.suppress(TypeError, ValueError):
-        if type(value).__hash__ is not object.__hash__:  # type: ignore[comparison-overlap]
-            hash(value)
+    with contextlib.suppress(Exception):  # the argument's own methods may raise anything
+        if hash(value) not in (object.__hash__(value), id(value)):  # the hash of PyTorch's tensor is its id
             return value
-    with contextlib.suppress(TypeError, ValueError):
+    with contextlib.suppress(Exception):
         if memoryview(value).readonly:
             return value
     raise _MayChange

@@ -153,10 +153,9 @@ class Committer:
             try:
                 self._commit_next()
             finally:
-                if self._has_more():
-                    self._thread.submit(self._commit_all)
+                self._hand_over()
         elif is_first:
-            self._thread.submit(self._commit_all)
+            self._hand_over()
         with self._lock:
             if call.fate is not None:
                 return call.fate
@@ -164,6 +163,15 @@ class Committer:
         await waiter.wait(decided)
         assert call.fate is not None
         return call.fate
+
+    def _hand_over(self) -> None:
+        """Leaves the calls in the queue, if any, to the background thread."""
+        while self._has_more():
+            try:
+                self._thread.submit(self._commit_all)
+                return
+            except RuntimeError as failure:  # the process can start no thread, and the calls would wait for ever
+                self._undo_all({}, otherwise=failure)
 
     def _commit_all(self) -> None:
         while self._has_more():

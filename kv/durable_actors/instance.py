@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raft_actors.errors import Deposed, RaftActorsError, UnknownGroup
-from raft_actors.kv.durable_actors.arguments import copy_arguments, copy_result, own_id, require_small
+from raft_actors.kv.durable_actors.arguments import Arguments, copy_arguments, copy_result, own_id, require_small
 from raft_actors.kv.durable_actors.committer import CallFate, Committer, EndedCall
 from raft_actors.kv.durable_actors.errors import ActorUnnamed
 from raft_actors.kv.durable_actors.fields import SETTINGS, as_value, copy_kept_dicts, fields_of
@@ -212,7 +212,7 @@ class DurableInstance:
         if method.is_interleaved:
             return await self._call_interleaved(waiter, method, actor, args, kwargs)
         call_id = self._host.call_id(method.name) if method.once_by is None else own_id(method, args, kwargs)
-        arguments: tuple[Any, Any] | None = args, kwargs
+        arguments: Arguments | None = args, kwargs
         """For the next run of the body; None: there can be none."""
         fate: CallFate | Exception | None = None
         is_in_doubt = False

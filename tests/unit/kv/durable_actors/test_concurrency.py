@@ -15,6 +15,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors import committer, turn
+from raft_actors.kv.durable_actors.waiting import BackgroundThread
 from tests.support.kv.durable import (
     DurableRig,
     Exited,
@@ -150,6 +151,19 @@ async def test_a_cancelled_call_is_undone_before_its_commit_and_goes_on_after_it
         task.cancel()
     gate.open()
     assert (await last, await begin("first", counter.add)) == (2, 1)
+
+
+@on_a_loop
+async def test_a_process_that_can_start_no_thread_fails_that_call_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    def submit(*_: object) -> None:
+        raise RuntimeError("can't start new thread")
+
+    counter = Counter()
+    with monkeypatch.context() as patch:
+        patch.setattr(BackgroundThread, "submit", submit)
+        with pytest.raises(RuntimeError, match="thread"):
+            await counter.add()
+    assert await counter.add() == 1
 
 
 @on_a_loop

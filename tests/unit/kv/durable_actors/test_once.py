@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 import uuid
 from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -335,12 +336,25 @@ def test_a_second_run_gets_the_arguments_as_they_were_or_does_not_happen(store: 
     class Amounts(list[int]):
         pass
 
+    class Tensor(Amounts):
+        def __hash__(self) -> int:  # type: ignore[override]
+            return id(self)
+
+    class Unhashable:
+        def __hash__(self) -> int:
+            raise NotImplementedError
+
     counter = Counter()
+    assert counter.add_all([], Unhashable()) == 0
     kv.delete_durable(store, "it")
     assert counter.add_all([], uuid.uuid4(), np.frombuffer(bytes(8))) == 0
     kv.delete_durable(store, "it")
     assert counter.add_all([1, 2]) == 3
-    for use in (lambda: counter.add_all(Amounts([1, 2])), lambda: use_block(counter)):
+    for use in (
+        partial(counter.add_all, Amounts([1])),
+        partial(counter.add_all, Tensor([1])),
+        partial(use_block, counter),
+    ):
         kv.delete_durable(store, "it")
         with pytest.raises(kv.Conflict) as raised:
             use()
