@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
 import ray
 
 from raft_actors import kv
@@ -67,8 +68,13 @@ def main(root: Path) -> dict[str, Any]:
         saw["seconds to start"] = time.monotonic() - began_s
 
         # Of two copies one lies where nobody answers: the other one is not started as if it were alone.
+        # They are taken from a member that stands still: a copy that lacks what it has acknowledged does not count.
+        peer = psutil.Process(eventually(lambda: row_of(NAME, 2).pid))
+        peer.suspend()
         copies = [shutil.copytree(root / "c" / NAME / "2", root / disk / NAME / "2") for disk in ("a", "b")]
         nodes.kill("c")
+        with contextlib.suppress(psutil.NoSuchProcess):
+            peer.kill()
         settled(len(DISKS) - 1)
         # First the keeper has to miss the member. Else a busy machine needs longer for that than b may be silent.
         eventually(lambda: said("several machines", address(3)), within_s=SILENCE_S)
