@@ -180,6 +180,9 @@ class CopyOptions:
     upload_every_s: float = UPLOAD_EVERY_S
     life: str | None = field(default=None, compare=False)
     """Names the life under which the start found the group to own the path; None if it could not read the path."""
+    pending_id: str | None = field(default=None, compare=False)
+    """Set if that life may not count yet: a member serves no caller until it learns that it does. The id is random, so
+    that a member can store what it has learnt for this start alone."""
 
     def __post_init__(self) -> None:
         if type(self.upload_every_s) not in (int, float) or not 0 < self.upload_every_s < math.inf:

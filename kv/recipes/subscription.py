@@ -136,9 +136,10 @@ class Subscription:
             raise self._calls.shared.explained(late)
         silent_s = self.inbox.hub.silent_s
         if silent_s > self._silence_s and self._mailbox.is_empty():
+            cause = f" ({pending})" if (pending := self.inbox.hub.pending) else ""
             silence = NoQuorum(
-                f"the store has been silent for {silent_s:.0f} s, so changes may be missing: see `raft-kv status`, and "
-                "watch again with since= the version of the last change"
+                f"the store has been silent for {silent_s:.0f} s{cause}, so changes may be missing: see `raft-kv "
+                "status`, and watch again with since= the version of the last change"
             )
             raise self._calls.shared.explained(silence)
         return min(self._poll_s, self._until_s - now_s)

@@ -221,6 +221,8 @@ class Hub:
         self._not_before_s = 0.0
         self._answered_s = self._polled_s = time.monotonic()
         """When a server answered last, and when this thread read the clock."""
+        self.pending: str | None = None
+        """Why the store serves no caller yet, if that was the last answer."""
 
     @property
     def silent_s(self) -> float:
@@ -348,7 +350,8 @@ class Hub:
         except ValueError:
             answer = Refusal.BUSY
         self._call = None
-        if answer is Refusal.BUSY:
+        self.pending = answer.why if isinstance(answer, refusals.LifePending) else None
+        if answer is Refusal.BUSY or isinstance(answer, refusals.LifePending):
             self._failed()
         elif isinstance(answer, refusals.Deposed):
             self._failed()

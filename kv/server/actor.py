@@ -121,16 +121,16 @@ class KVServer(ApplicationActor):
 
     def peer_reports_copy(self, copy: CopyState) -> None:
         super().peer_reports_copy(copy)
-        if copy.deposed is not None:
-            self._watchers.end_all(copy.deposed)
+        if copy.refusal is not None:
+            self._watchers.end_all(copy.refusal)
 
     async def watch(self, *data: bytes) -> bytes:
         """Returns the changes since the caller's position (change_log.py). Waits a few seconds at most for one."""
         return await self._await_reply(self._watch, b"".join(data))
 
     def _watch(self, data: bytes, reply: Reply) -> None:
-        if self._flushes.deposed is not None:
-            reply(encode_answer(self._flushes.deposed))
+        if self._flushes.refusal is not None:
+            reply(encode_answer(self._flushes.refusal))
             return
 
         def answer(news: bytes) -> None:
@@ -228,6 +228,8 @@ class KVServer(ApplicationActor):
                 return (DiskFull if is_disk else LogFull)(f"{me} refused, nothing happened: {why}; make room there")
             case application_messages.Deposed(why=why):
                 return Deposed(why)
+            case application_messages.LifePending(why=why):
+                return OperationError(f"{me} refused, nothing happened: {why}; try again later")
             case Unknown(why=why):
                 return OperationError(f"{me} does not know the outcome of the operation ({why})", outcome="unknown")
             case _:

@@ -540,8 +540,8 @@ class ApplicationActor:
             self._count_malformed(malformed)
             reply(QUERY_ANSWER.encode(Unknown(why=str(malformed))))
             return
-        if self._flushes.deposed is not None:
-            reply(QUERY_ANSWER.encode(self._flushes.deposed))
+        if self._flushes.refusal is not None:
+            reply(QUERY_ANSWER.encode(self._flushes.refusal))
             return
         if request.flush_index is not None:
             self._flush(request, lambda outcome: reply(QUERY_ANSWER.encode(outcome)))

@@ -13,7 +13,7 @@ from raft_actors.core.types import LogIndex
 from raft_actors.protocol.application_messages import CopyState
 from raft_actors.protocol.client_messages import NoCopy, QueryAnswer, QueryDone, Uploading
 from raft_actors.protocol.codec import join_pieces
-from raft_actors.protocol.refusals import Deposed
+from raft_actors.protocol.refusals import Deposed, LifePending
 
 HOLD_MS: Final = 250
 """How long a call waits here. It is less than `ClientLimits.attempt_ms`, so that a client does not take a slow bucket
@@ -35,8 +35,8 @@ class Flushes:
         self._copy: CopyState | None = None
         """None for a group without a copy: any other peer reports before it answers an attach."""
         self._waiting: list[_Waiting] = []
-        self.deposed: Deposed | None = None
-        """The answer to every client, once another cluster owns the copy."""
+        self.refusal: Deposed | LifePending | None = None
+        """The answer to every client before the group's life counts, and once another cluster owns the copy."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -53,7 +53,7 @@ class Flushes:
 
     def update(self, copy: CopyState) -> None:
         """Handle the peer's report."""
-        self._copy, self.deposed = copy, copy.deposed
+        self._copy, self.refusal = copy, copy.refusal
         self._end(self._outcome)
 
     def expire(self, now_ms: int) -> None:
@@ -64,8 +64,8 @@ class Flushes:
     def _outcome(self, waiting: _Waiting) -> QueryAnswer | None:
         if self._copy is None:
             return NoCopy()
-        if self.deposed is not None:
-            return self.deposed
+        if self.refusal is not None:
+            return self.refusal
         if waiting.index <= self._copy.flushed_index:
             results = join_pieces([b""] * waiting.count)
             return QueryDone(results=results, failed=(), applied_index=waiting.index)

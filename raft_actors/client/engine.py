@@ -57,7 +57,7 @@ from raft_actors.protocol.client_messages import (
     Unknown,
     Uploading,
 )
-from raft_actors.protocol.refusals import Deposed, LogFull, NotLeader, Overloaded, ShuttingDown
+from raft_actors.protocol.refusals import Deposed, LifePending, LogFull, NotLeader, Overloaded, ShuttingDown
 
 URGENT_SHARE: Final = 16
 """A sixteenth of the window is kept for urgent commands."""
@@ -109,6 +109,8 @@ class ClientEngine:
         """Whether any work was waiting for a leader at that time."""
         self._uploading: Uploading | None = None
         """The latest answer to a flush, if it was this. It explains the end of every flush, sent or not."""
+        self._life_pending: dict[MemberId, str] = {}
+        """The causes from the servers whose latest answer was `LifePending`."""
 
     # -- the caller -----------------------------------------------------------------------------------------------
 
@@ -198,7 +200,8 @@ class ClientEngine:
         else:
             late = [each for each in batch.operations if each.number in self._operations]
         knows_leader = self._route.leader is not None
-        error_of = partial(outcomes.deadline_passed, now_ms=now_ms, leader_known=knows_leader)
+        pending = max(self._life_pending.values(), key=len, default=None)  # the leader's has the bucket's error too
+        error_of = partial(outcomes.deadline_passed, now_ms=now_ms, leader_known=knows_leader, pending=pending)
         if operation.kind is OperationKind.FLUSH and knows_leader and self._uploading is not None:
             error_of = partial(outcomes.not_flushed, cause=self._uploading.cause)
         self._end([(each, error_of(each)) for each in late], batch)
@@ -428,7 +431,9 @@ class ClientEngine:
             return
         batch = call.batch
         answer, results = outcomes.decode_answer(call.kind, batch, data)
-        if (answer is None or isinstance(answer, Unknown)) and call.kind in (
+        if self._life_pending or isinstance(answer, LifePending):
+            self._note_pending(call.member_id, answer)
+        if (answer is None or isinstance(answer, Unknown | LifePending)) and call.kind in (
             OperationKind.CONTACT,
             OperationKind.STALE,
         ):
@@ -448,6 +453,14 @@ class ClientEngine:
         else:
             self._refused(call, batch, answer, now_ms)
             self._go_on(batch, now_ms)
+
+    def _note_pending(self, member_id: MemberId, answer: Answer | QueryAnswer | None) -> None:
+        if isinstance(answer, LifePending):
+            self._life_pending[member_id] = answer.why
+        elif isinstance(answer, Done | QueryDone):  # the others are about to serve, and may never be asked again
+            self._life_pending.clear()
+        else:
+            self._life_pending.pop(member_id, None)
 
     def _take_contact(self, call: ServerCall, answer: Answer | QueryAnswer | None, now_ms: int) -> None:
         match answer:
@@ -503,6 +516,8 @@ class ClientEngine:
         match answer:
             case NotLeader(leader=hint):
                 self._route.does_not_lead(call.member_id, hint)
+            case LifePending():
+                self._route.does_not_lead(call.member_id)
             case None | Unknown() | Fenced():
                 batch.unknown = True
                 self._route.does_not_lead(call.member_id)

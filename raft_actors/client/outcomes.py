@@ -101,9 +101,11 @@ def _failed(kind: type[E], operation: Operation, sentence: str, outcome: Outcome
     return kind(text, outcome=outcome or outcome_of(operation), attempts=attempts, **details)
 
 
-def deadline_passed(operation: Operation, *, now_ms: int, leader_known: bool) -> OperationError:
+def deadline_passed(operation: Operation, *, now_ms: int, leader_known: bool, pending: str | None) -> OperationError:
     """The error for a passed deadline. The outcome is unknown if any attempt lacks a definite answer, or if the
-    command's batch continues for other operations. Otherwise the error names the obstacle."""
+    command's batch continues for other operations. Otherwise the error names the obstacle.
+
+    `pending`: why the servers serve no caller yet, if they have answered so."""
     batch = operation.batch
     goes_on = batch is not None and operation.kind.is_command and now_ms < batch.last_deadline_ms
     within = f"within {operation.timeout_ms / 1000:g} s ({{tried}})"
@@ -123,6 +125,9 @@ def deadline_passed(operation: Operation, *, now_ms: int, leader_known: bool) ->
             f"too many operations were queued for this one to be accepted {within}, nothing happened: send less at a "
             "time, give it more time, or check with `raft-kv status` that the leader answers",
         )
+    if pending is not None:
+        sentence = f"no member served {within}, nothing happened, because {pending}: try again, or see `raft-kv status`"
+        return _failed(NoQuorum, operation, sentence)
     return _failed(
         NoQuorum,
         operation,

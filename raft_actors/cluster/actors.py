@@ -28,7 +28,7 @@ from raft_actors.cluster.nodes import ActorState, RayNode, live_nodes, own_varia
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import is_unschedulable
 from raft_actors.cluster.plan import ALIVE, Descriptions
-from raft_actors.config import MIB
+from raft_actors.config import MIB, CopyOptions
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError
 from raft_actors.failures import REPEATS_MIN, last_line
@@ -228,8 +228,8 @@ class Actors:
         self.nodes: list[RayNode] = []
         """Nodes that were alive at the last `refresh`."""
         self.crashes = Crashes()
-        self.copy = options.copy
-        """What new peers get. The keeper adds the life, once it knows it."""
+        self.copy: CopyOptions | None = None
+        """What new peers get; the keeper sets it."""
         # Asking for it costs each start of a process half a second, so only where Ray has lowered the keeper's own.
         self._priority = normal_priority() if niceness() > 0 else {}
         # Wrap once: Ray treats each wrapper as a new class and exports it to the cluster before its first actor starts.

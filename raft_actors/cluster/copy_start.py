@@ -7,6 +7,7 @@ Never:  a call to the bucket: the keeper's node may lack the credentials or the 
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -158,8 +159,13 @@ class CopyStart:
         return replace(self._options, members=self.decision.members)
 
     def for_peers(self) -> CopyOptions:
-        """The options of the copy, with the life that `prepare` has found or begun."""
-        return replace(self._copy, life=None if self.decision is None else self.decision.life)
+        """The options of the copy, with the life that `prepare` has found or begun.
+
+        Without a decision, as in a keeper that Ray has restarted, new members ask whether their life counts.
+        """
+        decision = self.decision
+        pending_id = os.urandom(8).hex() if decision is None or decision.needs_flush else None
+        return replace(self._copy, life=None if decision is None else decision.life, pending_id=pending_id)
 
     # -- before the members exist -------------------------------------------------------------------------------------
 
@@ -358,13 +364,15 @@ class CopyStart:
     # -- once they run ------------------------------------------------------------------------------------------------
 
     def poll(self, configuration: Configuration) -> None:
-        """Ends `is_pending` once the life counts in the copy, and all members of a restored group vote."""
+        """Ends `is_pending` once most voters know that the life counts, and all members of a restored group vote."""
         assert self.decision is not None, "a life is pending that was never decided"
         answers = ask_members(self._options.group, [line.member_id for line in configuration.members], ASK_S)
-        rows: list[Mapping[str, Any]] = [each.peer for each in answers if each.peer is not None]
+        rows: dict[MemberId, Mapping[str, Any]] = {each.member_id: each.peer for each in answers if each.peer}
         self.progress = why_pending(self.decision, configuration, rows)
         self.is_pending = self.progress is not None
-        self.excuses.note(tuple((row.get("state"), row.get("snapshot"), row.get("snapshot_index")) for row in rows))
+        self.excuses.note(
+            tuple(row.get(key) for row in rows.values() for key in ("state", "snapshot", "snapshot_index"))
+        )
         if not self.is_pending:
             self._probed.clear()
 
@@ -392,12 +400,16 @@ class CopyStart:
         return self.is_pending and self.restored is not None and len(voters) == 1 and is_gone(voters[0])
 
 
-def why_pending(decision: Decision, configuration: Configuration, rows: Sequence[Mapping[str, Any]]) -> str | None:
+def why_pending(
+    decision: Decision, configuration: Configuration, rows: Mapping[MemberId, Mapping[str, Any]]
+) -> str | None:
     """Returns what a new life lacks before a start may return. `rows`: the statuses of its peers."""
-    if any(row.get("deposed") for row in rows):  # the starter's first write gets that error
+    if any(row.get("deposed") for row in rows.values()):  # the starter's first write gets that error
         return None
-    if decision.needs_flush and not any(row.get("copy_index") for row in rows):
-        errors = [f" ({row['copy_error']})" for row in rows if row.get("copy_error")]
+    voters = {line.member_id for line in configuration.voters()}
+    serving = voters.intersection(each for each, row in rows.items() if row.get("copy_pending") is False)
+    if decision.needs_flush and len(serving) < majority(len(voters)):  # any later leader can ask one of a majority
+        errors = [f" ({row['copy_error']})" for row in rows.values() if row.get("copy_error")]
         return "its first snapshot is being uploaded" + "".join(errors[:1])
     joining = [line.member_id for line in configuration.members if not line.voter]
     if decision.action is Action.RESTORE and joining:

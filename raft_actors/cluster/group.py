@@ -514,6 +514,8 @@ class MemberStatus:
     """Seconds since the copy last held all that was committed, counted within this leadership; 0 if it does now."""
     copy_error: str | None = None
     """Why the last upload failed; cleared when one succeeds."""
+    copy_pending: bool | None = None
+    """Whether the member serves no caller yet, because it does not know of this life's first snapshot in the copy."""
     deposed: str | None = None
     """Names the cluster that has taken the copy. The member then serves no caller."""
     dropped_copy: str | None = None
@@ -660,6 +662,8 @@ def copy_trouble(rows: Sequence[MemberStatus]) -> str | None:
         if row.deposed:
             return row.deposed
     for row in rows:
+        if row.copy_error and row.copy_pending:
+            return f"the group serves no caller until its first snapshot reaches {row.copy_path}: {row.copy_error}"
         if row.copy_error:
             return (
                 f"the copy at {row.copy_path} is {row.copy_lag_s:.0f} s behind, and catches up by itself once this is "
@@ -721,8 +725,9 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float) -> int:
                 blocked.raise_if_lasting(blocked_by(group, rows), sum(row.failure_count for row in rows) or diagnose_s)
                 diagnose_s = time.monotonic() + DIAGNOSE_S
         if time.monotonic() > deadline_s:
-            waiting_for = {status.id: status.error for status in group_status(group) if status.error}
-            why = each_reason_once(waiting_for) or "no member reports a cause"
+            rows = group_status(group)
+            waiting_for = {row.id: row.error for row in rows if row.error}
+            why = each_reason_once(waiting_for) or copy_trouble(rows) or "no member reports a cause"
             raise StartTimeout(
                 f"group {group!r} has members, but committed no write within {timeout_s:.0f} s ({why}); it keeps "
                 "trying: see `raft-kv doctor`",

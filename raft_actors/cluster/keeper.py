@@ -100,6 +100,7 @@ class Keeper:
         self._failures = Failures(f"group={options.group}")
         self._stop = threading.Event()
         self._copy = None if options.copy is None else cluster.CopyStart(options, self._stop)
+        self._actors.copy = None if self._copy is None else self._copy.for_peers()
         self._reconciler = Reconciler(
             options, self._actors, self._failures, None if self._copy is None else self._copy.why_unfit
         )

@@ -65,11 +65,11 @@ class StartPlan:
 
     @property
     def needs_flush(self) -> bool:
-        """Whether a flush must return before any caller is served: until then a restore would take an earlier life."""
+        """Whether the life counts only with its first snapshot. Its members serve no caller until then."""
         found = self.survey
-        if found is None or found.life is None or self._continues:
+        if found is None or self._continues:
             return False
-        return self.action is not Action.RESUME or found.life.number < found.listing.highest_owner
+        return self.action is not Action.RESUME or found.life is None or found.life.number < found.listing.highest_owner
 
     async def begin_life(self, cluster_id: bytes) -> None:
         """Ties the claim to a cluster. Call it before that cluster's first directory gets its name, or its members run.

@@ -51,7 +51,7 @@ WRITE_S: Final = 1.0
 METHODS: Final = frozenset(
     {
         *RPCS.values(),
-        *("read_snapshot", "hello", "join", "report_chains", "depose", "watch"),
+        *("read_snapshot", "hello", "join", "report_chains", "depose", "life_counts", "watch"),
         *(kind.method for kind in OperationKind),
     }
 )

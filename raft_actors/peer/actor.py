@@ -45,8 +45,10 @@ from raft_actors.recording.recorder import FetchedRecorder, RunClock, boot_id
 from raft_actors.storage.directory import (
     clear_stopped,
     exchange_copy_path,
+    read_counts,
     read_stopped,
     settle_deposed,
+    write_counts,
     write_deposed,
     write_stopped,
 )
@@ -151,6 +153,8 @@ class RayPeer(Peer):
                 raise (DiskFull if is_disk else LogFull)(f"nothing was appended: {why}; make room there")
             case application_messages.Deposed(why=why):
                 raise Deposed(why)
+            case application_messages.LifePending(why=why):
+                raise OperationError(f"nothing was appended: {why}; try again later")
             case _:
                 raise OperationError(f"nothing was appended ({type(answer).__name__}); try again later")
 
@@ -320,6 +324,13 @@ class _Node:
         """Write the DEPOSED file, unless another directory has replaced ours: it may belong to the successor."""
         if self._life is not None and self._opened == self.peek():
             write_deposed(self._path, self._life, reason)
+
+    def counted_id(self) -> str | None:
+        return read_counts(self._path)
+
+    def write_counts(self, pending_id: str) -> None:
+        if self._opened == self.peek():
+            write_counts(self._path, pending_id)
 
     def end_process(self, why: str) -> None:
         LOG.error("group=%s member=%s ends its process: %s", self._options.group, self._options.member_id, why)

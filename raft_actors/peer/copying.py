@@ -15,7 +15,7 @@ from typing import Final, Protocol, TypedDict
 from raft_actors.config import MIB
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Role, Term
-from raft_actors.protocol.application_messages import ClusterId, CopyState, Deposed, ShuttingDown
+from raft_actors.protocol.application_messages import ClusterId, CopyState, Deposed, LifePending, ShuttingDown
 from raft_actors.protocol.codec import TEXT_CHARS_MAX, Codec
 
 SLOW_MS: Final = 3_000
@@ -74,6 +74,7 @@ class CopyRow(TypedDict, total=False):
     copy_index: int
     copy_lag_s: float
     copy_error: str | None
+    copy_pending: bool
     deposed: str | None
     dropped_copy: str
     """Alone: the group had a copy until this start."""
@@ -83,13 +84,16 @@ class CopyPorts(Protocol):
     """The part of the engine's world that the copy needs."""
 
     def wake_uploader(self) -> None:
-        """`due_ms` has changed."""
+        """`due_ms` or `is_pending` has changed."""
 
     def report_copy(self, copy: CopyState) -> None:
         """Send this to the application, if one is attached."""
 
     def announce_deposed(self, to: MemberId, notice: DeposedNotice, ended: Callable[[bool], None]) -> None:
         """Call a peer. `ended` follows once, in the owner's turn, with whether the peer has stored the notice."""
+
+    def ask_life_counts(self, to: MemberId, ended: Callable[[bool], None]) -> None:
+        """Call a peer. `ended` follows once, in the owner's turn, with what its `confirms` has returned."""
 
     def note(self, kind: str, details: dict[str, object]) -> None:
         """Record an event as a log line and as a row in the run's events."""
@@ -98,7 +102,7 @@ class CopyPorts(Protocol):
 class CopyControl:
     """Decides when this peer uploads, and what its application learns of it. Never writes to the state."""
 
-    def __init__(self, state: State, uri: str, ports: CopyPorts, now_ms: int) -> None:
+    def __init__(self, state: State, uri: str, ports: CopyPorts, now_ms: int, *, is_pending: bool = False) -> None:
         self._state = state
         self.uri = uri
         self._ports = ports
@@ -106,6 +110,10 @@ class CopyControl:
         """Every later restore holds the entries up to here. It falls if the copy is found to be damaged."""
         self.error: str | None = None
         """Why the last step failed; None after a success."""
+        self.is_pending = is_pending
+        """Whether this member has yet to learn that its life counts in the copy (hazards.md#pending-life)."""
+        self._asking: set[MemberId] = set()
+        """Members with that question in flight."""
         self.deposed: Deposed | None = None
         self.has_ended = False
         """Whether the orderly end that `end` asked for is in the copy."""
@@ -134,11 +142,28 @@ class CopyControl:
     # -- what others read ---------------------------------------------------------------------------------------------
 
     def report(self) -> CopyState:
-        return CopyState(flushed_index=self.flushed_index, error=self.error, deposed=self.deposed)
+        return CopyState(
+            flushed_index=self.flushed_index, error=self.error, deposed=self.deposed, pending=self._pending()
+        )
 
-    def refusal(self, now_ms: int) -> Deposed | ShuttingDown | None:
+    def refusal(self, now_ms: int) -> Deposed | ShuttingDown | LifePending | None:
         """Returns why this peer appends no command, or None."""
-        return self.deposed or (ShuttingDown() if now_ms < self._closed_until_ms else None)
+        return self.deposed or (ShuttingDown() if now_ms < self._closed_until_ms else self._pending())
+
+    def _pending(self) -> LifePending | None:
+        if not self.is_pending:
+            return None
+        cause = "" if self.error is None else f" ({self.error})"
+        return LifePending(why=f"the group's first snapshot has yet to reach {self.uri}{cause}"[:TEXT_CHARS_MAX])
+
+    def confirms(self, cluster_id: bytes) -> bool:
+        """Whether a pending member of this cluster may begin to serve. Any thread may ask."""
+        return cluster_id == self._state.cluster_id and not self.is_pending and self.deposed is None
+
+    @property
+    def needs_first_entry(self) -> bool:
+        """A snapshot covers at least one entry, and no caller can write it while the life is pending."""
+        return self.is_pending and self._leads and not self._state.log.last.index
 
     def needed_after(self, applied_index: LogIndex) -> LogIndex:
         """Returns the index after which the log should stay in memory, for the application and the upload."""
@@ -146,7 +171,8 @@ class CopyControl:
 
     def row(self, now_ms: int) -> CopyRow:
         """Only a leader knows how far the copy is."""
-        row: CopyRow = {"copy_path": self.uri, "deposed": None if self.deposed is None else self.deposed.why}
+        row: CopyRow = {"copy_path": self.uri, "copy_pending": self.is_pending}
+        row["deposed"] = None if self.deposed is None else self.deposed.why
         if self._leads:
             is_behind = self.flushed_index < self._state.commit_index
             row["copy_lag_s"] = round((now_ms - self._current_ms) / 1000, 1) if is_behind else 0.0
@@ -187,6 +213,8 @@ class CopyControl:
     def poll(self, now_ms: int) -> None:
         """Do the time-driven work; called on every tick."""
         state = self._state
+        if self.is_pending and self.deposed is None:
+            self._ask_the_others()
         if self.deposed is not None:
             self._announce(self.deposed)
         elif self.flushed_index >= state.commit_index:
@@ -254,6 +282,8 @@ class CopyControl:
             if not self.is_ending:
                 self._schedule(now_ms)  # if the shutdown lapses, the mark must go at once
         self._publish(progress.flushed_index, progress.error)
+        if progress.flushed_index:
+            self._begin_to_serve()
         self._stop_if_finished(now_ms)
 
     def _publish(self, flushed_index: LogIndex, error: str | None) -> None:
@@ -270,6 +300,26 @@ class CopyControl:
     def _urge(self, now_ms: int) -> None:
         self._schedule(now_ms)
         self._ports.wake_uploader()
+
+    # -- a pending life -----------------------------------------------------------------------------------------------
+
+    def _ask_the_others(self) -> None:
+        """Followers do not read the bucket, and a leader may be unable to."""
+        for member in self._state.configurations.others(self._state.member_id):
+            if member.member_id not in self._asking:
+                self._asking.add(member.member_id)
+                self._ports.ask_life_counts(member.member_id, partial(self._asked, member.member_id))
+
+    def _asked(self, member_id: MemberId, counts: bool) -> None:
+        self._asking.discard(member_id)
+        if counts:
+            self._begin_to_serve()
+
+    def _begin_to_serve(self) -> None:
+        if self.is_pending:
+            self.is_pending = False
+            self._ports.report_copy(self.report())
+            self._ports.wake_uploader()
 
     # -- a successor --------------------------------------------------------------------------------------------------
 

@@ -263,12 +263,19 @@ class EffectRunner:
             self._queues.applies.put(lambda: link.report_copy(copy), direct=link.has_room)
 
     def announce_deposed(self, to: MemberId, notice: DeposedNotice, ended: Callable[[bool], None]) -> None:
-        queues, transport, data = self._queues, self._transport, DEPOSED_NOTICE.encode(notice)
+        self._ask_yes_or_no(to, "depose", DEPOSED_NOTICE.encode(notice), ended)
+
+    def ask_life_counts(self, to: MemberId, ended: Callable[[bool], None]) -> None:
+        self._ask_yes_or_no(to, "life_counts", self._genesis.cluster_id, ended)
+
+    def _ask_yes_or_no(self, to: MemberId, method: str, data: bytes, ended: Callable[[bool], None]) -> None:
+        """Any bytes are a yes."""
+        queues, transport = self._queues, self._transport
 
         def answered(answer: bytes | None) -> None:
             queues.inbox.put(lambda _: ended(answer is not None))
 
-        queues.calls.put(lambda: transport.call(to, "depose", data, answered))
+        queues.calls.put(lambda: transport.call(to, method, data, answered))
 
     def ask_application(self, asked: application_messages.AskSlice) -> None:
         link = self._queues.application

@@ -68,9 +68,11 @@ class PeerEngine:
         node: str = "localhost",
         check_every_event: bool = False,
         copy_uri: str | None = None,
+        is_pending: bool = False,
     ) -> None:
         """`node`: this member's address, for messages. `check_every_event`: check the state's invariants after every
-        event, not just once a second. `copy_uri`: the path of the group's copy, if it has one."""
+        event, not just once a second. `copy_uri`: the path of the group's copy, if it has one. `is_pending`: this
+        member does not know yet that its life counts in that copy."""
         self.state = state
         self.genesis = genesis
         self.dropped: Counter[str] = Counter()
@@ -95,7 +97,7 @@ class PeerEngine:
         self.chains = ChainWatch(state, ports)
         self.snapshots = SnapshotManager(state, config, ports, provenance=self.chains.provenance, log_bytes=log_bytes)
         self.invitations = Invitations(state, ports)
-        self.copy = None if copy_uri is None else CopyControl(state, copy_uri, ports, now_ms)
+        self.copy = None if copy_uri is None else CopyControl(state, copy_uri, ports, now_ms, is_pending=is_pending)
         self._leader_health = LeaderHealth(config.application_absent_ms_max, now_ms)
         self._incarnations = Incarnations(genesis.cluster_id)
         self._internal: deque[events.Event] = deque()
@@ -279,6 +281,8 @@ class PeerEngine:
             self._drop_older()
         needed_after = self.feed.applied_index
         if self.copy is not None:
+            if self.copy.needs_first_entry:
+                self.handle(events.Proposed(now_ms=now_ms, proposal_id=OWN_QUESTION, data=b""))
             self.copy.poll(now_ms)
             needed_after = self.copy.needed_after(needed_after)
         if self.snapshots.should_release(needed_after):

@@ -151,6 +151,12 @@ class Environment(Protocol):
     def write_deposed(self, reason: str) -> None:
         """Write the DEPOSED file. Raises OSError or `StorageError`."""
 
+    def counted_id(self) -> str | None:
+        """Returns the `pending_id` in the COUNTS file, or None without that file."""
+
+    def write_counts(self, pending_id: str) -> None:
+        """Write the COUNTS file. Raises OSError or `StorageError`."""
+
     def end_process(self, why: str) -> None:
         """End this process at once; it will be started again."""
 

@@ -104,6 +104,8 @@ class Peer:
         """Set with `runtime`, if the group has a copy."""
         self._deposed: str | None = None
         """The reason in the DEPOSED file when the directory was opened."""
+        self._counted_id: str | None = None
+        """The id in the COUNTS file at that time."""
         self._dropped_copy: str | None = None
         """The path of a copy that the directory's last start had, and this one has not."""
         self._writers: tuple[Writer, ...] = ()
@@ -163,6 +165,7 @@ class Peer:
                 + shell_command(self._options.group, f"restart-member {self._options.member_id}")
             )
         self._deposed = self._environment.deposed_reason()
+        self._counted_id = None if self._options.copy is None else self._environment.counted_id()
         storage = self._environment.open_storage()
         self._dropped_copy = self._dropped_copy or self._environment.dropped_copy()
         with self._lock:
@@ -197,6 +200,8 @@ class Peer:
         )
         others = tuple(member.member_id for member in state.configurations.others(self._options.member_id))
         hello = Hello(cluster_id=genesis.cluster_id, sender=self._options.member_id, incarnation=recovered.incarnation)
+        copy = self._options.copy
+        is_pending = copy is not None and copy.pending_id not in (None, self._counted_id)
         self.runtime = Runtime(
             state=state,
             genesis=genesis,
@@ -209,14 +214,15 @@ class Peer:
             trace=self.journal.trace if self.journal.is_tracing else None,
             node=self._node,
             check_every_event=self._options.faults,
-            copy_uri=None if self._options.copy is None else self._options.copy.uri(self._options.group),
+            copy_uri=None if copy is None else copy.uri(self._options.group),
+            is_pending=is_pending,
             deposed=self._deposed,
         )
         self._writers = self.runtime.writers
         self._enter(PeerState.RUNNING)
         self.runtime.start()
-        if self._options.copy is not None:
-            self._uploads = lazily.UploadDaemon(self.runtime, storage, self._options.copy, self._environment)
+        if copy is not None:
+            self._uploads = lazily.UploadDaemon(self.runtime, storage, copy, self._environment, was_pending=is_pending)
 
     def bootstrap(self, data: bytes) -> str | None:
         """Adopt the genesis record. Returns None if it is adopted or already was, else why not (nothing changed).
@@ -400,6 +406,12 @@ class Peer:
         """Handle another peer's notice that the copy has another owner. Returns None unless it is on our disk."""
         uploads = self._uploads
         return None if uploads is None else uploads.receive_notice(b"".join(data))
+
+    def life_counts(self, *data: bytes) -> bytes | None:
+        """Answer a pending peer, which sends its cluster id. Returns None unless this peer knows that the life
+        counts."""
+        copy = None if (runtime := self.runtime) is None else runtime.engine.copy
+        return b"" if copy is not None and copy.confirms(b"".join(data)) else None
 
     # -- people, and the application ----------------------------------------------------------------------------------
 

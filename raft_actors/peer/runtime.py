@@ -81,9 +81,10 @@ class Runtime:
         node: str = "localhost",
         check_every_event: bool = False,
         copy_uri: str | None = None,
+        is_pending: bool = False,
         deposed: str | None = None,
     ) -> None:
-        """`copy_uri`: the path of the group's copy, if it has one. `deposed`: the reason in the DEPOSED file."""
+        """`copy_uri`, `is_pending`: as for `PeerEngine`. `deposed`: the reason in the DEPOSED file."""
         self._config = config
         self._clock = clock = MonotonicClock()
         self._transport = transport
@@ -103,6 +104,7 @@ class Runtime:
             node=node,
             check_every_event=check_every_event,
             copy_uri=copy_uri,
+            is_pending=is_pending,
         )
         if self.engine.copy is not None and deposed is not None:
             self.engine.copy.depose(deposed)
@@ -246,7 +248,7 @@ class Runtime:
                 before.close()
             answer = engine.attach(request)
             self._queues.application = link if isinstance(answer, application_messages.Attached) else None
-            if engine.copy is not None:  # first: a deposed member's application must never serve
+            if engine.copy is not None:  # first: the application of a pending or deposed member must not serve
                 self._queues.applies.put(partial(link.report_copy, engine.copy.report()))
             self._queues.applies.put(lambda: link.attached(answer))
 

@@ -3,7 +3,7 @@
 Never:  decisions (copying.py, uploads.py).
 
 Unlike the peer's other daemons, it is never joined, and its exceptions do not fail the member: a call to the bucket may
-take a minute, and a store must outlive its bucket's trouble. It changes nothing in the data directory but `DEPOSED`.
+take a minute, and a store must outlive its bucket's trouble. It writes no file but `COUNTS` and `DEPOSED`.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ class _Stopped(BaseException):
 class UploadDaemon:
     """Runs the `Uploads` of one running peer. Thread-safe."""
 
-    def __init__(self, runtime: Runtime, storage: Storage, options: CopyOptions, environment: Environment) -> None:
+    def __init__(
+        self, runtime: Runtime, storage: Storage, options: CopyOptions, environment: Environment, *, was_pending: bool
+    ) -> None:
+        """`was_pending`: the runtime began as pending, so the COUNTS file is still to be written."""
         assert runtime.engine.copy is not None, "a peer without a copy uploads nothing"
         self._runtime = runtime
         self._copy = runtime.engine.copy
@@ -64,6 +67,7 @@ class UploadDaemon:
         self._is_stored = self._copy.deposed is not None
         """Whether the DEPOSED file exists."""
         self._storing = threading.Lock()
+        self._unstored_id = options.pending_id if was_pending else None
         self._stop = threading.Event()
         threading.Thread(target=self._run, name="upload", daemon=True).start()
 
@@ -112,11 +116,21 @@ class UploadDaemon:
     def _run(self) -> None:
         with contextlib.suppress(_Stopped), contextlib.closing(self._uploads):
             while not self._stop.is_set():
+                self._store_counts()
                 due_ms = complete(self._uploads.step())
                 if due_ms is None:
                     self._runtime.uploader_sleep.wait(None)
                 elif (wait_ms := due_ms - self._runtime.engine.now_ms()) > 0:
                     self._runtime.uploader_sleep.wait(min(wait_ms / 1000, threading.TIMEOUT_MAX))
+
+    def _store_counts(self) -> None:
+        """Without the file, a restarted member has to ask the others or the bucket again."""
+        if self._unstored_id is not None and not self._copy.is_pending:
+            try:
+                self._environment.write_counts(self._unstored_id)
+                self._unstored_id = None
+            except (StorageError, OSError) as failure:
+                LOG.debug("the COUNTS file was not written: %s", failure)
 
     def _in_turn(self, job: Callable[[], T], deadline_s: float = math.inf) -> T:
         """Run `job` in the owner's turn. Raises `_Stopped` once the peer stops, or the deadline has passed."""

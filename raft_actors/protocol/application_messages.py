@@ -25,6 +25,7 @@ from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.protocol.codec import Codec, Malformed
 from raft_actors.protocol.entries import CodecError, entry_parts, read_entries
 from raft_actors.protocol.refusals import Deposed as Deposed
+from raft_actors.protocol.refusals import LifePending as LifePending
 from raft_actors.protocol.refusals import LogFull as LogFull
 from raft_actors.protocol.refusals import NotLeader as NotLeader
 from raft_actors.protocol.refusals import Overloaded as Overloaded
@@ -245,11 +246,17 @@ class CopyState:
     error: str | None
     """Why the last upload failed."""
     deposed: Deposed | None
+    pending: LifePending | None = None
+
+    @property
+    def refusal(self) -> Deposed | LifePending | None:
+        """Why this member serves no caller."""
+        return self.deposed or self.pending
 
 
 AttachAnswer: TypeAlias = Attached | NotReady | Restore
 ApplyAnswer: TypeAlias = Applied | Gap | WrongEpoch | Stopped
-ProposeRefusal: TypeAlias = NotLeader | Overloaded | LogFull | Deposed | ShuttingDown
+ProposeRefusal: TypeAlias = NotLeader | Overloaded | LogFull | Deposed | ShuttingDown | LifePending
 ProposeAnswer: TypeAlias = Started | ProposeRefusal
 ReadRequest: TypeAlias = Read | AskReadLease
 ReadAnswer: TypeAlias = ReadAt | NotLeader | Overloaded

@@ -3,9 +3,9 @@
 Never:  when a client tries again (the client's business), what a command means (the machine's).
 
 An answer speaks of one attempt at a batch, for all of its commands. `Done` is definite. `NotLeader`, `Overloaded`,
-`LogFull`, `TooLarge`, `SessionExpired`, `WindowExceeded`, `Unreadable`, `SequenceTaken`, `Deposed` and `ShuttingDown`
-say for certain that *this attempt* changed nothing: the batch was not applied only if the same is known of every other
-attempt at it. `Fenced` and `Unknown` leave open whether it was.
+`LogFull`, `TooLarge`, `SessionExpired`, `WindowExceeded`, `Unreadable`, `SequenceTaken`, `Deposed`, `ShuttingDown` and
+`LifePending` say for certain that *this attempt* changed nothing: the batch was not applied only if the same is known
+of every other attempt at it. `Fenced` and `Unknown` leave open whether it was.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raft_actors.protocol.batches import (
 )
 from raft_actors.protocol.batches import read_head as read_batch_head
 from raft_actors.protocol.codec import Codec, Malformed, join_pieces, split_pieces
-from raft_actors.protocol.refusals import Deposed, LogFull, NotLeader, Overloaded, ShuttingDown
+from raft_actors.protocol.refusals import Deposed, LifePending, LogFull, NotLeader, Overloaded, ShuttingDown
 
 PROTOCOL_VERSION: Final = 5
 _SUBMIT: Final = Struct("<BIQBI")
@@ -151,8 +151,9 @@ Answer: TypeAlias = (
     | SequenceTaken
     | Deposed
     | ShuttingDown
+    | LifePending
 )
-QueryAnswer: TypeAlias = QueryDone | NotLeader | Overloaded | Unknown | Deposed | Uploading | NoCopy
+QueryAnswer: TypeAlias = QueryDone | NotLeader | Overloaded | Unknown | Deposed | Uploading | NoCopy | LifePending
 
 ANSWER: Final[Codec[Answer]] = Codec(Answer, version=PROTOCOL_VERSION)
 QUERY_ANSWER: Final[Codec[QueryAnswer]] = Codec(QueryAnswer, version=PROTOCOL_VERSION)

@@ -37,6 +37,14 @@ class Deposed:
     """Names the path and its new owner."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LifePending:
+    """Definite, nothing was appended or read: a restore may not find this life of the group yet. Ask again."""
+
+    why: str
+    """Names the path. The leader adds why its last upload failed, if it did."""
+
+
 @dataclass(frozen=True, slots=True)
 class ShuttingDown:
     """Definite, nothing was appended: the group uploads its last writes, and then ends."""

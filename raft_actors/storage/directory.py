@@ -46,6 +46,7 @@ IDENTITY: Final = "IDENTITY"
 LOCK: Final = "LOCK"
 STOPPED: Final = "STOPPED"
 DEPOSED: Final = "DEPOSED"
+COUNTS: Final = "COUNTS"
 COPY: Final = "COPY"
 SEGMENT_SUFFIX: Final = ".seg"
 SNAPSHOT_SUFFIX: Final = ".snap"
@@ -183,20 +184,12 @@ def named_os_errors(path: str) -> Iterator[None]:
 
 def write_stopped(path: str, reason: str, *, files: Files | None = None) -> None:
     """Durably records why this member must not restart by itself. Raises OSError."""
-    files = files or Files()
-    with closed_after(files, files.open_directory(path)) as directory:
-        _replace_file(files, directory, path, STOPPED, reason.encode(errors="replace")[:_STOPPED_BYTES_MAX])
+    _write_text(files or Files(), path, STOPPED, reason)
 
 
 def read_stopped(path: str, *, files: Files | None = None) -> str | None:
     """Returns why this member stopped, or None without a STOPPED file. Raises OSError for anything but absence."""
-    files = files or Files()
-    try:
-        with closed_after(files, files.open_directory(path)) as directory:
-            content = _read_small(files, directory, path, STOPPED, _STOPPED_BYTES_MAX)
-    except FileNotFoundError:
-        return None
-    return None if content is None else content.decode(errors="replace")
+    return _read_text(files or Files(), path, STOPPED)
 
 
 def clear_stopped(path: str, *, files: Files | None = None) -> None:
@@ -217,10 +210,7 @@ Life: TypeAlias = tuple[str, str | None]
 
 def write_deposed(path: str, life: Life, reason: str, *, files: Files | None = None) -> None:
     """Durably records that another cluster has taken the group's copy from this life. Raises OSError."""
-    files = files or Files()
-    content = "\0".join((life[0], life[1] or "", reason))
-    with closed_after(files, files.open_directory(path)) as directory:
-        _replace_file(files, directory, path, DEPOSED, content.encode(errors="replace"))
+    _write_text(files or Files(), path, DEPOSED, "\0".join((life[0], life[1] or "", reason)))
 
 
 def settle_deposed(path: str, life: Life | None, *, files: Files | None = None) -> str | None:
@@ -241,6 +231,19 @@ def settle_deposed(path: str, life: Life | None, *, files: Files | None = None) 
             files.unlink(directory, DEPOSED)
         files.sync(directory)
         return None
+
+
+# -- COUNTS -------------------------------------------------------------------------------------------------------
+
+
+def write_counts(path: str, pending_id: str, *, files: Files | None = None) -> None:
+    """Durably records that the life of the start with this id counts in the group's copy. Raises OSError."""
+    _write_text(files or Files(), path, COUNTS, pending_id)
+
+
+def read_counts(path: str, *, files: Files | None = None) -> str | None:
+    """Returns the id that `write_counts` got last, if any. Raises OSError."""
+    return _read_text(files or Files(), path, COUNTS)
 
 
 # -- COPY ---------------------------------------------------------------------------------------------------------
@@ -273,6 +276,20 @@ def _check_unclaimed(files: Files, descriptor: int, path: str) -> None:
             "another data_dir",
             path=path,
         )
+
+
+def _read_text(files: Files, path: str, name: str) -> str | None:
+    try:
+        with closed_after(files, files.open_directory(path)) as directory:
+            content = _read_small(files, directory, path, name, _STOPPED_BYTES_MAX)
+    except FileNotFoundError:
+        return None
+    return None if content is None else content.decode(errors="replace")
+
+
+def _write_text(files: Files, path: str, name: str, text: str) -> None:
+    with closed_after(files, files.open_directory(path)) as directory:
+        _replace_file(files, directory, path, name, text.encode(errors="replace")[:_STOPPED_BYTES_MAX])
 
 
 def _read_small(files: Files, directory: int, path: str, name: str, size_max: int) -> bytes | None:

@@ -56,7 +56,7 @@ from raft_actors.kv.server.machine import KVMachine
 from raft_actors.protocol import entries as codec
 from raft_actors.protocol import peer_messages
 from raft_actors.protocol.codec import Malformed
-from raft_actors.protocol.refusals import Deposed
+from raft_actors.protocol.refusals import Deposed, LifePending
 from tests.campaigns.storage.decoders_of_messages import APPLICATION
 from tests.campaigns.storage.decoders_of_the_copy import COPY
 from tests.campaigns.storage.on_disk import ON_DISK
@@ -441,6 +441,7 @@ _STORE: Final = (
             watch_messages.encode_answer(watch_messages.News(9, [_CHANGED.as_sent()], True)),
             watch_messages.encode_answer(watch_messages.Gone(7)),
             watch_messages.encode_answer(Deposed(why="owner 8")),
+            watch_messages.encode_answer(LifePending(why="403")),
             bytes((watch_messages.Refusal.BUSY,)),
         ),
     ),

@@ -92,6 +92,12 @@ class Checks:
         store.flushed[number] = max(history, store.flushed.get(number, history))
         self.audit()
 
+    def serves(self, store: Store) -> None:
+        """The first member takes callers, after a start that could read the path."""
+        record, life = self.record_of(store), self.survey().life
+        counts = record is not None and life is not None and life.number >= record.life.number
+        require(counts, "a life counts before it serves", f"{store.name} serves as {record}; a restore takes {life}")
+
     def restored(self, store: Store, found: Survey, point: Point, history: History) -> None:
         """A start has read this point for a new store."""
         self._require_prefix(found, point, history)

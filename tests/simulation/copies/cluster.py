@@ -20,7 +20,7 @@ from raft_actors.core.entries import Member as Line
 from raft_actors.core.types import LogIndex, MemberId, Term
 from raft_actors.errors import BucketError, CopyDamaged, CopyRefused
 from raft_actors.kv.protocol.commands import encode_skip, encode_skips_beyond
-from raft_actors.protocol.application_messages import ReadAt
+from raft_actors.protocol.application_messages import Deposed, ReadAt
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.client_messages import QueryAnswer, QueryDone, Uploading
 from raft_actors.protocol.entries import cluster_id_of
@@ -196,7 +196,7 @@ class Cluster:
     def start_without_path(self) -> None:
         self._note("start without the path")
         self._local = self._local or self._create()
-        self._run(self._local, has_path=False)
+        self._run(self._local, None)
         self.is_serving = True
 
     async def start(self, *, take_over: bool = False, point: str | None = None) -> bool:
@@ -208,8 +208,7 @@ class Cluster:
             plan = await self._plan(take_over, point)
             claim = plan.claim
             await self._carry_out(plan, take_over, point)
-            if plan.needs_flush and not await self.flush():
-                raise BucketError("the first snapshot did not go up")
+            await self._wait_until_it_counts()
         except (BucketError, CopyRefused) as refusal:
             # Only a chosen point may vanish under a start: its owner's clean-up may be under way.
             require(point or not isinstance(refusal, CopyDamaged), "no damage without a cause", str(refusal))
@@ -226,6 +225,27 @@ class Cluster:
         if plan.action is Action.RESTORE:  # what it serves must not be taken back
             self.world.checks.flushed(store, store.history)
         return True
+
+    async def _wait_until_it_counts(self) -> None:
+        """Meanwhile clients that have connected by name write, and leaders restart."""
+        members, world = self.members, self.world
+        assert members is not None
+        until_s = world.loop.time() + FLUSH_S
+        while True:
+            leader, before = members.leading(), members.store.history
+            refusal = None if leader is None else leader.flushes.refusal
+            if leader is not None and refusal is None:
+                return
+            if isinstance(refusal, Deposed) or world.loop.time() >= until_s:
+                raise BucketError("the first snapshot did not go up")
+            if leader is not None:
+                self._propose(members, leader.member_id)
+                require(members.store.history == before, "a life counts before it serves", f"{self.name} took a write")
+                world.counts["pending life refuses a write"] += 1
+            if world.rng.random() < 0.05:
+                world.counts["pending leader restarted"] += 1
+                members.restart_leader()
+            await asyncio.sleep(POLL_S)
 
     async def _plan(self, take_over: bool, point: str | None) -> StartPlan:
         world, local = self.world, self._local
@@ -260,10 +280,10 @@ class Cluster:
                 local.store.replaces_before = claim.owner.life.number
             await _retried(partial(plan.begin_life, local.genesis.cluster_id))
         self._local = local
-        self._run(local, has_path=True)
+        self._run(local, plan)
 
-    def _run(self, local: Directories, *, has_path: bool) -> None:
-        self.members = Members(self, local.store, local.genesis, local.disks, has_path=has_path)
+    def _run(self, local: Directories, plan: StartPlan | None) -> None:
+        self.members = Members(self, local.store, local.genesis, local.disks, plan)
 
     def _new_store(self, genesis: Genesis) -> Store:
         self._store_count += 1

@@ -25,6 +25,8 @@ SEEN_IN_A_SAMPLE: Final = (
     "flush returned",
     "flush refused: Deposed",
     "deposed store refuses writes",
+    "pending life refuses a write",
+    "pending leader restarted",
     "upload by a replaced leader",
     "listing of no moment",
     "snapshot behind a gap",

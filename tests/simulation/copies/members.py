@@ -10,15 +10,17 @@ from typing import TYPE_CHECKING, Any, Final
 from raft_actors.application.flushes import Flushes
 from raft_actors.application.settings import SessionLimits
 from raft_actors.config import RaftConfig
+from raft_actors.copy.beginning import StartPlan
 from raft_actors.core.entries import Genesis
 from raft_actors.core.entries import Member as Line
 from raft_actors.core.events import AddMember, Promote
 from raft_actors.core.types import MemberId, Role
 from raft_actors.peer.copying import DeposedNotice
 from raft_actors.peer.engine import PeerEngine
+from raft_actors.peer.leadership import OWN_QUESTION
 from raft_actors.peer.snapshots import SaveAnswer
 from raft_actors.peer.uploads import Uploads
-from raft_actors.protocol.application_messages import CopyState
+from raft_actors.protocol.application_messages import CopyState, ProposeAnswer
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.storage.interface import Storage
 from tests.simulation.copies.bucket import URI
@@ -74,7 +76,7 @@ class Peer(Member):
     def start_uploads(self) -> None:
         self.flushes = Flushes()
         if (copy := self.running().copy) is not None:
-            self.flushes.update(copy.report())
+            self.report_copy(copy.report())
             self._uploading = self._group.cluster.spawn(self._upload())
 
     def end(self) -> list[Flight]:
@@ -99,6 +101,7 @@ class Peer(Member):
         )
         while True:
             self._woken.clear()
+            self.is_pending = engine.copy.is_pending  # the COUNTS file
             due_ms = await uploads.step()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if due_ms is None else max(1, due_ms - engine.now_ms()) / 1000):
@@ -115,6 +118,22 @@ class Peer(Member):
 
     def report_copy(self, copy: CopyState) -> None:
         self.flushes.update(copy)
+        if copy.refusal is None:
+            self._group.note_serving()
+
+    def proposal_ended(self, proposal_id: int, answer: ProposeAnswer) -> None:
+        if proposal_id != OWN_QUESTION:
+            super().proposal_ended(proposal_id, answer)
+
+    def ask_life_counts(self, to: MemberId, ended: Callable[[bool], None]) -> None:
+        group, asker = self._group, self.running()
+
+        def arrive() -> None:
+            engine = None if group.isolated in (to, self.member_id) else group.members[to].engine
+            if self.engine is asker:
+                ended(engine is not None and engine.copy is not None and engine.copy.confirms(asker.state.cluster_id))
+
+        group.cluster.world.loop.call_later(0.01, arrive)
 
     def announce_deposed(self, to: MemberId, notice: DeposedNotice, ended: Callable[[bool], None]) -> None:
         def arrive() -> None:
@@ -127,9 +146,11 @@ class Peer(Member):
 
 
 class Members(Group):
-    """Starts the members that have a directory."""
+    """Starts the members that have a directory. `plan`: that of their start; None: they run without the path."""
 
-    def __init__(self, cluster: Cluster, store: Store, genesis: Genesis, disks: FaultyDisks, *, has_path: bool) -> None:
+    def __init__(
+        self, cluster: Cluster, store: Store, genesis: Genesis, disks: FaultyDisks, plan: StartPlan | None
+    ) -> None:
         options = cluster.world.options
         config = RaftConfig(
             check_quorum_ms=10**9,  # a leader that is cut off goes on uploading
@@ -137,7 +158,8 @@ class Members(Group):
             snapshot_slice_bytes_max=options.part_bytes,
         )
         super().__init__(len(PLACES), seed=cluster.world.rng.getrandbits(32), disks=disks, config=config)
-        self.cluster, self.store, self.genesis, self.has_path = cluster, store, genesis, has_path
+        self.cluster, self.store, self.genesis, self.has_path = cluster, store, genesis, plan is not None
+        self._must_count = plan is not None and plan.survey is not None
         self.clock = _Clock(cluster.world.loop)
         unchecked: Any = _Unchecked()
         self.checks = unchecked
@@ -146,7 +168,7 @@ class Members(Group):
         self._is_settling_due = False
         self.isolated: MemberId | None = None
         for number, peer in self.peers.items():
-            peer.copy_uri = URI if has_path else None
+            peer.copy_uri, peer.is_pending = (None, False) if plan is None else (URI, plan.needs_flush)
             if disks.files(number).exists:
                 self.restart(number)
         self._ticking = cluster.spawn(self._tick_for_ever())
@@ -171,6 +193,12 @@ class Members(Group):
     def leading(self) -> Peer | None:
         number = self.leader()
         return None if number is None else self.peers[MemberId(number)]
+
+    def note_serving(self) -> None:
+        """A member's server takes callers."""
+        if self._must_count:
+            self._must_count = False
+            self.cluster.world.checks.serves(self.store)
 
     def stop(self) -> None:
         self._ticking.cancel()

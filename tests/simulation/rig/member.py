@@ -62,6 +62,7 @@ class Member:
         self.notes: list[tuple[str, dict[str, object]]] = []
         self.failure: str | None = None
         self.copy_uri: str | None = None
+        self.is_pending = False
         self.beaten_ms = 0
         self.start = 0
         self._writing: tuple[Record, ...] = ()
@@ -116,6 +117,7 @@ class Member:
             ports=self,
             log_bytes=storage.log_bytes,
             copy_uri=self.copy_uri,
+            is_pending=self.is_pending,
         )
         self._checks.started(self)
 

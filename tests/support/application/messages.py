@@ -16,6 +16,7 @@ from raft_actors.protocol.application_messages import (
     CopyState,
     Deposed,
     Gap,
+    LifePending,
     LogFull,
     NotLeader,
     NotReady,
@@ -132,8 +133,14 @@ MESSAGES: list[tuple[Codec[Any], Any]] = [
     (QUERY_ANSWER, Overloaded()),
     (QUERY_ANSWER, Unknown(why="deadline")),
     *((codec, Deposed(why="owner 8")) for codec in (application_messages.PROPOSE_ANSWER, ANSWER, QUERY_ANSWER)),
+    *((codec, LifePending(why="403")) for codec in (application_messages.PROPOSE_ANSWER, ANSWER, QUERY_ANSWER)),
     *((codec, ShuttingDown()) for codec in (application_messages.PROPOSE_ANSWER, ANSWER)),
     (QUERY_ANSWER, Uploading(index=LogIndex(5), cause="403")),
     (QUERY_ANSWER, NoCopy()),
-    (application_messages.COPY_STATE, CopyState(flushed_index=LogIndex(5), error=None, deposed=Deposed(why="owner 8"))),
+    (
+        application_messages.COPY_STATE,
+        CopyState(
+            flushed_index=LogIndex(5), error=None, deposed=Deposed(why="owner 8"), pending=LifePending(why="403")
+        ),
+    ),
 ]

@@ -8,8 +8,19 @@ from dataclasses import replace
 import pytest
 
 from raft_actors.application import actor as actor_module
-from raft_actors.core.types import LogIndex
-from raft_actors.protocol.application_messages import COPY_STATE, READ_ANSWER, CopyState, Deposed, NotLeader
+from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.kv.config import Limits
+from raft_actors.kv.protocol.watch import decode_answer
+from raft_actors.kv.server.actor import KVServer
+from raft_actors.kv.server.machine import KVMachine
+from raft_actors.protocol.application_messages import (
+    COPY_STATE,
+    READ_ANSWER,
+    CopyState,
+    Deposed,
+    LifePending,
+    NotLeader,
+)
 from raft_actors.protocol.bundles import RELAY_ID_BYTES, decode_frames, encode_frames
 from raft_actors.protocol.client_messages import (
     CONSISTENCIES,
@@ -30,6 +41,7 @@ from tests.unit.application.running import LONG_MS, Pair, answer_read, decoded, 
 pytestmark = pytest.mark.usefixtures("context")
 
 DEPOSED = Deposed(why="owner 8 has the path")
+PENDING = LifePending(why="no snapshot")
 
 
 @pytest.fixture(autouse=True)
@@ -42,8 +54,16 @@ def flush(pair: Pair, index: int = 0) -> asyncio.Task[QueryAnswer]:
     return asyncio.create_task(decoded(pair.actor.query(encode_query(query)), QUERY_ANSWER.decode))
 
 
-async def report(pair: Pair, peer: Connection, index: int, error: str | None = None, *, deposed: bool = False) -> None:
-    copy = CopyState(flushed_index=LogIndex(index), error=error, deposed=DEPOSED if deposed else None)
+async def report(
+    pair: Pair,
+    peer: Connection,
+    index: int,
+    error: str | None = None,
+    *,
+    deposed: bool = False,
+    pending: LifePending | None = None,
+) -> None:
+    copy = CopyState(flushed_index=LogIndex(index), error=error, deposed=DEPOSED if deposed else None, pending=pending)
     await peer.send((IpcKind.COPY_STATE, 0, COPY_STATE.encode(copy)))
     await until(lambda: pair.actor._flushes._copy == copy)
 
@@ -131,6 +151,25 @@ def test_a_peer_that_reports_no_copy_has_none() -> None:
         assert await flushed == NoCopy()
 
     story(scenario)
+
+
+def test_a_pending_server_refuses_every_read_until_its_life_counts() -> None:
+    async def scenario(pair: Pair) -> None:
+        peer, _ = await pair.attached()
+        await report(pair, peer, 0, pending=PENDING)
+        for consistency in CONSISTENCIES:
+            assert await pair.query(b"all", consistency=consistency) == PENDING
+        await report(pair, peer, 1)
+        assert isinstance(await pair.query(b"all", consistency="stale"), QueryDone)
+
+    story(scenario)
+
+
+def test_a_pending_server_of_a_store_refuses_watches() -> None:
+    server = KVServer("g", MemberId(1), lambda _: KVMachine(Limits()))
+    server._running = True  # it needs no peer
+    server.peer_reports_copy(CopyState(flushed_index=LogIndex(0), error=None, deposed=None, pending=PENDING))
+    assert decode_answer(asyncio.run(server.watch(b""))) == PENDING
 
 
 def test_a_deposed_server_ends_the_flushes_that_wait_and_refuses_every_read() -> None:

@@ -127,6 +127,47 @@ class TestDeposed:
         assert isinstance(rig.result(number), bytes)
 
 
+class TestAPendingLife:
+    @staticmethod
+    def refuse(rig: Rig, for_ms: int) -> None:
+        """Only member 1 knows the cause."""
+        for _ in range(for_ms // 10):
+            held, rig.held = rig.held, []
+            for call in held:
+                answer = refusals.LifePending(why="no snapshot" + " (403)" * (call.member_id == 1))
+                rig.engine.answered(
+                    call.number, (ANSWER if call.kind.is_command else QUERY_ANSWER).encode(answer), rig.now_ms
+                )
+            rig.pass_time(10)
+
+    @pytest.mark.parametrize("knows_leader", [True, False])
+    def test_operations_back_off_and_end_definitely_with_the_cause(self, knows_leader: bool) -> None:
+        rig = held_rig() if knows_leader else Rig(fate=lambda _: "hold")
+        kinds = (
+            OperationKind.COMMAND,
+            OperationKind.URGENT,
+            OperationKind.READ,
+            OperationKind.STALE,
+            OperationKind.FLUSH,
+        )
+        numbers = [rig._begin(kind, b"x", 3_005) for kind in kinds]
+        self.refuse(rig, 3_100)
+        for error in map(rig.result, numbers):
+            assert (type(error), error.outcome) == (NoQuorum, "not_done")
+            assert "because no snapshot (403)" in str(error)
+        assert len(rig.calls) < 150
+
+    def test_operations_succeed_once_it_counts_and_the_cause_is_forgotten(self) -> None:
+        rig = held_rig()
+        numbers = [rig.submit(), rig.read(), rig.stale(), flush(rig)]
+        self.refuse(rig, 500)
+        rig.fate = lambda _: "deliver"
+        rig.deliver_held()
+        rig.pass_time(1_000)
+        assert all(isinstance(rig.result(number), bytes) for number in numbers)
+        assert not rig.engine._life_pending
+
+
 def test_a_write_during_a_shutdown_ends_at_once_and_definitely() -> None:
     rig = held_rig()
     number = rig.submit()

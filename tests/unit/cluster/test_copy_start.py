@@ -459,24 +459,43 @@ def test_directories_that_cannot_be_read_may_be_the_majority(
     assert local.is_opaque == is_opaque
 
 
+PENDING, SERVING = {"copy_pending": True}, {"copy_pending": False}
+
+
 @pytest.mark.parametrize(
-    ("action", "needs_flush", "joining", "row", "why"),
+    ("action", "needs_flush", "joining", "rows", "why"),
     [
-        (Action.RESTORE, False, 2, {}, "members 1 and 2"),
-        (Action.RESTORE, False, 0, {}, None),
-        (Action.ADOPT, True, 0, {"copy_index": 0, "copy_error": "full"}, "uploaded (full)"),
-        (Action.RESUME, True, 2, {"copy_index": 7}, None),
-        (Action.ADOPT, True, 0, {"deposed": "by 3"}, None),
+        (Action.RESTORE, False, 2, [{}], "members 1 and 2"),
+        (Action.RESTORE, False, 0, [{}], None),
+        (Action.ADOPT, True, 0, [PENDING | {"copy_error": "full"}], "uploaded (full)"),
+        (Action.CREATE, True, 0, [SERVING, PENDING, {}], "uploaded"),
+        (Action.CREATE, True, 0, [SERVING, PENDING, SERVING], None),
+        (Action.RESUME, True, 2, [SERVING], None),
+        (Action.ADOPT, True, 0, [{"deposed": "by 3"}], None),
     ],
 )
 def test_a_start_returns_once_its_life_counts(
-    action: Action, needs_flush: bool, joining: int, row: Any, why: Any
+    action: Action, needs_flush: bool, joining: int, rows: Any, why: Any
 ) -> None:
     decision = Decision(
         action=action, cluster_id=None, is_checked=True, life=None, needs_flush=needs_flush, warnings=(), members=3
     )
-    found = why_pending(decision, voters(1, joining=joining), [row])
+    found = why_pending(decision, voters(3 - joining, joining=joining), dict(enumerate(rows)))
     assert found is None if why is None else why in str(found)
+
+
+def test_members_are_pending_unless_their_start_knows_better(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert InProcess(site, site.options(), "restarted").for_peers().pending_id
+    assert site.start().for_peers().pending_id is None, "a restore of the newest point"
+    chosen = site.start("next", restore_point=site.path.survey().points[-1].name, take_over=True)
+    assert chosen.for_peers().pending_id
+    assert site.start().for_peers().pending_id, "it resumes, and has no snapshot yet"
+
+    async def refuse(*_: object) -> None:
+        raise BucketError("gone")
+
+    monkeypatch.setattr(site.path.bucket, "list", refuse)
+    assert site.start().for_peers().pending_id is None, "local data resumes"
 
 
 def test_only_a_step_that_advances_is_excused() -> None:

@@ -29,7 +29,7 @@ class TestTheDecision:
     def test_an_empty_path_is_created_or_gets_the_local_data(self) -> None:
         assert Path().plan().action is Action.CREATE
         plan = Path().plan(local=STRANGER)
-        assert (plan.action, plan.cluster_id, plan.needs_flush) == (Action.ADOPT, b"s" * 16, False)
+        assert (plan.action, plan.cluster_id, plan.needs_flush) == (Action.ADOPT, b"s" * 16, True)
 
     def test_local_data_of_the_highest_owner_resumes_and_shows_that_it_lives(self) -> None:
         path = Path()

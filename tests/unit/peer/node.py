@@ -89,6 +89,7 @@ class Node:
         self.opening, self.ended = threading.Event(), threading.Event()
         self.stopped: str | None = None
         self.deposed: str | None = None
+        self.counted: str | None = None
         self.unwritable: Exception | None = None
         self.end_reasons: list[str] = []
         self.transport = Unreachable()
@@ -133,6 +134,12 @@ class Node:
         if self.unwritable is not None:
             raise self.unwritable
         self.deposed = reason
+
+    def counted_id(self) -> str | None:
+        return self.counted
+
+    def write_counts(self, pending_id: str) -> None:
+        self.counted = pending_id
 
     def end_process(self, why: str) -> None:
         self.end_reasons.append(why)

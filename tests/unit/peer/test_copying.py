@@ -19,7 +19,7 @@ from raft_actors.peer.copying import (
     UploadOrder,
     UploadProgress,
 )
-from raft_actors.protocol.application_messages import CopyState, Deposed, ShuttingDown
+from raft_actors.protocol.application_messages import CopyState, Deposed, LifePending, ShuttingDown
 from tests.support.core.builders import restored
 from tests.unit.peer.snapshot_bench import TEN
 
@@ -29,15 +29,18 @@ EVERY_MS = 5_000
 class Bench:
     """A peer that has just been elected, with everything up to `first` committed and uploaded. It is its own ports."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_pending: bool = False) -> None:
+        """A pending one does not lead yet."""
         self.state = restored(log=TEN).state
         self.now_ms = 0
         self.reports: list[CopyState] = []
         self.notices: list[tuple[MemberId, Callable[[bool], None]]] = []
-        self.copy = CopyControl(self.state, "s3://b/g", self, 0)
+        self.questions: list[Callable[[bool], None]] = []
+        self.copy = CopyControl(self.state, "s3://b/g", self, 0, is_pending=is_pending)
         self.first = self.commit()
-        self.copy.role_changed(Role.LEADER, Term(9), 0)
-        self.upload()
+        if not is_pending:
+            self.copy.role_changed(Role.LEADER, Term(9), 0)
+            self.upload()
 
     def wake_uploader(self) -> None: ...
 
@@ -48,6 +51,9 @@ class Bench:
 
     def announce_deposed(self, to: MemberId, notice: DeposedNotice, ended: Callable[[bool], None]) -> None:
         self.notices.append((to, ended))
+
+    def ask_life_counts(self, to: MemberId, ended: Callable[[bool], None]) -> None:
+        self.questions.append(ended)
 
     def commit(self, size_bytes: int = 1) -> LogIndex:
         log = self.state.log
@@ -124,6 +130,37 @@ def test_no_flush_returns_by_a_copy_that_was_found_damaged(bench: Bench) -> None
     bench.pass_time(EVERY_MS)
     bench.upload(flushed_index=0, error="it has lost its record")
     assert bench.reports[-1].flushed_index == 0
+
+
+class TestAPendingLife:
+    def test_a_leader_serves_once_a_flush_could_return(self) -> None:
+        bench = Bench(is_pending=True)
+        bench.copy.role_changed(Role.LEADER, Term(9), 0)
+        bench.upload(flushed_index=0, error="403", due_ms=0)
+        why = "the group's first snapshot has yet to reach s3://b/g (403)"
+        assert bench.copy.refusal(0) == bench.reports[-1].refusal == LifePending(why=why)
+        bench.upload()
+        assert bench.copy.refusal(0) is bench.reports[-1].refusal is None
+
+    def test_a_member_asks_each_other_one_until_one_confirms(self) -> None:
+        bench = Bench(is_pending=True)
+        for _ in range(2):
+            bench.pass_time(100)
+        assert len(bench.questions) == 2
+        bench.questions[0](False)
+        bench.pass_time(100)
+        assert (len(bench.questions), bench.copy.is_pending) == (3, True)
+        bench.questions[1](True)
+        bench.pass_time(100)
+        assert (len(bench.questions), bench.reports[-1].refusal) == (3, None)
+
+    def test_only_a_member_that_serves_the_same_cluster_confirms(self, bench: Bench) -> None:
+        ours = bench.state.cluster_id
+        assert bench.copy.confirms(ours)
+        assert not bench.copy.confirms(b"another")
+        assert not Bench(is_pending=True).copy.confirms(ours)
+        bench.copy.depose("owner 8")
+        assert not bench.copy.confirms(ours)
 
 
 class TestSteppingDown:
@@ -205,7 +242,7 @@ class TestDeposed:
     def test_it_refuses_and_uploads_nothing_even_as_a_leader(self, bench: Bench) -> None:
         bench.copy.depose("owner 8")
         bench.copy.role_changed(Role.LEADER, Term(11), 0)
-        assert bench.copy.refusal(0) == bench.reports[-1].deposed == Deposed(why="owner 8")
+        assert bench.copy.refusal(0) == bench.reports[-1].refusal == Deposed(why="owner 8")
         assert bench.copy.due_ms() is None
 
     def test_it_repeats_its_notice_to_each_member_until_that_has_stored_it(self, bench: Bench) -> None:

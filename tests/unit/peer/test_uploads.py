@@ -27,7 +27,7 @@ from raft_actors.peer.environment import Done, PeerOptions
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.snapshots import RELEASE_SHARE
 from raft_actors.protocol import application_messages
-from raft_actors.protocol.application_messages import Epoch, ShuttingDown, Started
+from raft_actors.protocol.application_messages import Epoch, LifePending, ShuttingDown, Started
 from raft_actors.protocol.batches import join_batches, raw_batch
 from tests.simulation.rig.disks import GROUP, directory_id
 from tests.simulation.rig.memory_storage import MemoryStorage
@@ -42,6 +42,7 @@ CONFIG = replace(
     application_absent_ms_max=600_000,
 )
 """A leader stays until the test ends it."""
+OWN_METHODS = ("depose", "life_counts", "report_chains")
 
 
 class Gate:
@@ -85,7 +86,7 @@ class Member(Node):
         return self.group.gate
 
     def call(self, to: MemberId, method: str, data: bytes, done: Done) -> None:
-        peer, name = self.group.members[to].peer, method if method in ("depose", "report_chains") else "receive"
+        peer, name = self.group.members[to].peer, method if method in OWN_METHODS else "receive"
         self.group.workers.submit(lambda: done(None if peer is None else getattr(peer, name)(data)))
 
     def know(self, others: tuple[MemberId, ...]) -> None: ...
@@ -145,21 +146,26 @@ class Group:
 
 
 @pytest.fixture
-def group(tmp_path: Path) -> Iterator[Group]:
-    """Its first snapshot is in the copy."""
+def unstarted(tmp_path: Path) -> Iterator[Group]:
     with ThreadPoolExecutor(8) as workers:
         group = Group(tmp_path, workers)
         try:
-            for member in group.members.values():
-                member.start()
-            group.leader().write()
-            group.leader().flush()
             yield group
         finally:
             group.gate.is_open.set()
             for member in group.members.values():
                 with contextlib.suppress(PeerFailed):
                     member.kill()
+
+
+@pytest.fixture
+def group(unstarted: Group) -> Group:
+    """Its first snapshot is in the copy."""
+    for member in unstarted.members.values():
+        member.start()
+    unstarted.leader().write()
+    unstarted.leader().flush()
+    return unstarted
 
 
 def test_a_flush_after_writes_uploads_one_piece(group: Group) -> None:
@@ -263,6 +269,36 @@ class TestEnd:
         wait_for(lambda: isinstance(leader.peer.propose(join_batches([])), Started))
 
 
+class TestAPendingLife:
+    @staticmethod
+    def start(group: Group, pending_id: str, *numbers: int) -> None:
+        group.options = replace(group.options, pending_id=pending_id)
+        for member in group.members.values():
+            member.kill()
+        for number in numbers:
+            group.members[number].start()
+
+    def test_is_served_by_no_leader_until_it_counts_and_then_needs_no_bucket(self, unstarted: Group) -> None:
+        group, (first, second, late) = unstarted, unstarted.members.values()
+        group.gate.failure = BucketError("403 Forbidden")
+        for _ in range(2):
+            self.start(group, "a", 1, 2)
+            wait_for(lambda: any("403 Forbidden" in each.reported.refusal.why for each in (first, second)))
+            for member in (first, second):
+                assert isinstance(member.peer.propose(b"", int(LONG_S * 1000)), LifePending)
+                assert (member.peer.status()["copy_pending"], member.counted) == (True, None)
+        group.gate.failure = None
+        wait_for(lambda: first.counted == second.counted == "a")
+        assert group.copy().newest is not None
+        group.gate.failure = BucketError("gone")
+        self.start(group, "a", 1)
+        assert first.reported.refusal is None, "it has its file"
+        late.start()
+        wait_for(lambda: late.counted == "a")
+        self.start(group, "b", 1)
+        assert isinstance(first.reported.refusal, LifePending), "the file is of another start"
+
+
 class TestDeposed:
     def test_every_member_learns_it_and_remembers_it_without_the_bucket(self, group: Group) -> None:
         leader = group.leader()
@@ -277,10 +313,10 @@ class TestDeposed:
         for member in group.members.values():
             member.kill()
         leader.start()
-        assert "owner 2" in leader.reported.deposed.why, "its application knows before it is attached"
+        assert "owner 2" in leader.reported.refusal.why, "its application knows before it is attached"
         absent.start()
-        wait_for(lambda: absent.reported.deposed and absent.deposed)
-        assert absent.peer.propose(b"") == leader.peer.propose(b"") == leader.reported.deposed
+        wait_for(lambda: absent.reported.refusal and absent.deposed)
+        assert absent.peer.propose(b"") == leader.peer.propose(b"") == leader.reported.refusal
         assert absent.peer.status()["deposed"] == leader.deposed
         with pytest.raises(Deposed, match="owner 2"):
             absent.peer.end_copy(LONG_S, 0)

@@ -32,8 +32,10 @@ from raft_actors.storage.directory import (
     clear_stopped,
     exchange_copy_path,
     open_data_directory,
+    read_counts,
     read_stopped,
     settle_deposed,
+    write_counts,
     write_deposed,
     write_stopped,
 )
@@ -399,6 +401,12 @@ class TestStopped:
         write_deposed(str(tmp_path), ("s3://b", "7"), "owner 8")
         for life in (now, ("s3://b", "7")):
             assert settle_deposed(str(tmp_path), life) == ("owner 8" if counts else None)
+
+    def test_the_counts_file_has_the_latest_id(self, tmp_path):
+        assert read_counts(str(tmp_path)) is read_counts(str(tmp_path / "none")) is None
+        for pending_id in ("first", "next"):
+            write_counts(str(tmp_path), pending_id)
+            assert read_counts(str(tmp_path)) == pending_id
 
     def test_a_start_learns_the_path_of_the_last_ones_copy(self, tmp_path):
         paths = [None, "s3://b", "s3://b", "s3://c", None, None]
