@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from random import Random
 from typing import Final, TypeVar
 
@@ -221,7 +221,11 @@ class NewLife:
             replaces=replaces,
             maker=self._maker,
             about=about_this_cluster(),
+            on_progress=partial(self._report, "verifying"),
         )
+
+    def _report(self, activity: str, read_bytes: int, total_bytes: int) -> None:
+        self._progress = f"{activity} {self._bucket.uri}: {read_bytes / MIB:.1f} of {total_bytes / MIB:.1f} MiB"
 
     def _has_restored(self, local: Sequence[LocalData]) -> bool:
         """Whether this keeper went back to its `restore_point` before Ray restarted it. It must not do so again."""
@@ -262,12 +266,8 @@ class NewLife:
         found, point = self._plan.survey, self._plan.point
         assert found is not None, "a download without a survey"
         assert point is not None, "a download of no point"
-
-        def report(read_bytes: int, total_bytes: int) -> None:
-            self._progress = f"restoring {found.uri}: {read_bytes / MIB:.1f} of {total_bytes / MIB:.1f} MiB"
-
         self._progress = f"restoring {found.uri}"
-        reader = PointReader(self._bucket, found, point, report)
+        reader = PointReader(self._bucket, found, point, partial(self._report, "restoring"))
         header = complete(reader.header())
         count = admission.judge_copy(self._options, header.genesis.settings, header.meta.configuration)
         first = self._first_command(point.life.number, has_survivors=self._has_survivors(found))

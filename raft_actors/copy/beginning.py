@@ -24,6 +24,7 @@ from raft_actors.copy.owners import (
     read_owner,
     renew_sign,
 )
+from raft_actors.copy.reading import OnProgress, require_intact
 from raft_actors.copy.survey import Point, Survey, survey
 from raft_actors.errors import BucketError, CopyDamaged, CopyForeign, CopyRefused
 
@@ -159,18 +160,22 @@ class Starter:
         replaces: bool = False,
         maker: str = "",
         about: Mapping[str, str] | None = None,
+        on_progress: OnProgress | None = None,
         limits: CopyLimits = LIMITS,
     ) -> None:
         """`clock` is monotonic, in seconds. `maker` and `about` go into the claim (`Owner`).
 
         `take_over`: do not wait for a living owner, and let local data replace another store's copy.
         `point`: restore this point, whatever the local data. `replaces`: the state comes from a recovery or a backup.
+        `on_progress`: follows the reading of a point before a take-over.
         """
         self._bucket, self._clock, self._rng, self._limits = bucket, clock, rng, limits
         self._local, self._take_over, self._point, self._replaces = local, take_over, point, replaces
         self._owner = Owner(life=Life(0, random_id(rng)), maker=maker, about=about or {})
         self._watch = OwnerWatch(bucket, clock, limits)
+        self._on_progress = on_progress
         self._preview: StartPlan | None = None
+        self._intact: Point | None = None
 
     async def preview(self) -> StartPlan:
         """Decides without changing anything. Raises `CopyRefused`, `BucketError`."""
@@ -205,6 +210,8 @@ class Starter:
         if present is not None and present != preview.survey.owner:
             # The path has changed hands, and a refusal must still change nothing.
             self._preview = self._decide(await survey(self._bucket))
+        if present is not None and self._take_over:
+            await self._verify_before_deposing(present)
         if present is not None and self._waits_for(present) and (waiting := await self._watch.poll(present)):
             return waiting
         number = max(owners.highest_owner + 1, preview.survey.listing.next_number)
@@ -220,6 +227,16 @@ class Starter:
         record = None if found is None or plan.cluster_id is None else found.listing.life_of(plan.cluster_id)
         if found is not None and record is not None:
             await renew_sign(self._bucket, record.life, found.sign if found.life == record.life else None, self._rng)
+
+    async def _verify_before_deposing(self, present: Owner) -> None:
+        """Only reading finds damage within an object. A start that would then refuse must not stop a living owner."""
+        assert self._preview is not None, "a claim without a preview"
+        found, point = self._preview.survey, self._preview.point
+        if found is None or point is None or point == self._intact:
+            return
+        if await OwnerWatch(self._bucket, self._clock, self._limits).poll(present) is not None:
+            await require_intact(self._bucket, found, point, self._on_progress, self._limits)
+        self._intact = point
 
     def _waits_for(self, present: Owner) -> bool:
         return not self._take_over and not (present.maker and present.maker == self._owner.maker)

@@ -148,14 +148,29 @@ async def verify(
 
     `found.best(without=their names)` is then the latest point that can be restored. The owner may be running.
     """
-    listing, best = found.listing, found.best()
+    listing = found.listing
     needed = {name for point in found.points for name in point.objects()}.union(found.own_pieces())
     names: list[Name] = [*listing.claims, *listing.records, *listing.signs, *sorted(needed, key=str)]
+    flaws = await _flaws_in(bucket, _Fetcher(bucket, listing, names, on_progress, limits), names, found.best())
+    return list(dict.fromkeys([*flaws, *found.flaws]))
+
+
+async def require_intact(
+    bucket: Bucket, found: Survey, point: Point, on_progress: OnProgress | None = None, limits: CopyLimits = LIMITS
+) -> None:
+    """Reads one point, whose owner may be running. Raises `CopyDamaged`, `CopyNewer`, `BucketError`."""
+    names = point.objects()
+    if flaws := await _flaws_in(bucket, _Fetcher(bucket, found.listing, names, on_progress, limits), names, point):
+        raise found.damaged(*flaws[:3])
+
+
+async def _flaws_in(bucket: Bucket, fetcher: _Fetcher, names: Sequence[Name], best: Point | None) -> list[Flaw]:
+    """Decodes these objects, and joins the pieces of `best`."""
     chain = set(() if best is None else best.pieces)
     log = None if best is None else _Log(end_of(best.snapshot.upload))
     flaws: list[Flaw] = []
     vanished: list[Flaw] = []
-    async for name, data in _Fetcher(bucket, listing, names, on_progress, limits).fetch(names):
+    async for name, data in fetcher.fetch(names):
         try:
             if isinstance(name, PieceName) and name in chain and log is not None:
                 log.extend(name, decode_piece(name, data))
@@ -167,7 +182,7 @@ async def verify(
     if vanished:  # the owner's clean-up may have removed them since the survey
         listed = {item.name for item in await bucket.list()}
         flaws += [flaw for flaw in vanished if flaw.name in listed]
-    return list(dict.fromkeys([*flaws, *found.flaws]))
+    return flaws
 
 
 def _decode(name: Name, data: bytes | None) -> object:

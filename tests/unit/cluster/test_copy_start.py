@@ -341,6 +341,18 @@ class TestARefusal:
             InProcess(site, options, "keeper").prepare(site.reports(), admits)
         assert (site.path.bucket.objects, list(site.root.iterdir())) == (before, [])
 
+    @pytest.mark.parametrize("kind", ["log-", ".part-"])
+    def test_for_damage_within_an_object_deposes_no_living_owner(self, site: Site, kind: str) -> None:
+        assert site.old.flush(1)
+        site.old.run(2)
+        name = site.path.names(kind)[-1]
+        site.path.bucket.objects[name] += b"damage"
+        before = dict(site.path.bucket.objects)
+        with pytest.raises(CopyDamaged, match=name):
+            site.start(take_over=True)
+        assert site.path.bucket.objects == before
+        assert site.old.flush(1)
+
     def test_of_the_newest_point_of_no_copy_creates_no_group(self, site: Site) -> None:
         site.path = rig.Path()
         with pytest.raises(NothingToResume, match="/copy/g"):

@@ -167,6 +167,25 @@ def _once(path: Path, leader: Leader) -> None:
     assert leader.flush(2)
 
 
+class TestATakeOver:
+    @pytest.mark.parametrize(("age_s", "is_read"), [(0, True), (60, False)], ids=["living", "dead"])
+    def test_reads_the_point_first_only_if_the_owner_may_live(self, age_s: int, is_read: bool) -> None:
+        path, reports = Path(), []
+        path.running()
+        path.now_s += age_s
+        path.plan(take_over=True, on_progress=lambda *sizes: reports.append(sizes))
+        assert bool(reports) == is_read
+
+    def test_takes_the_owners_clean_up_for_no_damage(self) -> None:
+        path = Path(hours_kept=0)
+        leader, starter = path.running(), path.starter(take_over=True)
+        first = complete(starter.preview()).point
+        assert first is not None
+        while first.snapshot in path.survey().listing:
+            leader.snapshot()
+        assert isinstance(complete(starter.poll(NOW_US)), StartPlan)
+
+
 class TestWaiting:
     def test_an_orderly_end_a_release_and_the_same_maker_need_no_wait(self) -> None:
         path = Path()
