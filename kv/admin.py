@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
+from raft_actors.cluster.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.group import MemberStatus, copy_trouble, group_status, start_and_write
 from raft_actors.cluster.lifecycle import Progress, ignore_progress
 from raft_actors.cluster.membership import Members
@@ -267,7 +268,9 @@ def membership(name: str = "default") -> Members:
     return Members(name)
 
 
-def shutdown(name: str = "default", *, delete_data: bool = False, flush: bool = True) -> None:
+def shutdown(
+    name: str = "default", *, delete_data: bool = False, flush: bool = True, flush_timeout_s: float = FLUSH_TIMEOUT_S
+) -> None:
     """Stops every member and the keeper cleanly.
 
     A member with a long log first takes a snapshot, for at most 15 s, so that the next start is quick.
@@ -275,7 +278,8 @@ def shutdown(name: str = "default", *, delete_data: bool = False, flush: bool = 
     Args:
         name: The store's name.
         delete_data: Whether to delete the members' data, too. A copy at `storage_path` stays.
-        flush: Whether a store with a `storage_path` first refuses writes and uploads all of them, for at most 30 s.
+        flush: Whether a store with a `storage_path` first refuses writes and uploads all of them.
+        flush_timeout_s: Seconds that this upload may take.
 
     Raises:
         FlushFailed: The last writes could not be uploaded. The members are stopped, and nothing is deleted.
@@ -283,7 +287,8 @@ def shutdown(name: str = "default", *, delete_data: bool = False, flush: bool = 
         PeerFailed: Members had recorded failures. They are stopped regardless.
         HeadUnreachable: Ray's head does not answer. With the outcome "unknown" the store may be partly stopped: call
             again.
+        ConfigError: `flush_timeout_s` is invalid. Nothing was stopped.
         UnknownGroup: Nothing of this name runs on the Ray cluster.
     """
     if stand_ins.find(name) is None:  # a test still has to read its store
-        stop_group(name, delete_data=delete_data, flush=flush)
+        stop_group(name, delete_data=delete_data, flush=flush, flush_timeout_s=flush_timeout_s)

@@ -19,6 +19,7 @@ from ray.exceptions import RayActorError, RayError
 
 from raft_actors import kv
 from raft_actors._version import __version__
+from raft_actors.cluster.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.group import MemberStatus
 from raft_actors.cluster.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
 from raft_actors.cluster.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
@@ -263,11 +264,16 @@ def _member(name: str, member_id: int) -> MemberStatus:
 @click.option("--no-flush", is_flag=True, help="Do not upload the last writes to the storage path.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 def shutdown(common: Common, delete_data: bool, no_flush: bool, yes: bool) -> None:
-    """End the store cleanly; its data stays, and `start` resumes it."""
+    """End the store cleanly; its data stays, and `start` resumes it.
+
+    A store with a storage path first uploads its last writes, for 30 s unless --timeout is given.
+    """
     if delete_data and not yes:
         click.confirm(f"Delete all data of store {common.name!r} for good?", abort=True, err=True)
     with common.connected():
-        kv.shutdown(common.name, delete_data=delete_data, flush=not no_flush)
+        kv.shutdown(
+            common.name, delete_data=delete_data, flush=not no_flush, flush_timeout_s=common.timeout or FLUSH_TIMEOUT_S
+        )
     say(f"store {common.name!r} is shut down; its data is {'deleted' if delete_data else 'kept'}")
 
 

@@ -568,10 +568,10 @@ class GroupClient:
                 self._deliveries.deliver(operation)
 
 
-def check_timeout(timeout_s: object) -> None:
+def check_timeout(timeout_s: object, name: str = "timeout_s") -> None:
     """Raises `ConfigError` unless `timeout_s` is a number above 0 and at most `TIMEOUT_S_MAX`."""
     if isinstance(timeout_s, bool) or not isinstance(timeout_s, (int, float)) or not 0 < timeout_s <= TIMEOUT_S_MAX:
-        raise ConfigError(f"timeout_s={timeout_s!r} must be seconds above 0, at most {TIMEOUT_S_MAX:g}")
+        raise ConfigError(f"{name}={timeout_s!r} must be seconds above 0, at most {TIMEOUT_S_MAX:g}")
 
 
 def _draw_client_id() -> ClientId:

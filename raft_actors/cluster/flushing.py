@@ -6,8 +6,9 @@ See also: the rest of a shutdown (shutdown.py), what a peer does for it (peer/up
 from __future__ import annotations
 
 import contextlib
+import math
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import ray
@@ -17,18 +18,33 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import Deposed, FlushFailed
 from raft_actors.network.actors import ANSWERED_S, begin
 
+FLUSH_TIMEOUT_S: Final = 30.0
+"""Seconds that a shutdown gives the upload, unless its caller says otherwise."""
+ROUND_S: Final = 30.0
+"""The longest time that the members are asked for at once. So an interrupted shutdown lapses soon, whatever its
+timeout."""
 CLOSED_S: Final = 60.0
-"""Seconds beyond the upload's time for which the members refuse writes. The shutdown stops them well before."""
+"""Seconds beyond a round for which the members refuse writes. The shutdown stops them well before."""
 ANSWER_S: Final = 1.0
 """Seconds that a leader's refusal, which has the cause, may take to arrive after the deadline."""
 POLL_S: Final = 0.05
 
 
-def end_copy(peers: Mapping[MemberId, Any], timeout_s: float) -> None:
+def end_copy(peers: Mapping[MemberId, Any], timeout_s: float, on_round: Callable[[], object] = lambda: None) -> None:
     """Makes the peers refuse writes, and returns when a leader has uploaded its log and marked the orderly end.
 
-    Raises `FlushFailed` or `Deposed`. Call it only for a group with a copy, while its servers run.
+    Raises `FlushFailed` or `Deposed`. Call it only for a group with a copy, while its servers run. `on_round` is called
+    after each round that is not the last. The rounds are equal, so that the last one has time to learn the cause.
     """
+    deadline_s = time.monotonic() + timeout_s
+    while (count := math.ceil((left_s := deadline_s - time.monotonic()) / ROUND_S)) > 1:
+        with contextlib.suppress(FlushFailed):
+            return _round(peers, left_s / count)
+        on_round()
+    return _round(peers, left_s)
+
+
+def _round(peers: Mapping[MemberId, Any], timeout_s: float) -> None:
     deadline_s = time.monotonic() + timeout_s
     asked: dict[Any, MemberId] = {}
     while (left_s := deadline_s - time.monotonic()) > -ANSWER_S and (asked or left_s > 0):
@@ -42,9 +58,7 @@ def end_copy(peers: Mapping[MemberId, Any], timeout_s: float) -> None:
                 return
         if not asked:  # an election is under way
             time.sleep(POLL_S)
-    raise FlushFailed(
-        f"no leader was found within {timeout_s:.0f} s to upload the last writes: see `raft-kv status`",
-    )
+    raise FlushFailed("no leader was found in time to upload the last writes: see `raft-kv status`")
 
 
 def _has_ended(ref: Any) -> bool:

@@ -23,6 +23,7 @@ from raft_actors.client.records import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.shared_client import Requester, shared_caller
 from raft_actors.cluster.actors import MemberAnswers
+from raft_actors.cluster.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.lifecycle import (
     ASK_TIMEOUT_S,
     Blocked,
@@ -349,20 +350,24 @@ class Group:
         """Lists and changes the group's members: `group.membership.replace(2)`."""
         return Members(self.name)
 
-    def shutdown(self, *, delete_data: bool = False, flush: bool = True) -> None:
+    def shutdown(
+        self, *, delete_data: bool = False, flush: bool = True, flush_timeout_s: float = FLUSH_TIMEOUT_S
+    ) -> None:
         """Stops every member cleanly, and closes this handle.
 
         Args:
             delete_data: Whether to delete the members' data, too. A copy at `storage_path` stays.
-            flush: Whether a group with a `storage_path` first refuses writes and uploads all of them, for at most 30 s.
+            flush: Whether a group with a `storage_path` first refuses writes and uploads all of them.
+            flush_timeout_s: Seconds that this upload may take.
 
         Raises:
             FlushFailed: The last writes could not be uploaded. The members are stopped, and nothing is deleted.
             Deposed: The same, because another cluster has taken `storage_path`.
             PeerFailed: Members had recorded failures. They are stopped regardless.
+            ConfigError: `flush_timeout_s` is invalid. Nothing was stopped.
         """
         self.close()
-        stop_group(self.name, delete_data=delete_data, flush=flush)
+        stop_group(self.name, delete_data=delete_data, flush=flush, flush_timeout_s=flush_timeout_s)
 
     def close(self) -> None:
         """Close this client's connection; the group keeps running."""

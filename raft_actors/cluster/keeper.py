@@ -83,7 +83,7 @@ STOP_TIMEOUT_S: Final = 15.0
 RECORDER_S_MAX: Final = 60.0
 """Seconds after the keeper's start at which a recorder is no longer expected."""
 STOPPED_S_MAX: Final = 120.0
-"""Seconds after which a stopped keeper kills itself; no shutdown takes this long."""
+"""Seconds after its last `stop` at which a keeper kills itself. A shutdown that takes longer repeats that call."""
 CHANGE_TIMEOUT_S: Final = 2.0
 SHUTTING_DOWN: Final = "it is being shut down; if that was interrupted, shut it down again"
 CHECKING: Final = "the keeper cannot check the members"
@@ -99,6 +99,7 @@ class Keeper:
         self._relays = Relays(options.group)
         self._failures = Failures(f"group={options.group}")
         self._stop = threading.Event()
+        self._stopped_again = threading.Event()
         self._copy = None if options.copy is None else cluster.CopyStart(options, self._stop)
         self._actors.copy = None if self._copy is None else self._copy.for_peers()
         self._reconciler = Reconciler(
@@ -211,7 +212,9 @@ class Keeper:
         if not self._stop.is_set():
             self._stop.set()
             self._metrics.stop()
-            threading.Thread(target=end_forgotten, args=(self._options.group,), name="forgotten", daemon=True).start()
+            arguments = self._options.group, self._stopped_again
+            threading.Thread(target=end_forgotten, args=arguments, name="forgotten", daemon=True).start()
+        self._stopped_again.set()
         self._wakeup.set()
 
     # -- one look after the other -------------------------------------------------------------------------------------
@@ -607,10 +610,11 @@ class Keeper:
         return answer if isinstance(answer, str) else "it is being told that it belongs to the group"
 
 
-def end_forgotten(group: str) -> None:
+def end_forgotten(group: str, stopped_again: threading.Event) -> None:
     """Kills the group's keeper permanently after `STOPPED_S_MAX`: the shutdown that stopped it must have crashed."""
     while True:
-        time.sleep(STOPPED_S_MAX)
+        while stopped_again.wait(STOPPED_S_MAX):
+            stopped_again.clear()
         with contextlib.suppress(RayError):
             ray.kill(find_actor(keeper_name(group)), no_restart=True)
 

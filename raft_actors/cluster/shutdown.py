@@ -15,10 +15,11 @@ import ray
 from ray.exceptions import RayActorError, RayError, RayTaskError
 
 from raft_actors.client.discovery import RunningOptions
+from raft_actors.client.sender import check_timeout
 from raft_actors.client.shared_client import end_clients
 from raft_actors.cluster.actors import members_with_actors, peers_of, peers_were_made_with
 from raft_actors.cluster.admission import directories_with_data
-from raft_actors.cluster.flushing import end_copy
+from raft_actors.cluster.flushing import FLUSH_TIMEOUT_S, end_copy
 from raft_actors.cluster.nodes import TASK, live_nodes, run_on, survey
 from raft_actors.cluster.recorder import stop_recorder
 from raft_actors.core.types import MemberId
@@ -59,16 +60,26 @@ Unflushed: TypeAlias = FlushFailed | Deposed
 
 
 @head_timeout()
-def stop_group(group: str, *, delete_data: bool, flush: bool = True, timeout_s: float = 30.0) -> None:
+def stop_group(
+    group: str,
+    *,
+    delete_data: bool,
+    flush: bool = True,
+    flush_timeout_s: float = FLUSH_TIMEOUT_S,
+    timeout_s: float = 30.0,
+) -> None:
     """Shuts every member down with `kill()`. The keeper is stopped first, or it would revive them
     (hazards.md#duplicate-change). It is killed last: while it holds the group's name, no start can succeed and adopt
     members that are shutting down.
+
+    `timeout_s` bounds each step but the flush.
 
     A dead actor is not an error. Raises `UnknownGroup`, `HeadUnreachable`, `PeerFailed` with the failures that members
     recorded, and `FlushFailed` or `Deposed` if `flush` is set and the group's copy lacks writes.
     """
     require_ray()
     check_group(group)
+    check_timeout(flush_timeout_s, "flush_timeout_s")
     keeper = find_actor(keeper_name(group))
     is_there = bool(members_with_actors(group)) or keeper is not None  # a list needs the head, a known name does not
     failures = _end_beside(group)
@@ -76,7 +87,9 @@ def stop_group(group: str, *, delete_data: bool, flush: bool = True, timeout_s: 
         raise UnknownGroup.of(group)
     note_change()
     try:
-        ended, unflushed = _end_what_is_kept(group, keeper, delete_data=delete_data, flush=flush, timeout_s=timeout_s)
+        ended, unflushed = _end_what_is_kept(
+            group, keeper, delete_data=delete_data, flush_s=flush_timeout_s if flush else None, timeout_s=timeout_s
+        )
         failures += ended
         if find_actor(keeper_name(group)) in (None, keeper):
             failures += _end_beside(group)  # the next group would adopt a recorder or injector created meanwhile
@@ -110,14 +123,14 @@ def _stopped_without_flush(group: str, cause: Unflushed) -> Unflushed:
 
 
 def _end_what_is_kept(
-    group: str, keeper: Any, *, delete_data: bool, flush: bool, timeout_s: float
+    group: str, keeper: Any, *, delete_data: bool, flush_s: float | None, timeout_s: float
 ) -> tuple[list[str], Unflushed | None]:
     """Stops the keeper, if any, completes the copy, kills the members, and deletes their data if requested. Returns the
-    failures, and why the copy is not complete; nothing is deleted then.
+    failures, and why the copy is not complete; nothing is deleted then. `flush_s`: the upload's time; None skips it.
 
     If Ray restarts the keeper meanwhile, it revives the missing members, so all members are killed once more.
     """
-    place = _place_of(group, keeper) if delete_data or flush else None
+    place = _place_of(group, keeper) if delete_data or flush_s else None
     storage_path = None if place is None else place.get("storage_path")
 
     def delete() -> list[str]:
@@ -128,7 +141,7 @@ def _end_what_is_kept(
     life = None if keeper is None else answer_of(keeper.stop.remote(), timeout_s)
     if keeper is not None and life is None:
         end_keeper(group, keeper)
-    unflushed = _flush(group, place["data_dir"], timeout_s) if flush and place and storage_path else None
+    unflushed = _flush(group, keeper, place["data_dir"], flush_s) if flush_s and place and storage_path else None
     if unflushed is not None and life is not None and not _has_its_name(group, keeper):
         return [], unflushed  # another shutdown has ended the group meanwhile, and the members may be the next group's
     delete_data = delete_data and unflushed is None
@@ -145,12 +158,13 @@ def _end_what_is_kept(
     return failures + left, unflushed
 
 
-def _flush(group: str, data_dir: str | None, timeout_s: float) -> Unflushed | None:
+def _flush(group: str, keeper: Any, data_dir: str | None, timeout_s: float) -> Unflushed | None:
     """Ends the group's writes and uploads them all. Returns why that failed."""
     if peers := peers_of(group):
         _stamp_log(group)
         try:
-            end_copy(peers, timeout_s)
+            # A stopped keeper that hears nothing ends itself, and so frees the name for a start.
+            end_copy(peers, timeout_s, on_round=lambda: keeper is None or begin(keeper, "stop"))
         except (FlushFailed, Deposed) as failure:
             return failure
     elif directories_with_data(survey(live_nodes(), data_dir, group)):

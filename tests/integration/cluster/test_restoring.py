@@ -15,7 +15,6 @@ import ray
 from raft_actors import kv
 from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.flushing import end_copy
-from raft_actors.cluster.shutdown import stop_group
 from raft_actors.copy.beginning import Starter
 from raft_actors.copy.bucket import complete
 from raft_actors.copy.real_bucket import open_bucket
@@ -99,7 +98,7 @@ def test_a_store_gets_a_copy_loses_it_for_a_while_and_is_recovered(
     folder.write_text("no folder")
     store.put("k", "not uploaded")
     with pytest.raises(FlushFailed, match="nothing is deleted"):
-        stop_group(group_name, delete_data=True, timeout_s=1.5)
+        kv.shutdown(group_name, delete_data=True, flush_timeout_s=1.5)
     assert not actors_of(group_name)
     assert kv.start(group_name, **options).get("k") == "not uploaded"
     assert "the local data resumes" in caplog.text

@@ -238,7 +238,7 @@ class TestWhatMustExist:
     @pytest.fixture(autouse=True)
     def never_ended_by_ray(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """The thread that ends a forgotten keeper would ask Ray two minutes later, in the midst of another test."""
-        monkeypatch.setattr(keeper, "end_forgotten", lambda _: None)
+        monkeypatch.setattr(keeper, "end_forgotten", lambda *_: None)
 
     def test_empty_members_make_none(self) -> None:
         looking = HandDriven({number: empty(number) for number in MEMBERS}, must_exist=True)
