@@ -244,9 +244,7 @@ def restore_group(reader: BackupReader, options: GroupOptions, *, on_bytes: OnCo
         what = f"restoring {reader.path}"
         header = reader.snapshot_header
         try:
-            ask_seeder(
-                lambda: seeder.claim.remote(header.genesis.cluster_id, may_be_earlier=True), FINISH_TIMEOUT_S, what
-            )
+            ask_seeder(lambda: seeder.claim.remote(header.genesis.cluster_id), FINISH_TIMEOUT_S, what)
             ask_seeder(lambda: seeder.begin.remote(encode_header(header)[0], places), FOUNDER_TIMEOUT_S, what)
             under_way: deque[Any] = deque()
             for number, chunk in enumerate(reader.chunks()):

@@ -24,7 +24,7 @@ from raft_actors.cluster.options import NEWEST, GroupOptions
 from raft_actors.cluster.probing import CALL_S, any_passes, probe_from
 from raft_actors.cluster.seeder import first_command, named_failures, seed_target
 from raft_actors.config import MIB
-from raft_actors.copy.beginning import Action, LocalData, Starter, StartPlan
+from raft_actors.copy.beginning import Action, LocalData, Origin, Starter, StartPlan
 from raft_actors.copy.bucket import Bucket, complete
 from raft_actors.copy.calls import TIMEOUT_S
 from raft_actors.copy.owners import Ownership, Waiting, read_owner
@@ -32,8 +32,8 @@ from raft_actors.copy.reading import PointReader
 from raft_actors.copy.real_bucket import open_bucket
 from raft_actors.copy.survey import Survey, survey
 from raft_actors.core.entries import Command
-from raft_actors.core.types import MemberId, Term
-from raft_actors.errors import BucketUnreachable, CannotRecover, CopyForeign
+from raft_actors.core.types import EntryId, MemberId, Term
+from raft_actors.errors import BucketUnreachable
 from raft_actors.storage.inspection import RESTORING_SUFFIX, delete_directory, holds_anything
 from raft_actors.storage.seeding import SeedWriter, settle
 
@@ -142,33 +142,18 @@ class NewLife:
             threading.Thread(target=self._keep_alive, args=(plan.claim,), name="signs of life", daemon=True).start()
         return self._decision(plan)
 
-    def claim_for(self, origin: bytes, last_index: int | None = None, *, may_be_earlier: bool) -> Command | None:
+    def claim_for(self, origin: bytes, last: EntryId | None = None) -> Command | None:
         """Claims the path for a state from elsewhere than the copy, and returns the new life's first command.
 
-        origin: the cluster id of that state. may_be_earlier: it may be of any of the path's lives, as a backup is.
-        last_index: where a recovered member's log ends. Without `take_over`, it may not end before the copy.
+        The arguments are those of `Origin`. Raises as `claim`.
         """
         self.probe([this_node()])
-        self._starter = self._new_starter(replaces=True)
+        self._starter = self._new_starter(replaces=Origin(origin, last))
         found = complete(self._starter.preview()).survey
         assert found is not None, "only local data goes on without a survey"
         record = found.listing.life_of(origin)
-        number = 0 if record is None else record.life.number
-        is_own = found.life is None or number >= (1 if may_be_earlier else found.life.number)
-        if not is_own and not self._options.take_over:
-            raise CopyForeign(
-                f"{found.uri} holds the copy of {'a later life of this store' if number else 'another store'}: choose "
-                "another storage_path, or replace that copy with take_over=True",
-                name=None,
-            )
-        if last_index is not None and last_index < found.required_index and not self._options.take_over:
-            raise CannotRecover(
-                f"the member's log ends at index {last_index}, and the copy at {found.uri} has flushed writes up to "
-                f"{found.required_index}: start the store with its storage_path to restore that copy, or give those "
-                "writes up with take_over=True"
-            )
         self.claim()
-        return self._first_command(number or None, has_survivors=True)
+        return self._first_command(None if record is None else record.life.number, has_survivors=True)
 
     def download(self) -> bytes:
         """Seeds the first member's directory beside its place. Returns the id of the new cluster."""
@@ -209,7 +194,7 @@ class NewLife:
                     raise
 
     def _new_starter(
-        self, *, local: Sequence[LocalData] = (), point: str | None = None, replaces: bool = False
+        self, *, local: Sequence[LocalData] = (), point: str | None = None, replaces: Origin | None = None
     ) -> Starter:
         return Starter(
             self._bucket,

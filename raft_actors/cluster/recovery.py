@@ -138,8 +138,8 @@ def carry_out(plan: RecoveryPlan, options: GroupOptions) -> Genesis:
     with seeder_of(options, plan.member, there(plan.node.node_id), refusal=refusal) as seeder:
         what = f"seeding the new cluster on {plan.node.address}"
         if plan.chosen is not None:  # otherwise the life has begun, and only the last rename is missing
-            origin, last_index = bytes.fromhex(plan.chosen.cluster or ""), plan.chosen.last_index
-            ask_seeder(lambda: seeder.claim.remote(origin, last_index, may_be_earlier=False), FOUND_TIMEOUT_S, what)
+            origin, last = bytes.fromhex(plan.chosen.cluster or ""), plan.chosen.last
+            ask_seeder(lambda: seeder.claim.remote(origin, last), FOUND_TIMEOUT_S, what)
         genesis: Genesis = ask_seeder(seeder.recover.remote, FOUND_TIMEOUT_S, what)
         return genesis
 

@@ -24,7 +24,7 @@ from raft_actors.cluster.nodes import own_variables
 from raft_actors.cluster.options import GroupOptions, StartProgress
 from raft_actors.cluster.shutdown import NAME_WAIT_S, end_keeper
 from raft_actors.core.entries import Command, Genesis
-from raft_actors.core.types import MemberId, Term
+from raft_actors.core.types import EntryId, MemberId, Term
 from raft_actors.errors import AlreadyThere, CannotRecover, DirectoryLocked, RaftActorsError, StorageFailed
 from raft_actors.network.actors import IN_NO_GROUP, create_or_find, get
 from raft_actors.network.names import NAMESPACE, keeper_name
@@ -85,10 +85,10 @@ class Seeder:
 
     # -- for a group with a copy -------------------------------------------------------------------------------------
 
-    def claim(self, origin: bytes, last_index: int | None = None, *, may_be_earlier: bool) -> None:
+    def claim(self, origin: bytes, last: EntryId | None = None) -> None:
         """Takes the group's path for a state of the cluster `origin`, as `NewLife.claim_for`. It comes first."""
         if self._life is not None:
-            self._first = self._life.claim_for(origin, last_index, may_be_earlier=may_be_earlier)
+            self._first = self._life.claim_for(origin, last)
 
     def _begin_life(self, genesis: Genesis) -> None:
         if self._life is not None:

@@ -26,7 +26,8 @@ from raft_actors.copy.owners import (
 )
 from raft_actors.copy.reading import OnProgress, require_intact
 from raft_actors.copy.survey import Point, Survey, survey
-from raft_actors.errors import BucketError, CopyDamaged, CopyForeign, CopyRefused
+from raft_actors.core.types import EntryId
+from raft_actors.errors import BucketError, CannotRecover, CopyDamaged, CopyForeign, CopyRefused
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,6 +38,15 @@ class LocalData:
     has_majority: bool
     last_index: int | None = None
     """The highest index in any of them, if it is known."""
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """A state that is to replace the copy: a backup, or the directory of a member that is recovered."""
+
+    cluster_id: bytes
+    last: EntryId | None = None
+    """Where that member's log ends. None for a backup, whose user means to go back."""
 
 
 class Action(Enum):
@@ -93,15 +103,20 @@ def decide(
     *,
     take_over: bool = False,
     point: str | None = None,
-    replaces: bool = False,
+    replaces: Origin | None = None,
 ) -> StartPlan:
-    """Decides between local data and the copy. The arguments are those of `Starter`. Raises `CopyRefused`."""
+    """Decides between local data and the copy. The arguments are those of `Starter`.
+
+    Raises `CopyRefused`, and `CannotRecover` for a member that lacks flushed writes.
+    """
     found.refuse_foreign()
     if found.owner is not None and found.owner.deleting:
         raise CopyDamaged(
             f"the deletion of the copy at {found.uri} has begun and not ended: delete it again", name=None, point=None
         )
-    if replaces:
+    if replaces is not None:
+        if not take_over:
+            _refuse_a_loss(found, replaces)
         return StartPlan(action=Action.ADOPT, survey=found)
     if point is not None:
         return _restore(found, point, "the point was chosen" if local else None)
@@ -124,6 +139,28 @@ def decide(
         return _restore(found, None, why)
     resumes = not data.has_majority or 0 < number == found.listing.highest_owner
     return StartPlan(action=Action.RESUME if resumes else Action.ADOPT, survey=found, cluster_id=data.cluster_id)
+
+
+def _refuse_a_loss(found: Survey, origin: Origin) -> None:
+    """A backup may be of any of the path's lives. A member must be of the newest, and hold all of its copy."""
+    if found.life is None:
+        return
+    record = found.listing.life_of(origin.cluster_id)
+    if record is None or (origin.last is not None and record.life.number < found.life.number):
+        raise CopyForeign(
+            f"{found.uri} holds the copy of {'a later life of this store' if record else 'another store'}: choose "
+            "another storage_path, or replace that copy with take_over=True",
+            name=None,
+        )
+    if origin.last is None:
+        return
+    # A replaced leader's log may be long and still lack committed entries, so terms count first (Raft §5.4.1).
+    if origin.last.index < found.required_index or (found.newest is not None and origin.last < found.newest.last):
+        raise CannotRecover(
+            f"the member's log, which ends at index {origin.last.index}, lacks flushed writes that the copy at "
+            f"{found.uri} has up to index {found.required_index}: start the store with its storage_path to restore "
+            "that copy, or give those writes up with take_over=True"
+        )
 
 
 def _outdated(found: Survey, life: Life, data: LocalData, number: int) -> str | None:
@@ -157,7 +194,7 @@ class Starter:
         local: Sequence[LocalData] = (),
         take_over: bool = False,
         point: str | None = None,
-        replaces: bool = False,
+        replaces: Origin | None = None,
         maker: str = "",
         about: Mapping[str, str] | None = None,
         on_progress: OnProgress | None = None,
@@ -166,7 +203,7 @@ class Starter:
         """`clock` is monotonic, in seconds. `maker` and `about` go into the claim (`Owner`).
 
         `take_over`: do not wait for a living owner, and let local data replace another store's copy.
-        `point`: restore this point, whatever the local data. `replaces`: the state comes from a recovery or a backup.
+        `point`: restore this point, whatever the local data. `replaces`: the state that a recovery or a backup brings.
         `on_progress`: follows the reading of a point before a take-over.
         """
         self._bucket, self._clock, self._rng, self._limits = bucket, clock, rng, limits
@@ -183,7 +220,7 @@ class Starter:
             found = await survey(self._bucket)
         except BucketError as trouble:
             majorities = [data for data in self._local if data.has_majority]
-            if len(majorities) != 1 or self._replaces or self._point is not None:
+            if len(majorities) != 1 or self._replaces is not None or self._point is not None:
                 raise
             warning = f"the local data resumes, and its owner is checked once the path can be read: {trouble}"
             self._preview = StartPlan(
@@ -249,7 +286,7 @@ class Starter:
             if found.listing.highest_owner > owner.life.number:
                 raise path_owned(found.uri, await read_owner(self._bucket, found.listing.highest_owner))
             return replace(self._decide(found), claim=claim)
-        except CopyRefused:
+        except (CopyRefused, CannotRecover):
             await claim.release()
             raise
 

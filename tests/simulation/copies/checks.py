@@ -6,10 +6,12 @@ at each of those moments.
 
 from __future__ import annotations
 
+import contextlib
 import random
 from collections import Counter
 from dataclasses import dataclass, field
 
+from raft_actors.copy.beginning import decide
 from raft_actors.copy.bucket import complete
 from raft_actors.copy.layout import LIVES, OWNERS, Life, Listing, ManifestName, RecordName
 from raft_actors.copy.limits import CopyLimits
@@ -54,6 +56,7 @@ class Checks:
         """When each snapshot of the life that counted was written, also if it is gone."""
         self._writes: dict[int, str] = {}
         """The store that has given each version."""
+        self.has_seen_a_deletion = self.is_deleting = False
 
     def survey(self) -> Survey:
         return complete(survey(self._bucket))
@@ -107,6 +110,12 @@ class Checks:
         store.history, store.above = history, self.highest_flushed_version(store.origin)
         store.replaces_before = self.store_of(found.listing, found.life).replaces_before
 
+    def recovered(self, store: Store, source: Store, history: History) -> None:
+        """A recovery has read this from a member of `source`. It may end in writes that were never committed."""
+        store.origin = source.origin or source.cluster_id
+        store.history, store.above = history, self.highest_flushed_version(store.origin)
+        store.replaces_before = source.replaces_before
+
     def set_aside(self, store: Store, found: Survey) -> None:
         """A start has preferred the copy to a majority's directories."""
         is_its_own = found.life is None or self.store_of(found.listing, found.life) is store
@@ -118,6 +127,8 @@ class Checks:
         """Checks what a restore would give now, and every other point that is listed. Returns the former."""
         found = self.survey()
         self._counts["audits"] += 1
+        if self._audit_deletion(found):
+            return None
         if found.life is None:
             lost = [store.name for store in self.stores.values() if any(each.words for each in store.flushed.values())]
             require(not lost, "a flush is in every later restore", f"a start would begin empty after flushes of {lost}")
@@ -132,10 +143,30 @@ class Checks:
         self._require_flushes(self.store_of(found.listing, found.life), found.life.number, history)
         return history
 
+    def _audit_deletion(self, found: Survey) -> bool:
+        """Returns whether a deletion is under way. Until the path is empty, no start may take what is left."""
+        if found.owner is not None and found.owner.deleting:
+            self.has_seen_a_deletion = self.is_deleting = True
+        elif self.is_deleting and not found.listing.objects:
+            self.is_deleting, self._newest = False, None
+            self._snapshots.clear()
+            for store in self.stores.values():
+                store.flushed.clear()
+        if self.is_deleting:
+            with contextlib.suppress(CopyDamaged):
+                require(
+                    not decide(found), "a deletion is all or nothing", f"a start would take {sorted(self._objects)}"
+                )
+        return self.is_deleting
+
     def deleted(self, name: ManifestName, now_s: float) -> None:
         """A whole snapshot of the present life may go only if it is neither among the newest, nor its hour's last."""
         found, limits = self.survey(), self._limits
-        if name.upload.life != found.life or not all(part in found.listing for part in name.parts()):
+        if (
+            self.is_deleting
+            or name.upload.life != found.life
+            or not all(part in found.listing for part in name.parts())
+        ):
             return
         hour = self._snapshots[name] // limits.hour_s
         newer_hours = [written_s // limits.hour_s for other, written_s in self._snapshots.items() if other > name]

@@ -7,18 +7,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from raft_actors.application.flushes import HOLD_MS
-from raft_actors.copy.beginning import Action, LocalData, Starter, StartPlan
+from raft_actors.copy.beginning import Action, LocalData, Origin, Starter, StartPlan
+from raft_actors.copy.deleting import delete_copy
 from raft_actors.copy.owners import Ownership, Waiting
 from raft_actors.copy.reading import PointReader
-from raft_actors.core.entries import Command, Configuration, Genesis
+from raft_actors.core.entries import Command, Configuration, Entry, Genesis, SnapshotMeta
 from raft_actors.core.entries import Member as Line
-from raft_actors.core.types import LogIndex, MemberId, Term
-from raft_actors.errors import BucketError, CopyDamaged, CopyRefused
+from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
+from raft_actors.errors import BucketError, CannotRecover, CopyDamaged, CopyRefused
 from raft_actors.kv.protocol.commands import encode_skip, encode_skips_beyond
 from raft_actors.protocol.application_messages import Deposed, ReadAt
 from raft_actors.protocol.batches import join_batches, raw_batch
@@ -50,9 +52,27 @@ class Directories:
     store: Store
     last_index: int | None = None
     """Known once the members have stopped."""
+    survivor: MemberId | None = None
+    """The only one of three voters whose disk is left, if the others are lost."""
 
     def as_found(self) -> LocalData:
-        return LocalData(cluster_id=self.genesis.cluster_id, has_majority=True, last_index=self.last_index)
+        return LocalData(
+            cluster_id=self.genesis.cluster_id, has_majority=self.survivor is None, last_index=self.last_index
+        )
+
+
+class Seed(NamedTuple):
+    """What a new cluster's first directory is made from."""
+
+    genesis: Genesis
+    snapshot: SnapshotMeta | None
+    chunks: list[bytes]
+    entries: list[Entry]
+    term: Term = Term(0)
+
+    @property
+    def last(self) -> EntryId:
+        return self.entries[-1].id if self.entries else GENESIS_ID if self.snapshot is None else self.snapshot.last
 
 
 class Cluster:
@@ -77,6 +97,10 @@ class Cluster:
     def has_foreign_data(self) -> bool:
         """Whether its disks hold a store that the path does not know."""
         return self._local is not None and self.world.checks.record_of(self._local.store) is None
+
+    @property
+    def has_minority(self) -> bool:
+        return self._local is not None and self._local.survivor is not None
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Runs a coroutine that ends when the cluster dies."""
@@ -104,6 +128,16 @@ class Cluster:
         if not keeps_disks:
             self._local = None
 
+    def die_but_for_one_disk(self) -> None:
+        """That of a leader which was cut off, if there is one. It needs three voters; else no disk is lost."""
+        members, local = self.members, self._local
+        has_all_voters = members is not None and members.has_all_voters()
+        self.die(keeps_disks=True)
+        if members is not None and local is not None and has_all_voters:
+            local.survivor = members.isolated or self.world.rng.choice(PLACES)
+            for number in set(PLACES) - {local.survivor}:
+                local.disks.wipe(number)
+
     def _stop_members(self) -> None:
         if self.members is not None:
             assert self._local is not None
@@ -130,6 +164,18 @@ class Cluster:
         self._note("orderly end" if has_ended else "shutdown without a flush")
         self._stop_members()
         return has_ended
+
+    async def delete_copy(self) -> bool:
+        """Returns whether the path is empty now."""
+        world = self.world
+        options: dict[str, Any] = {"clock": world.loop.time, "rng": world.rng, "limits": world.options.limits}
+        try:
+            await delete_copy(self.connect(), wait=lambda _: asyncio.sleep(2), **options)
+        except (BucketError, CopyRefused) as refusal:
+            self._note(f"deletion refused: {type(refusal).__name__}")
+            return False
+        self._note("copy deleted")
+        return True
 
     # -- a running store ----------------------------------------------------------------------------------------------
 
@@ -195,23 +241,26 @@ class Cluster:
 
     def start_without_path(self) -> None:
         self._note("start without the path")
+        assert not self.has_minority, "it could elect no leader"
         self._local = self._local or self._create()
         self._run(self._local, None)
         self.is_serving = True
 
-    async def start(self, *, take_over: bool = False, point: str | None = None) -> bool:
-        """Returns whether the store serves. If not, `refusal` says why."""
+    async def start(self, *, take_over: bool = False, point: str | None = None, recovers: bool = False) -> bool:
+        """Returns whether the store serves. If not, `refusal` says why. `recovers`: from the one disk that is left."""
         assert self.members is None, f"{self.name} runs"
-        self.world.trace(f"{self.name}: starts, take_over={take_over} point={point}")
+        self.world.trace(f"{self.name}: starts, take_over={take_over} point={point} recovers={recovers}")
         self.refusal, claim = None, None
         try:
-            plan = await self._plan(take_over, point)
+            survivor = self._read_survivor() if recovers else None
+            plan = await self._plan(take_over, point, survivor)
             claim = plan.claim
-            await self._carry_out(plan, take_over, point)
+            await self._carry_out(plan, take_over, point, survivor)
             await self._wait_until_it_counts()
-        except (BucketError, CopyRefused) as refusal:
+        except (BucketError, CannotRecover, CopyRefused) as refusal:
             # Only a chosen point may vanish under a start: its owner's clean-up may be under way.
-            require(point or not isinstance(refusal, CopyDamaged), "no damage without a cause", str(refusal))
+            has_cause = point or self.world.checks.has_seen_a_deletion
+            require(has_cause or not isinstance(refusal, CopyDamaged), "no damage without a cause", str(refusal))
             self.refusal = refusal
             self._note(f"start refused: {type(refusal).__name__}")
             self._stop_members()
@@ -219,10 +268,11 @@ class Cluster:
                 await claim.release()
             return False
         assert self.members is not None
-        self._note("start: " + ("chosen point" if point else plan.action.value if plan.survey else "path unreadable"))
+        action = plan.action.value if plan.survey else "path unreadable"
+        self._note("start: " + ("chosen point" if point else "recovery" if recovers else action))
         store = self.members.store
         self.is_serving = True
-        if plan.action is Action.RESTORE:  # what it serves must not be taken back
+        if plan.action is Action.RESTORE or recovers:  # what it serves must not be taken back
             self.world.checks.flushed(store, store.history)
         return True
 
@@ -247,7 +297,7 @@ class Cluster:
                 members.restart_leader()
             await asyncio.sleep(POLL_S)
 
-    async def _plan(self, take_over: bool, point: str | None) -> StartPlan:
+    async def _plan(self, take_over: bool, point: str | None, survivor: Seed | None) -> StartPlan:
         world, local = self.world, self._local
         starter = Starter(
             self.connect(),
@@ -256,6 +306,7 @@ class Cluster:
             local=[] if local is None else [local.as_found()],
             take_over=take_over,
             point=point,
+            replaces=None if survivor is None else Origin(survivor.genesis.cluster_id, survivor.last),
             about={"cluster": self.name},
             limits=world.options.limits,
         )
@@ -264,19 +315,22 @@ class Cluster:
             await asyncio.sleep(2)
         return plan
 
-    async def _carry_out(self, plan: StartPlan, take_over: bool, point: str | None) -> None:
+    async def _carry_out(self, plan: StartPlan, take_over: bool, point: str | None, survivor: Seed | None) -> None:
         local, claim = self._local, plan.claim
-        if plan.cluster_id is None:
+        if survivor is not None:
+            local = self._recover(plan, survivor)
+        elif plan.cluster_id is None:
             assert claim is not None
             new = self._create() if plan.action is Action.CREATE else await self._restore(plan, claim)
             if local is not None and point is None:
-                self._note("local data set aside")
+                self._note("minority set aside" if self.has_minority else "local data set aside")
                 assert plan.survey is not None
-                self.world.checks.set_aside(local.store, plan.survey)
+                if not self.has_minority:
+                    self.world.checks.set_aside(local.store, plan.survey)
             local = new
         assert local is not None
         if claim is not None:
-            if point is not None or (take_over and plan.action is Action.ADOPT and self.has_foreign_data):
+            if point is not None or (take_over and plan.action is Action.ADOPT and (survivor or self.has_foreign_data)):
                 local.store.replaces_before = claim.owner.life.number
             await _retried(partial(plan.begin_life, local.genesis.cluster_id))
         self._local = local
@@ -317,7 +371,36 @@ class Cluster:
         chunks, entries = await _retried(partial(read_point, reader))
         await claim.keep_alive()
         world.counts["configuration restored"] += any(isinstance(entry.payload, Configuration) for entry in entries)
-        disks = FaultyDisks(seed=world.rng.getrandbits(32))
+        new = self._seed(Seed(header.genesis, header.meta, chunks, entries), claim, point.life.number)
+        world.checks.restored(new.store, found, point, replay(chunks, entries))
+        return new
+
+    def _read_survivor(self) -> Seed:
+        local = self._local
+        assert local is not None
+        assert local.survivor is not None
+        with closing(local.disks.open(local.survivor)) as storage:
+            old, chunks, covered = storage.recovered, [], 0
+            if old.snapshot is not None:
+                with closing(storage.open_snapshot(covered := old.snapshot.last.index)) as source:
+                    chunks = [bytes(chunk) for chunk in source.chunks()]
+        entries = [entry for entry in old.entries if entry.index > covered]
+        return Seed(local.genesis, old.snapshot, chunks, entries, old.hard_state.term)
+
+    def _recover(self, plan: StartPlan, survivor: Seed) -> Directories:
+        assert self._local is not None
+        assert plan.claim is not None
+        old = self._local.store
+        record = self.world.checks.record_of(old)
+        new = self._seed(
+            survivor, plan.claim, plan.claim.owner.life.number - 1 if record is None else record.life.number
+        )
+        self.world.checks.recovered(new.store, old, replay(survivor.chunks or None, survivor.entries))
+        return new
+
+    def _seed(self, seed: Seed, claim: Ownership, origin: int) -> Directories:
+        """`origin`: the number of the life that the state is from."""
+        disks = FaultyDisks(seed=self.world.rng.getrandbits(32))
         files = disks.files(PLACES[0])
         place = SeedTarget(
             path=PATH,
@@ -327,15 +410,12 @@ class Cluster:
             allow_unsafe_data_dir=False,
             suffix="",
         )
-        seeding = SeedWriter(place, header.genesis, PLACES, header.meta, files=files)
-        for chunk in chunks:
+        seeding = SeedWriter(place, seed.genesis, PLACES, seed.snapshot, files=files)
+        for chunk in seed.chunks:
             seeding.write(chunk)
-        skips = encode_skips_beyond(claim.owner.floor_us, claim.owner.life.number - point.life.number, pause_ms=0)
-        seeding.finish(entries, Term(0), Command(data=join_batches([raw_batch(skips)])))
-
-        store = self._new_store(seeding.genesis)
-        world.checks.restored(store, found, point, replay(chunks, entries))
-        return Directories(disks, seeding.genesis, store)
+        skips = encode_skips_beyond(claim.owner.floor_us, claim.owner.life.number - origin, pause_ms=0)
+        seeding.finish(seed.entries, seed.term, Command(data=join_batches([raw_batch(skips)])))
+        return Directories(disks, seeding.genesis, self._new_store(seeding.genesis))
 
 
 async def _retried(call: Callable[[], Awaitable[T]]) -> T:

@@ -48,7 +48,7 @@ def history_of(application: Application) -> History:
     return History() if found is None else History(decode(found.value), found.version)
 
 
-def replay(chunks: Sequence[bytes], entries: Sequence[Entry]) -> History:
+def replay(chunks: Sequence[bytes] | None, entries: Sequence[Entry]) -> History:
     """Returns what a snapshot and the entries behind it add up to."""
     application = Application(SETTINGS, chunks)
     application.host.attach(_EPOCH)

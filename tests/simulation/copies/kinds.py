@@ -20,7 +20,9 @@ SEEN_IN_A_SAMPLE: Final = (
     *(fate.value for fate in Fate),
     *(f"interrupted by {each.__name__}" for each in INTERRUPTIONS),
     *(f"{kind} {how}" for kind in ("piece", "part", "manifest") for how in ("written", "deleted")),
-    *(f"start: {how}" for how in ("create", "resume", "adopt", "restore", "chosen point")),
+    *(f"start: {how}" for how in ("create", "resume", "adopt", "restore", "chosen point", "recovery")),
+    "minority set aside",
+    "copy deleted",
     "start refused: PathOwned",
     "flush returned",
     "flush refused: Deposed",
@@ -38,7 +40,10 @@ SEEN_IN_A_SAMPLE: Final = (
 )
 SEEN_IN_A_CAMPAIGN: Final = (
     *SEEN_IN_A_SAMPLE,
-    *(f"start refused: {error}" for error in ("BucketError", "CopyForeign", "NoSuchPoint")),
+    *(
+        f"start refused: {error}"
+        for error in ("BucketError", "CannotRecover", "CopyDamaged", "CopyForeign", "NoSuchPoint")
+    ),
     "start: path unreadable",
     "cluster died in a start",
     "local data set aside",

@@ -84,12 +84,13 @@ async def _use(world: World, cluster: Cluster, first_s: float) -> None:
 async def _start(world: World, cluster: Cluster) -> None:
     rng = world.rng
     cluster.clock_ahead_s = rng.choice(CLOCK_ERRORS_S)
-    if rng.random() < 0.06:
+    if rng.random() < 0.06 and not cluster.has_minority:
         cluster.start_without_path()
         return
     points = world.checks.survey().points
-    point = rng.choice(points).name if points and rng.random() < 0.15 else None
-    starting = cluster.spawn(cluster.start(take_over=rng.random() < 0.6, point=point))
+    recovers = cluster.has_minority and rng.random() < 0.6
+    point = rng.choice(points).name if points and not recovers and rng.random() < 0.15 else None
+    starting = cluster.spawn(cluster.start(take_over=rng.random() < 0.6, point=point, recovers=recovers))
     await asyncio.wait([starting], timeout=rng.choice((None, None, None, rng.uniform(0, 0.5), rng.uniform(0, 5))))
     if not starting.done():
         world.counts["cluster died in a start"] += 1
@@ -115,7 +116,9 @@ async def _use_store(world: World, cluster: Cluster) -> None:
         members.restart_leader()
     elif drawn < 0.95:
         await cluster.shut_down()
-    elif drawn < 0.98 or not cluster.has_path:
+    elif drawn < 0.965 and cluster.has_path:
+        cluster.die_but_for_one_disk()
+    elif drawn < 0.99 or not cluster.has_path:
         cluster.die(keeps_disks=rng.random() < 0.4)
     else:
         cluster.clock_ahead_s = rng.choice(CLOCK_ERRORS_S)  # the members' clocks are not the starter's

@@ -120,9 +120,51 @@ async def first_path(a: Cluster, b: Cluster) -> Tasks:
     return [b.spawn(_start_and_work(b, take_over=True))]
 
 
+async def _left_with_one_disk(cluster: Cluster) -> None:
+    await _used(cluster, 1)
+    cluster.write(2)
+    cluster.die_but_for_one_disk()
+    await asyncio.sleep(cluster.world.options.limits.dead_after_s)
+
+
+async def minority(a: Cluster, b: Cluster) -> Tasks:
+    await _left_with_one_disk(a)
+    return [a.spawn(_start_and_work(a))]
+
+
+async def recovery(a: Cluster, b: Cluster) -> Tasks:
+    await _left_with_one_disk(a)
+    return [a.spawn(_start_and_work(a, recovers=True))]
+
+
+async def deletion(a: Cluster, b: Cluster) -> Tasks:
+    """A new store follows on the same path."""
+    await _used(a, 1)
+    await a.shut_down()
+    a.die(keeps_disks=False)
+
+    async def delete_and_create() -> None:
+        if await b.delete_copy():
+            await _start_and_work(b)
+
+    return [b.spawn(delete_and_create())]
+
+
 EPISODES: Final = {
     episode.__name__: episode
-    for episode in (creation, clean_up, gap, orderly_end, restore, take_over, earlier_point, first_path)
+    for episode in (
+        creation,
+        clean_up,
+        gap,
+        orderly_end,
+        restore,
+        take_over,
+        earlier_point,
+        first_path,
+        minority,
+        recovery,
+        deletion,
+    )
 }
 
 

@@ -165,6 +165,8 @@ class World:
         self.trace("the faults end")
         self.on_call, self.server.fault_rate, self.server.latencies_s = None, 0, (0.01,)
         await self.server.land_all()
+        if self.checks.is_deleting:
+            require(await self.clusters[0].delete_copy(), "a deletion can be completed", "without any fault")
         for cluster in self.clusters:
             if cluster.members is not None:
                 cluster.members.reconnect()
@@ -185,7 +187,7 @@ class World:
         for cluster in self.clusters:
             if cluster not in serving:
                 self.counts["deposed store refuses writes"] += cluster in known and cluster.is_serving
-                cluster.die(keeps_disks=True)
+                cluster.die(keeps_disks=not cluster.has_minority)
         if serving:
             return serving[0]
         cluster = self.rng.choice(self.clusters)

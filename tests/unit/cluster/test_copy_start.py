@@ -21,9 +21,10 @@ from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import NEWEST, GroupOptions, copy_options
 from raft_actors.cluster.plan import Undecided
 from raft_actors.config import CopyOptions
-from raft_actors.copy.beginning import Action
+from raft_actors.copy.beginning import Action, Origin
+from raft_actors.copy.bucket import complete
 from raft_actors.core.entries import Configuration, Member
-from raft_actors.core.types import GENESIS_ID, LogIndex, MemberId
+from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import (
     BucketError,
     BucketForbidden,
@@ -219,7 +220,7 @@ class TestARestore:
             site.start()
         assert (site.holds(), [each.name for each in (site.root / "g").iterdir()]) == (before, ["0"])
         began_s = site.path.now_s
-        site.path.plan(replaces=True)
+        site.path.plan(replaces=Origin(site.old.cluster_id))
         assert site.path.now_s == began_s
 
     def test_of_a_chosen_point_happens_once_for_each_keeper(self, site: Site) -> None:
@@ -394,17 +395,27 @@ class TestAStateFromElsewhere:
         ids = {"earlier": site.old.cluster_id, "newest": site.another_life().cluster_id, "foreign": bytes(16)}
         life = site.life(site.options(take_over=take_over))
         with contextlib.nullcontext() if claims else pytest.raises(CopyForeign, match="take_over"):
-            life.claim_for(ids[origin], may_be_earlier=is_backup)
+            life.claim_for(ids[origin], None if is_backup else EntryId(Term(99), LogIndex(99)))
         life.release()
         assert site.path.survey().listing.highest_owner == 2 + claims
 
 
-def test_a_recovery_gives_up_no_flushed_write_unasked(site: Site) -> None:
-    end, life = len(site.old.history.entries), site.life(site.options())
+@pytest.mark.parametrize(("terms", "entries"), [(0, -1), (-1, 5)], ids=["short", "long, of a replaced leader"])
+def test_a_recovery_gives_up_no_flushed_write_unasked(site: Site, terms: int, entries: int) -> None:
+    end, life = site.old.history.entries[-1].id, site.life(site.options())
     with pytest.raises(CannotRecover, match="flushed writes"):
-        life.claim_for(site.old.cluster_id, end - 1, may_be_earlier=False)
-    life.claim_for(site.old.cluster_id, end, may_be_earlier=False)
+        life.claim_for(site.old.cluster_id, EntryId(Term(end.term + terms), LogIndex(end.index + entries)))
+    life.claim_for(site.old.cluster_id, end)
     life.release()
+
+
+def test_a_recovery_gives_up_no_write_that_was_flushed_while_it_waited(site: Site) -> None:
+    starter = site.path.starter(replaces=Origin(site.old.cluster_id, site.old.history.entries[-1].id))
+    complete(starter.preview())
+    assert site.old.flush(1)
+    site.path.now_s += DEAD_S
+    with pytest.raises(CannotRecover, match="flushed writes"):
+        complete(starter.poll(rig.NOW_US))
 
 
 def test_a_shutdown_does_not_take_data_without_members_for_flushed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
