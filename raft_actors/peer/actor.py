@@ -326,7 +326,7 @@ class _Node:
             write_deposed(self._path, self._life, reason)
 
     def counted_id(self) -> str | None:
-        return read_counts(self._path)
+        return read_counts(self._path) if os.path.isdir(self._path) else None
 
     def write_counts(self, pending_id: str) -> None:
         if self._opened == self.peek():
