@@ -111,7 +111,7 @@ class CopyControl:
         self.error: str | None = None
         """Why the last step failed; None after a success."""
         self.is_pending = is_pending
-        """Whether this member has yet to learn that its life counts in the copy (hazards.md#pending-life)."""
+        """Whether this member has yet to learn that its life counts in the copy (hazards.md#unborn-owner)."""
         self._asking: set[MemberId] = set()
         """Members with that question in flight."""
         self.deposed: Deposed | None = None
