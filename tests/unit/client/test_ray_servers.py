@@ -294,8 +294,8 @@ class TestSockets:
         for address, is_linked in [("elsewhere", True), ("far", False)]:
             near.handle.client_address.answer = address
             ask_now(servers, near)
-            assert before.ended.done()
-            assert near.link.ended.done() is not is_linked
+            wait_for(before.ended.done)
+            wait_for(lambda: near.link.ended.done() is not is_linked)  # noqa: B023
             before = near.link
 
     def test_are_kept_where_nothing_has_changed(self, servers: RayServers, near: Any) -> None:

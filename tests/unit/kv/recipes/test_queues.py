@@ -459,10 +459,11 @@ class TestRaysCalls:
                 servers.holding = True
                 return acknowledge(lease_id, count)
 
-            monkeypatch.setattr(type(store._requests), "acknowledge", hold)
-            getting = asyncio.create_task(items.get() if count == 1 else items.get_nowait_batch(count))
-            while servers._held.empty():
-                await asyncio.sleep(0.001)
+            with monkeypatch.context() as patch:
+                patch.setattr(type(store._requests), "acknowledge", hold)
+                getting = asyncio.create_task(items.get() if count == 1 else items.get_nowait_batch(count))
+                while servers._held.empty() and not getting.done():
+                    await asyncio.sleep(0.001)
             getting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await getting
