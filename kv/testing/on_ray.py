@@ -11,7 +11,7 @@ from typing import Any
 import ray
 
 from raft_actors.client.discovery import group_options
-from raft_actors.errors import ConfigError, PeerFailed, StartTimeout, UnknownGroup
+from raft_actors.errors import ConfigError, RaftActorsError, UnknownGroup
 from raft_actors.kv import stand_ins
 from raft_actors.kv.admin import shutdown, start
 from raft_actors.kv.client import Client
@@ -45,17 +45,19 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
             ray.init(address="local", include_dashboard=False)
         try:
             client = start(name, config=config, data_dir=data_dir, **options)
-        except StartTimeout:  # its actors go on, and would block the name for all later tests
-            with contextlib.suppress(UnknownGroup, PeerFailed):
-                if group_options(name, TIMEOUT_S).get("data_dir") == data_dir:
-                    _remove(name)
+        except BaseException:  # after a timeout or Ctrl-C its actors go on, and would block the name for later tests
+            with contextlib.suppress(RaftActorsError):
+                _remove(name, data_dir)
             raise
-        stack.callback(_remove, name)
+        stack.callback(_remove, name, data_dir)
         with client:
             yield client
 
 
-def _remove(name: str) -> None:
-    if ray.is_initialized():  # the code under test may have stopped Ray, or the store
+def _remove(name: str, data_dir: str) -> None:
+    """Removes the store with this folder, and no other of its name. The code under test may have stopped it, or Ray, or
+    may have connected to a cluster whose data matters."""
+    if ray.is_initialized():
         with contextlib.suppress(UnknownGroup):
-            shutdown(name, delete_data=True)
+            if group_options(name, TIMEOUT_S).get("data_dir") == data_dir:
+                shutdown(name, delete_data=True)

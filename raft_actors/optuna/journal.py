@@ -6,6 +6,7 @@ one command however many write, leaves no gap, and can be repeated when its outc
 
 from __future__ import annotations
 
+import contextlib
 import json
 import time
 import uuid
@@ -91,9 +92,13 @@ class JournalBackend(BaseJournalBackend):
             try:
                 return self._write(key, text, until_s)
             except kv.KVError as failure:
-                if failure.outcome != "unknown":
-                    raise unknown or failure from None  # a refusal says nothing about the earlier attempt
-                unknown = failure
+                if failure.outcome == "unknown":
+                    unknown = failure
+                    continue
+                if unknown is None and isinstance(failure, kv.StoreFull):  # its first parts would keep the store full
+                    with contextlib.suppress(kv.KVError):
+                        self._store.delete_prefix(f"{self._path}/{key}/", timeout_s=_left_s(until_s))
+                raise unknown or failure from None  # a refusal says nothing about the earlier attempt
         raise unknown
 
     def _write(self, key: str, text: str, until_s: float) -> None:

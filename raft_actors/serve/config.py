@@ -47,6 +47,8 @@ class AdapterConfig:
         require_seconds("ttl_s", self.ttl_s, 5, DAY_S)
         require_seconds("timeout_s", self.timeout_s, 0.001, DAY_S)
         require_seconds("room_timeout_s", self.room_timeout_s, 0, YEAR_S)
+        if not isinstance(self.allow_pickle, bool):  # the text "false" would allow them
+            raise ConfigError(f"allow_pickle={self.allow_pickle!r} must be True or False")
         match self.backoff_s:
             case [first_s, longest_s]:
                 require_seconds("backoff_s[0]", first_s, 0, YEAR_S)

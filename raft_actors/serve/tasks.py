@@ -19,6 +19,8 @@ from raft_actors.serve.records import TaskRecord, consumers_prefix, store_queue_
 
 CLAIMS_MAX: Final = 255
 """The `tries` of every queue of tasks, the most that a store allows. The consumer counts runs, and decides sooner."""
+NAME_CHARACTERS_MAX: Final = 1_000
+"""A record must have room for an error besides its name, or its task could not end."""
 
 
 class Tasks:
@@ -126,7 +128,7 @@ def add_task(
     delay_s: float = 0,
 ) -> TaskRecord:
     """Writes a task's item and its record in one commit."""
-    record = TaskRecord(name=name, created_at=time.time())
+    record = TaskRecord(name=str.__str__(name), created_at=time.time())  # an enum's member would be pickled
     t.enqueue(queue, [args, kwargs], key=task_id, delay_s=delay_s)
     t.put(task_key(task_id), record.stored())
     return record
@@ -135,6 +137,8 @@ def add_task(
 def _require_call(name: object, args: object, kwargs: object, unknown: Mapping[str, Any]) -> None:
     if not isinstance(name, str):
         raise kv.ArgumentInvalid(f"a task's name is a str, not a {type(name).__name__}: pass its handler's name")
+    if len(name) > NAME_CHARACTERS_MAX:
+        raise kv.ArgumentInvalid(f"a task's name has at most {NAME_CHARACTERS_MAX:,} characters: pass data in args")
     if not isinstance(args, list | tuple | None) or not isinstance(kwargs, Mapping | None):
         raise kv.ArgumentInvalid("args must be a list or a tuple, and kwargs a dict: pass one argument as args=[value]")
     if unknown:

@@ -43,18 +43,27 @@ def test_a_store_that_runs_is_neither_used_nor_removed(store: kv.Client) -> None
     assert store.get("precious") == 1
 
 
-def test_a_start_that_times_out_removes_its_own_store_alone(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_start_that_fails_removes_its_own_store_alone(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     def start(name: str, **options: Any) -> None:
         if name == "late":
             kv.start(name, members=1, **options).close()
+            raise KeyboardInterrupt
         raise StartTimeout("it took too long")
 
     monkeypatch.setattr(on_ray, "start", start)
-    for name in ("late", store.group):
-        with pytest.raises(StartTimeout), ray_store(name):
+    for name, failure in [("late", KeyboardInterrupt), (store.group, StartTimeout)]:
+        with pytest.raises(failure), ray_store(name):
             pass
     eventually(lambda: not actors_of("late"))
     store.put("still there", 1)
+
+
+def test_a_store_that_has_taken_the_name_is_not_removed(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The code under test may have connected to another cluster, which has a store of this name."""
+    monkeypatch.setattr(on_ray, "start", lambda name, **_: kv.connect(name))
+    with ray_store(store.group) as other:
+        other.put("precious", 2)
+    assert kv.connect(store.group).get("precious") == 2
 
 
 class TestTheFixture:

@@ -124,6 +124,22 @@ def test_a_full_store_refuses_at_once(backend: JournalBackend, kv_store: kv.Clie
         backend.append_logs(records(1))
 
 
+def test_a_large_record_that_is_refused_takes_no_room(backend: JournalBackend, kv_store: kv.Client) -> None:
+    kv_store.set_quota(3 * 2**19)
+    with pytest.raises(kv.StoreFull):
+        backend.append_logs(records("x" * 2**21))
+    assert kv_store.quota().state_bytes == 0
+
+
+def test_a_large_record_that_may_be_there_keeps_its_parts(
+    backend: JournalBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fail_puts(monkeypatch, iter([(True, UNKNOWN), (False, kv.NoQuorum("no leader", outcome="not_done"))]).__next__)
+    with pytest.raises(kv.SessionLost):
+        backend.append_logs(records("x" * 2**20))
+    assert list(backend.read_logs(0)) == records("x" * 2**20)
+
+
 def test_the_format_is_for_ever(backend: JournalBackend, kv_store: kv.Client) -> None:
     kv_store.put_many({"optuna/default/k/0": '{"n"', "optuna/default/k/1": ":2}"})
     items = [{"format": 1, "json": '{"n":1}', "later": 0}, {"format": 1, "key": "k", "parts": 2}, {"format": 2}]

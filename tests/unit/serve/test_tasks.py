@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import pickle
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -37,6 +38,11 @@ def test_a_task_is_an_item_and_a_record_in_the_first_format(app: App, kv_store: 
     assert (item.key, kv.decode(item.value)) == (task, [[1], {"b": 2}])
 
 
+def test_a_name_from_an_enum_leaves_the_record_native(app: App) -> None:
+    task = app.enqueue(enum.Enum("Names", {"ADD": "add"}, type=str).ADD)
+    assert kv.connect(allow_pickle=False).get(f"serve/tasks/{task}")["name"] == "add"
+
+
 def test_a_record_may_have_further_fields_but_no_later_format(app: App, kv_store: kv.Client) -> None:
     key = f"serve/tasks/{app.enqueue('add', task_id='a')}"
     kv_store.put(key, kv_store.get(key) | {"priority": 1})
@@ -58,6 +64,7 @@ def test_a_full_store_takes_neither_item_nor_record(app: App, kv_store: kv.Clien
     ("call", "error"),
     [
         (lambda tasks: tasks.enqueue(print), kv.ArgumentInvalid),
+        (lambda tasks: tasks.enqueue("x" * 1001), kv.ArgumentInvalid),
         (lambda tasks: tasks.enqueue("add", "text"), kv.ArgumentInvalid),
         (lambda tasks: tasks.enqueue("add", kwargs=[1]), kv.ArgumentInvalid),
         (lambda tasks: tasks.enqueue("add", priority=1), kv.ArgumentInvalid),
@@ -160,6 +167,7 @@ def test_blocking_calls_work_on_an_event_loop(app: App) -> None:
         ({"adapter_config": {"timeout_s": float("nan")}}, "timeout_s"),
         ({"adapter_config": {"backoff_s": 1}}, "backoff_s"),
         ({"adapter_config": {"backoff_s": [2, 1]}}, "backoff_s"),
+        ({"adapter_config": {"allow_pickle": "false"}}, "allow_pickle"),
         ({"max_retries": None}, "max_retries"),
         ({"max_retries": 101}, "max_retries"),
         ({"failed_task_queue_name": "q"}, "its own dead-letter queue"),
