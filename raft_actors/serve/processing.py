@@ -29,7 +29,7 @@ from raft_actors.serve.errors import TaskInterrupted, TaskUnprocessable
 from raft_actors.serve.handlers import HandlerEnd, Handlers
 from raft_actors.serve.records import TaskRecord, describe, task_key, text_of
 from raft_actors.serve.shortage import Shortage
-from raft_actors.serve.tasks import add_task, new_task_id, queue_of, read_record
+from raft_actors.serve.tasks import add_task, new_task_id, queue_of
 
 T = TypeVar("T")
 
@@ -99,15 +99,18 @@ class ClaimedTask:
         self._store = context.store
         self._claim = claim
         self._id = claim.key or new_task_id()
+        self._key = task_key(self._id)
         self._record = TaskRecord(name="", created_at=time.time())
         """The latest state. An item that the adapter did not enqueue has none, and so is unprocessable."""
+        self._version = 0
+        """The version of that record, which each write of it compares; 0: the store has none."""
 
     async def process(self) -> None:
         """Never raises an `Exception`: one task must not end its consumer."""
         try:
             if not await self._attempt(is_alone=False):
                 await self._attempt(is_alone=True)
-        except kv.LeaseEnded as loss:
+        except (kv.LeaseEnded, kv.NotHeld) as loss:
             LOG.warning("task %s: %s", self._id, loss)
         except Exception as failure:
             LOG.exception("task %s could not be processed, and goes back to its queue", self._id)
@@ -116,7 +119,7 @@ class ClaimedTask:
     async def _attempt(self, *, is_alone: bool) -> bool:
         """Waits for a slot, and does what the record then calls for. Returns False if the task has to run alone."""
         async with self._context.handlers.slot(is_alone=is_alone):
-            record = await self._retrying(lambda: self._read(self._store))
+            record = await self._retrying(self._read)
             runs = record.runs if self._claim.tries == 1 else max(record.runs, 1)
             if record.status != "PENDING" or self._context.is_stopping():
                 await self._abandon()
@@ -154,7 +157,7 @@ class ClaimedTask:
         ended = asyncio.wrap_future(call)
         while not (await asyncio.wait([ended], timeout=POLL_S))[0]:
             with contextlib.suppress(*TRANSIENT):
-                record = await self._read(self._store)
+                record = await self._read()
                 if (record.status != "PENDING" or record.runs > run) and call.cancel():
                     return None
         return ended.result()
@@ -171,13 +174,19 @@ class ClaimedTask:
         """Changes the record, and returns True, if the task is still pending. The record does not grow, so a full store
         allows it."""
 
-        async def update(t: kv.AsyncTransaction) -> None:
-            if (await self._read(t)).status == "PENDING":
-                self._record = replace(self._record, **changes)
-                t.put(task_key(self._id), self._record.stored())
+        async def update() -> bool:
+            while self._record.status == "PENDING":
+                with contextlib.suppress(kv.VersionMismatch):
+                    record = replace(self._record, **changes)
+                    self._version = await self._store.put(
+                        self._key, record.stored(), if_version=self._version, fence=self._claim, timeout_s=COMMIT_S
+                    )
+                    self._record = record
+                    return True
+                await self._read()
+            return False
 
-        await self._retrying(lambda: self._store.transact(update, fence=self._claim, timeout_s=COMMIT_S))
-        return self._record.status == "PENDING"
+        return await self._retrying(update)
 
     # -- ending -------------------------------------------------------------------------------------------------------
 
@@ -227,32 +236,37 @@ class ClaimedTask:
                 if isinstance(refusal, TRANSIENT) and self._context.shortage.may_wait(time.monotonic()):
                     raise
                 LOG.error("task %s (%s) ends without its result or dead letter: %s", self._id, ended.name, refusal)
-            if await read_record(self._store, self._id) is None:  # a stray item frees too little for a record
+            if not self._version:  # a stray item frees too little for a record
                 await self._claim.ack(timeout_s=COMMIT_S)
                 return ended
-            return await self._commit_end(ended.shortened(), None)
+            return await self._commit_end(ended.shortened())
 
         self._context.counts[(await self._retrying(finish)).status] += 1
 
-    async def _commit_end(self, ended: TaskRecord, letter: _DeadLetter | None) -> TaskRecord:
+    async def _commit_end(self, ended: TaskRecord, letter: _DeadLetter | None = None) -> TaskRecord:
         """Ends the task in one commit, and returns its record. A task that was revoked meanwhile stays so."""
-
-        async def end(t: kv.AsyncTransaction) -> TaskRecord:
-            t.ack(self._claim)
-            record = await self._read(t)
-            if record.status == "PENDING":
-                record = ended
-                if letter is not None and letter.queue_name:
-                    add_task(t, queue_of(self._store, letter.queue_name), new_task_id(), ended.name, letter.args, {})
-            t.put(task_key(self._id), record.stored(), ttl_s=self._config.adapter_config.result_ttl_s)
-            return record
-
-        return await self._store.transact(end, timeout_s=COMMIT_S)
+        ttl_s = self._config.adapter_config.result_ttl_s
+        while True:
+            if self._record.status != "PENDING":
+                ended, letter = self._record, None
+            with contextlib.suppress(kv.VersionMismatch):
+                async with self._store.transaction(timeout_s=COMMIT_S) as t:
+                    t.ack(self._claim)
+                    t.put(self._key, ended.stored(), if_version=self._version, ttl_s=ttl_s)
+                    if letter is not None and letter.queue_name:
+                        add_task(
+                            t, queue_of(self._store, letter.queue_name), new_task_id(), ended.name, letter.args, {}
+                        )
+                return ended
+            await self._read()
 
     # -- the store ----------------------------------------------------------------------------------------------------
 
-    async def _read(self, reader: kv.AsyncClient | kv.AsyncTransaction) -> TaskRecord:
-        self._record = await read_record(reader, self._id) or self._record
+    async def _read(self) -> TaskRecord:
+        found = await self._store.get_versioned(self._key)
+        if found is not None:
+            self._record = TaskRecord.from_stored(found.value)
+        self._version = 0 if found is None else found.version
         return self._record
 
     async def _retrying(self, call: Callable[[], Awaitable[T]]) -> T:

@@ -58,10 +58,8 @@ class TaskRecord:
     """The encoded result or exception; None: there is none, or the exception could not be stored."""
 
     @classmethod
-    def from_stored(cls, stored: dict[str, Any] | None) -> Self | None:
-        """Returns None for a missing key. Raises `VersionDiffers`."""
-        if stored is None:
-            return None
+    def from_stored(cls, stored: dict[str, Any]) -> Self:
+        """Raises `VersionDiffers`."""
         if stored["format"] > FORMAT:
             raise VersionDiffers(
                 f"the task has format {stored['format']}, and this raft-actors reads up to {FORMAT}: upgrade it"

@@ -114,7 +114,8 @@ def queue_of(store: kv.AsyncClient, queue_name: str) -> kv.AsyncQueue:
 async def read_record(reader: kv.AsyncClient | kv.AsyncTransaction, task_id: str) -> TaskRecord | None:
     if not isinstance(task_id, str):
         raise kv.ArgumentInvalid(f"a task's id is a str, not a {type(task_id).__name__}: pass `task.id`")
-    return TaskRecord.from_stored(await reader.get(task_key(task_id)))
+    stored = await reader.get(task_key(task_id))
+    return None if stored is None else TaskRecord.from_stored(stored)
 
 
 def add_task(

@@ -12,7 +12,7 @@ from optuna.storages import JournalStorage
 from optuna.testing.pytest_storages import StorageTestCase
 
 from raft_actors import ConfigError, VersionDiffers, kv
-from raft_actors.kv import stand_ins
+from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.testing import memory_store
 from raft_actors.optuna import JournalBackend, journal
 
@@ -51,7 +51,9 @@ def test_a_reader_asks_only_for_what_is_new(backend: JournalBackend, monkeypatch
     assert (list(backend.read_logs(2)), [len(page) for page in pages]) == (records(2), [1])
 
 
-def test_many_writers_need_one_command_a_record_and_all_read_one_order(backend: JournalBackend) -> None:
+def test_many_writers_need_one_command_a_record_and_all_read_one_order(
+    backend: JournalBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def write(writer: int) -> list[dict[str, Any]]:
         own, seen = pickle.loads(pickle.dumps(backend)), []
         for number in range(10):
@@ -60,12 +62,12 @@ def test_many_writers_need_one_command_a_record_and_all_read_one_order(backend: 
             assert {"n": [writer, number]} in seen
         return seen
 
-    group = stand_ins.find("default").group
-    before = group.index
+    apply, commands = KVMachine.apply_batch, []
+    monkeypatch.setattr(KVMachine, "apply_batch", lambda own, batch: commands.extend(batch) or apply(own, batch))
     with ThreadPoolExecutor(16) as threads:
         views = list(threads.map(write, range(16)))
     whole = list(backend.read_logs(0))
-    assert len(whole) == 160 >= group.index - before
+    assert len(whole) == 160 == len(commands)
     assert all(view == whole[: len(view)] for view in views)
 
 

@@ -11,6 +11,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.serve import consumer, processing
 from tests.support.kv.tasks import App
+from tests.support.kv.waiters import LONG_S
 
 
 @pytest.fixture
@@ -18,6 +19,7 @@ def apps(kv_store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Calla
     monkeypatch.setattr(processing, "POLL_S", 0.005)
     monkeypatch.setattr(processing, "PAUSE_S", (0.005, 0.005))
     monkeypatch.setattr(consumer, "REPORT_S", 0.005)
+    monkeypatch.setattr(consumer, "FAREWELL_S", LONG_S)
     with ExitStack() as opened:
 
         def make(**config: Any) -> App:

@@ -60,8 +60,8 @@ def test_a_stop_lets_running_tasks_end_and_begins_no_other(app: App) -> None:
     [
         (kv, "connect", UnknownGroup.of("default")),
         (kv.AsyncQueue, "claim", kv.NoQuorum("down", outcome="not_done")),
-        (kv.AsyncClient, "get", kv.Timeout("down", outcome="not_done")),
-        (kv.AsyncClient, "transact", kv.NoQuorum("down", outcome="not_done")),
+        (kv.AsyncClient, "get_versioned", kv.Timeout("down", outcome="not_done")),
+        (kv.AsyncClient, "transaction", kv.NoQuorum("down", outcome="not_done")),
     ],
     ids=["missing", "at the claim", "before the run", "after the run"],
 )

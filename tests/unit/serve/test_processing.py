@@ -11,8 +11,11 @@ from typing import Any
 import pytest
 
 from raft_actors import kv, serve
+from raft_actors.core.types import MemberId
 from raft_actors.kv import testing
 from raft_actors.kv.testing import ManualClock
+from raft_actors.kv.testing.group import MemoryGroup
+from raft_actors.serve import processing
 from raft_actors.serve.processing import LOG
 from raft_actors.serve.shortage import Shortage
 from tests.support.kv.tasks import EXPIRY_S, App, Gate
@@ -69,6 +72,18 @@ class TestResults:
         app.start(make=lambda: result)
         status, failure = app.ended(app.enqueue("make"))
         assert (status, type(failure), len(app.letters("failed"))) == ("FAILURE", error, 1)
+
+    def test_a_task_costs_its_consumer_one_read(self, app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+        def counted(group: MemoryGroup, member_id: MemberId, data: bytes) -> bytes:
+            reads.append(data.count(task.encode()))
+            return query(group, member_id, data)
+
+        task, query, reads = app.enqueue("id", 1), MemoryGroup.query, []
+        monkeypatch.setattr(processing, "POLL_S", LONG_S)
+        monkeypatch.setattr(MemoryGroup, "query", counted)
+        app.start(id=abs)
+        app.queue.join(timeout_s=LONG_S)
+        assert sum(reads) == 1
 
     def test_one_that_cannot_be_unpickled_is_an_error_of_its_reader(self, app: App) -> None:
         app.start(make=Unreadable)
