@@ -12,7 +12,7 @@ from optuna.storages import JournalStorage
 from optuna.testing.pytest_storages import StorageTestCase
 
 from raft_actors import ConfigError, VersionDiffers, kv
-from raft_actors.kv.server.machine import KVMachine
+from raft_actors.application.machine import BatchMachine
 from raft_actors.kv.testing import memory_store
 from raft_actors.optuna import JournalBackend, journal
 
@@ -62,8 +62,8 @@ def test_many_writers_need_one_command_a_record_and_all_read_one_order(
             assert {"n": [writer, number]} in seen
         return seen
 
-    apply, commands = KVMachine.apply_batch, []
-    monkeypatch.setattr(KVMachine, "apply_batch", lambda own, batch: commands.extend(batch) or apply(own, batch))
+    apply, commands = BatchMachine.apply_batch, []
+    monkeypatch.setattr(BatchMachine, "apply_batch", lambda own, batch: commands.extend(batch) or apply(own, batch))
     with ThreadPoolExecutor(16) as threads:
         views = list(threads.map(write, range(16)))
     whole = list(backend.read_logs(0))
