@@ -24,8 +24,10 @@ from raft_actors.copy.owners import (
     read_owner,
     renew_sign,
 )
+from raft_actors.copy.reading import OnProgress, require_intact
 from raft_actors.copy.survey import Point, Survey, survey
-from raft_actors.errors import BucketError, CopyDamaged, CopyForeign, CopyRefused
+from raft_actors.core.types import EntryId
+from raft_actors.errors import BucketError, CannotRecover, CopyDamaged, CopyForeign, CopyRefused
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,6 +38,15 @@ class LocalData:
     has_majority: bool
     last_index: int | None = None
     """The highest index in any of them, if it is known."""
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """A state that is to replace the copy: a backup, or the directory of a member that is recovered."""
+
+    cluster_id: bytes
+    last: EntryId | None = None
+    """Where that member's log ends. None for a backup, whose user means to go back."""
 
 
 class Action(Enum):
@@ -65,11 +76,11 @@ class StartPlan:
 
     @property
     def needs_flush(self) -> bool:
-        """Whether a flush must return before any caller is served: until then a restore would take an earlier life."""
+        """Whether the life counts only with its first snapshot. Its members serve no caller until then."""
         found = self.survey
-        if found is None or found.life is None or self._continues:
+        if found is None or self._continues:
             return False
-        return self.action is not Action.RESUME or found.life.number < found.listing.highest_owner
+        return self.action is not Action.RESUME or found.life is None or found.life.number < found.listing.highest_owner
 
     async def begin_life(self, cluster_id: bytes) -> None:
         """Ties the claim to a cluster. Call it before that cluster's first directory gets its name, or its members run.
@@ -92,15 +103,20 @@ def decide(
     *,
     take_over: bool = False,
     point: str | None = None,
-    replaces: bool = False,
+    replaces: Origin | None = None,
 ) -> StartPlan:
-    """Decides between local data and the copy. The arguments are those of `Starter`. Raises `CopyRefused`."""
+    """Decides between local data and the copy. The arguments are those of `Starter`.
+
+    Raises `CopyRefused`, and `CannotRecover` for a member that lacks flushed writes.
+    """
     found.refuse_foreign()
     if found.owner is not None and found.owner.deleting:
         raise CopyDamaged(
             f"the deletion of the copy at {found.uri} has begun and not ended: delete it again", name=None, point=None
         )
-    if replaces:
+    if replaces is not None:
+        if not take_over:
+            _refuse_a_loss(found, replaces)
         return StartPlan(action=Action.ADOPT, survey=found)
     if point is not None:
         return _restore(found, point, "the point was chosen" if local else None)
@@ -123,6 +139,28 @@ def decide(
         return _restore(found, None, why)
     resumes = not data.has_majority or 0 < number == found.listing.highest_owner
     return StartPlan(action=Action.RESUME if resumes else Action.ADOPT, survey=found, cluster_id=data.cluster_id)
+
+
+def _refuse_a_loss(found: Survey, origin: Origin) -> None:
+    """A backup may be of any of the path's lives. A member must be of the newest, and hold all of its copy."""
+    if found.life is None:
+        return
+    record = found.listing.life_of(origin.cluster_id)
+    if record is None or (origin.last is not None and record.life.number < found.life.number):
+        raise CopyForeign(
+            f"{found.uri} holds the copy of {'a later life of this store' if record else 'another store'}: choose "
+            "another storage_path, or replace that copy with take_over=True",
+            name=None,
+        )
+    if origin.last is None:
+        return
+    # A replaced leader's log may be long and still lack committed entries, so terms count first (Raft §5.4.1).
+    if origin.last.index < found.required_index or (found.newest is not None and origin.last < found.newest.last):
+        raise CannotRecover(
+            f"the member's log, which ends at index {origin.last.index}, lacks flushed writes that the copy at "
+            f"{found.uri} has up to index {found.required_index}: start the store with its storage_path to restore "
+            "that copy, or give those writes up with take_over=True"
+        )
 
 
 def _outdated(found: Survey, life: Life, data: LocalData, number: int) -> str | None:
@@ -156,21 +194,25 @@ class Starter:
         local: Sequence[LocalData] = (),
         take_over: bool = False,
         point: str | None = None,
-        replaces: bool = False,
+        replaces: Origin | None = None,
         maker: str = "",
         about: Mapping[str, str] | None = None,
+        on_progress: OnProgress | None = None,
         limits: CopyLimits = LIMITS,
     ) -> None:
         """`clock` is monotonic, in seconds. `maker` and `about` go into the claim (`Owner`).
 
         `take_over`: do not wait for a living owner, and let local data replace another store's copy.
-        `point`: restore this point, whatever the local data. `replaces`: the state comes from a recovery or a backup.
+        `point`: restore this point, whatever the local data. `replaces`: the state that a recovery or a backup brings.
+        `on_progress`: follows the reading of a point before a take-over.
         """
         self._bucket, self._clock, self._rng, self._limits = bucket, clock, rng, limits
         self._local, self._take_over, self._point, self._replaces = local, take_over, point, replaces
         self._owner = Owner(life=Life(0, random_id(rng)), maker=maker, about=about or {})
         self._watch = OwnerWatch(bucket, clock, limits)
+        self._on_progress = on_progress
         self._preview: StartPlan | None = None
+        self._intact: Point | None = None
 
     async def preview(self) -> StartPlan:
         """Decides without changing anything. Raises `CopyRefused`, `BucketError`."""
@@ -178,7 +220,7 @@ class Starter:
             found = await survey(self._bucket)
         except BucketError as trouble:
             majorities = [data for data in self._local if data.has_majority]
-            if len(majorities) != 1 or self._replaces or self._point is not None:
+            if len(majorities) != 1 or self._replaces is not None or self._point is not None:
                 raise
             warning = f"the local data resumes, and its owner is checked once the path can be read: {trouble}"
             self._preview = StartPlan(
@@ -205,6 +247,8 @@ class Starter:
         if present is not None and present != preview.survey.owner:
             # The path has changed hands, and a refusal must still change nothing.
             self._preview = self._decide(await survey(self._bucket))
+        if present is not None and self._take_over:
+            await self._verify_before_deposing(present)
         if present is not None and self._waits_for(present) and (waiting := await self._watch.poll(present)):
             return waiting
         number = max(owners.highest_owner + 1, preview.survey.listing.next_number)
@@ -221,6 +265,16 @@ class Starter:
         if found is not None and record is not None:
             await renew_sign(self._bucket, record.life, found.sign if found.life == record.life else None, self._rng)
 
+    async def _verify_before_deposing(self, present: Owner) -> None:
+        """Only reading finds damage within an object. A start that would then refuse must not stop a living owner."""
+        assert self._preview is not None, "a claim without a preview"
+        found, point = self._preview.survey, self._preview.point
+        if found is None or point is None or point == self._intact:
+            return
+        if await OwnerWatch(self._bucket, self._clock, self._limits).poll(present) is not None:
+            await require_intact(self._bucket, found, point, self._on_progress, self._limits)
+        self._intact = point
+
     def _waits_for(self, present: Owner) -> bool:
         return not self._take_over and not (present.maker and present.maker == self._owner.maker)
 
@@ -232,7 +286,7 @@ class Starter:
             if found.listing.highest_owner > owner.life.number:
                 raise path_owned(found.uri, await read_owner(self._bucket, found.listing.highest_owner))
             return replace(self._decide(found), claim=claim)
-        except CopyRefused:
+        except (CopyRefused, CannotRecover):
             await claim.release()
             raise
 

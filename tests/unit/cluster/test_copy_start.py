@@ -21,9 +21,10 @@ from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import NEWEST, GroupOptions, copy_options
 from raft_actors.cluster.plan import Undecided
 from raft_actors.config import CopyOptions
-from raft_actors.copy.beginning import Action
+from raft_actors.copy.beginning import Action, Origin
+from raft_actors.copy.bucket import complete
 from raft_actors.core.entries import Configuration, Member
-from raft_actors.core.types import GENESIS_ID, LogIndex, MemberId
+from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import (
     BucketError,
     BucketForbidden,
@@ -219,7 +220,7 @@ class TestARestore:
             site.start()
         assert (site.holds(), [each.name for each in (site.root / "g").iterdir()]) == (before, ["0"])
         began_s = site.path.now_s
-        site.path.plan(replaces=True)
+        site.path.plan(replaces=Origin(site.old.cluster_id))
         assert site.path.now_s == began_s
 
     def test_of_a_chosen_point_happens_once_for_each_keeper(self, site: Site) -> None:
@@ -341,6 +342,18 @@ class TestARefusal:
             InProcess(site, options, "keeper").prepare(site.reports(), admits)
         assert (site.path.bucket.objects, list(site.root.iterdir())) == (before, [])
 
+    @pytest.mark.parametrize("kind", ["log-", ".part-"])
+    def test_for_damage_within_an_object_deposes_no_living_owner(self, site: Site, kind: str) -> None:
+        assert site.old.flush(1)
+        site.old.run(2)
+        name = site.path.names(kind)[-1]
+        site.path.bucket.objects[name] += b"damage"
+        before = dict(site.path.bucket.objects)
+        with pytest.raises(CopyDamaged, match=name):
+            site.start(take_over=True)
+        assert site.path.bucket.objects == before
+        assert site.old.flush(1)
+
     def test_of_the_newest_point_of_no_copy_creates_no_group(self, site: Site) -> None:
         site.path = rig.Path()
         with pytest.raises(NothingToResume, match="/copy/g"):
@@ -382,26 +395,36 @@ class TestAStateFromElsewhere:
         ids = {"earlier": site.old.cluster_id, "newest": site.another_life().cluster_id, "foreign": bytes(16)}
         life = site.life(site.options(take_over=take_over))
         with contextlib.nullcontext() if claims else pytest.raises(CopyForeign, match="take_over"):
-            life.claim_for(ids[origin], may_be_earlier=is_backup)
+            life.claim_for(ids[origin], None if is_backup else EntryId(Term(99), LogIndex(99)))
         life.release()
         assert site.path.survey().listing.highest_owner == 2 + claims
 
 
-def test_a_recovery_gives_up_no_flushed_write_unasked(site: Site) -> None:
-    end, life = len(site.old.history.entries), site.life(site.options())
+@pytest.mark.parametrize(("terms", "entries"), [(0, -1), (-1, 5)], ids=["short", "long, of a replaced leader"])
+def test_a_recovery_gives_up_no_flushed_write_unasked(site: Site, terms: int, entries: int) -> None:
+    end, life = site.old.history.entries[-1].id, site.life(site.options())
     with pytest.raises(CannotRecover, match="flushed writes"):
-        life.claim_for(site.old.cluster_id, end - 1, may_be_earlier=False)
-    life.claim_for(site.old.cluster_id, end, may_be_earlier=False)
+        life.claim_for(site.old.cluster_id, EntryId(Term(end.term + terms), LogIndex(end.index + entries)))
+    life.claim_for(site.old.cluster_id, end)
     life.release()
+
+
+def test_a_recovery_gives_up_no_write_that_was_flushed_while_it_waited(site: Site) -> None:
+    starter = site.path.starter(replaces=Origin(site.old.cluster_id, site.old.history.entries[-1].id))
+    complete(starter.preview())
+    assert site.old.flush(1)
+    site.path.now_s += DEAD_S
+    with pytest.raises(CannotRecover, match="flushed writes"):
+        complete(starter.poll(rig.NOW_US))
 
 
 def test_a_shutdown_does_not_take_data_without_members_for_flushed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutdown, "peers_of", lambda _: {})
     monkeypatch.setattr(shutdown, "live_nodes", list)
     monkeypatch.setattr(shutdown, "survey", lambda *_: site.reports())
-    assert shutdown._flush("g", None, 1.0) is None
+    assert shutdown._flush("g", None, None, 1.0) is None
     site.start()
-    assert "no member runs" in str(shutdown._flush("g", None, 1.0))
+    assert "no member runs" in str(shutdown._flush("g", None, None, 1.0))
 
 
 def test_a_keeper_does_not_wait_for_a_newcomers_probe(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -459,24 +482,43 @@ def test_directories_that_cannot_be_read_may_be_the_majority(
     assert local.is_opaque == is_opaque
 
 
+PENDING, SERVING = {"copy_pending": True}, {"copy_pending": False}
+
+
 @pytest.mark.parametrize(
-    ("action", "needs_flush", "joining", "row", "why"),
+    ("action", "needs_flush", "joining", "rows", "why"),
     [
-        (Action.RESTORE, False, 2, {}, "members 1 and 2"),
-        (Action.RESTORE, False, 0, {}, None),
-        (Action.ADOPT, True, 0, {"copy_index": 0, "copy_error": "full"}, "uploaded (full)"),
-        (Action.RESUME, True, 2, {"copy_index": 7}, None),
-        (Action.ADOPT, True, 0, {"deposed": "by 3"}, None),
+        (Action.RESTORE, False, 2, [{}], "members 1 and 2"),
+        (Action.RESTORE, False, 0, [{}], None),
+        (Action.ADOPT, True, 0, [PENDING | {"copy_error": "full"}], "uploaded (full)"),
+        (Action.CREATE, True, 0, [SERVING, PENDING, {}], "uploaded"),
+        (Action.CREATE, True, 0, [SERVING, PENDING, SERVING], None),
+        (Action.RESUME, True, 2, [SERVING], None),
+        (Action.ADOPT, True, 0, [{"deposed": "by 3"}], None),
     ],
 )
 def test_a_start_returns_once_its_life_counts(
-    action: Action, needs_flush: bool, joining: int, row: Any, why: Any
+    action: Action, needs_flush: bool, joining: int, rows: Any, why: Any
 ) -> None:
     decision = Decision(
         action=action, cluster_id=None, is_checked=True, life=None, needs_flush=needs_flush, warnings=(), members=3
     )
-    found = why_pending(decision, voters(1, joining=joining), [row])
+    found = why_pending(decision, voters(3 - joining, joining=joining), dict(enumerate(rows)))
     assert found is None if why is None else why in str(found)
+
+
+def test_members_are_pending_unless_their_start_knows_better(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert InProcess(site, site.options(), "restarted").for_peers().pending_id
+    assert site.start().for_peers().pending_id is None, "a restore of the newest point"
+    chosen = site.start("next", restore_point=site.path.survey().points[-1].name, take_over=True)
+    assert chosen.for_peers().pending_id
+    assert site.start().for_peers().pending_id, "it resumes, and has no snapshot yet"
+
+    async def refuse(*_: object) -> None:
+        raise BucketError("gone")
+
+    monkeypatch.setattr(site.path.bucket, "list", refuse)
+    assert site.start().for_peers().pending_id is None, "local data resumes"
 
 
 def test_only_a_step_that_advances_is_excused() -> None:
