@@ -56,15 +56,15 @@ class Loader:
 
     def _take(self) -> ActorManifest | None:
         """Takes the head, unless this class could not use the state: it would depose an instance that can."""
-        head_version = self.owner.require_latest()
         found = self.owner.store.get_versioned(self.owner.keys.manifest)
+        head_version = self.owner.require_latest()  # second, so that a start which this misses changes `found`
         manifest = None
         if found is not None:
             manifest = ActorManifest.decode(found.value)
             try:
                 self._require_usable(manifest)
             except MigrationFailed:
-                self.owner.note_refusal(found.version)
+                self.owner.note_attempt(found.version)
                 raise
         self.owner.take(head_version, found)
         return manifest

@@ -92,9 +92,8 @@ class HeadOwner:
         """What this instance has sent last."""
         self._written = Versioned("", 0)
         """The head after this instance's last write that was applied."""
-        self._refused_at = 0
-        """The manifest's version when this instance first found that the state does not fit; 0: it never has. Every
-        later start has a higher beginning."""
+        self._tried_at = 0
+        """The argument of the first `note_attempt`; 0: there was none."""
         self._replaced: str | None = None
         """Why this instance has lost; None: it has not, as far as it knows."""
 
@@ -114,7 +113,7 @@ class HeadOwner:
     def require_latest(self) -> int | None:
         """Ends this instance if the head names a later one. Otherwise returns the head's version, for `take`; None at a
         start. Raises `ActorReplaced`."""
-        if not (began := self._head.began or self._refused_at):
+        if not (began := self._head.began or self._tried_at):
             return None
         if self._replaced is None:
             found = self.store.get_versioned(self.keys.head)
@@ -124,10 +123,10 @@ class HeadOwner:
             self._yield_to(head)
         raise ActorReplaced(str(self._replaced))
 
-    def note_refusal(self, manifest_version: int) -> None:
-        """The state does not fit this instance's class. Its further tries must not depose an actor that starts later,
-        such as one with the mended class."""
-        self._refused_at = self._refused_at or manifest_version
+    def note_attempt(self, version: int) -> None:
+        """A start has failed in its trial, or has lost its answer. Its further tries must not depose an actor that
+        starts later, such as one with a mended class. `version` divides the earlier beginnings from the later ones."""
+        self._tried_at = self._tried_at or version
 
     def _yield_to(self, successor: ActorHead) -> None:
         if successor.actor == self._head.actor:
@@ -150,7 +149,13 @@ class HeadOwner:
         conditions = [version_of(self.keys.manifest) == _version(manifest)]
         if head_version is not None:
             conditions.append(version_of(self.keys.head) == head_version)
-        self._commit_if(conditions, self._next_head(), {} if manifest is None else {self.keys.manifest: manifest.value})
+        changes = {} if manifest is None else {self.keys.manifest: manifest.value}
+        try:
+            self._commit_if(conditions, self._next_head(), changes)
+        except KVError as failure:
+            if failure.outcome == "unknown":
+                self.note_attempt(_version(manifest) or (head_version or 0) + 1)
+            raise
         self._head = self._head._replace(began=self._head.began or self._written.version)
 
     def _next_head(self) -> str:

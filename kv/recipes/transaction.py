@@ -275,7 +275,11 @@ class _Transaction:
         # Without writes only the fence is in question: held now, it was held at the point of the reads too.
         conditions = self._conditions() if self._has_writes else []
         versions = {key: _version(found) for key, found in self._found.items()} if conditions else {}
-        expected = [(ConditionKind.VERSION_IS, key, version) for key, version in self._expected.items()]
+        expected = [
+            (ConditionKind.VERSION_IS, key, version)
+            for key, version in self._expected.items()
+            if versions.get(key) != version  # the read's condition is the same, and the key counts once
+        ]
         request = self._requests.commit_encoded(
             conditions + expected, self._changes, {}, versions, self._leases, ttls_ms=self._ttls_ms
         )

@@ -295,6 +295,25 @@ def test_the_late_start_of_a_dead_actor_does_not_depose_a_later_actor(
     assert (Counter().add(), rig.hosts[-1].has_ended, len(rig.writes)) == (1, False, 0)
 
 
+@pytest.mark.parametrize("has_state", [False, True])
+def test_a_start_that_has_lost_its_answer_does_not_depose_a_later_actor(has_state: bool, rig: DurableRig) -> None:
+    later = []
+
+    def lose_the_answer(send: Callable[[], object]) -> None:
+        send()
+        rig.actor = 3
+        later.append(Counter())
+        raise kv.Timeout("lost", outcome="unknown")
+
+    if has_state:
+        Counter()
+    rig.actor = 2
+    rig.writes.append(lose_the_answer)
+    with pytest.raises(kv.ActorReplaced):
+        Counter().add()
+    assert later[0].add() == 1
+
+
 def test_a_load_that_a_successor_has_overtaken_is_not_used(rig: DurableRig) -> None:
     Counter().add()
     rig.reads.extend([passes, after(lambda: Counter().add())])  # before the scan

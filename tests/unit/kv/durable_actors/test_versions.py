@@ -172,3 +172,20 @@ def test_a_deletion_spares_the_state_of_an_instance_that_starts_meanwhile(
     rig.reads.append(after(lambda: call("a", First().add, "z")))  # before the deletion's first page
     kv.delete_durable(store, "it")
     assert (kv.read_durable(store, "it"), store.count(".durable/data/")) == ({"names": ["z"]}, 2)
+
+
+@pytest.mark.parametrize("reads", [0, 1])
+def test_a_class_whose_trial_has_failed_does_not_depose_one_that_starts_beside_its_next_try(
+    reads: int, rig: DurableRig
+) -> None:
+    def start_the_mended_one() -> None:
+        rig.actor = 3
+        mended.append(second())
+
+    First().add("x")
+    rig.actor, mended = 2, list[Any]()
+    unfit = second(lambda *_: 1 / 0)
+    rig.reads.extend([*[passes] * reads, after(start_the_mended_one)])
+    with pytest.raises(kv.ActorReplaced):
+        unfit.add("y")
+    assert mended[0].add("z") == 2

@@ -125,6 +125,15 @@ def test_a_bad_version_is_refused_at_once(store: kv.Client, version: Any) -> Non
     assert store.scan() == {"a": 1}
 
 
+def test_a_key_that_is_read_and_has_a_version_counts_once(store: kv.Client) -> None:
+    keys = [str(number) for number in range(5_001)]
+    with store.transaction() as t:
+        t.get_many(keys)
+        for key in keys:
+            t.put(key, 1, if_version=0)
+    assert store.count() == len(keys)
+
+
 def test_a_second_run_writes_once(store: kv.Client, api: Api, job: Any) -> None:
     async def conflict_once(t: Any) -> None:
         await step(api.store, job)(t)
