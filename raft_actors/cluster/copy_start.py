@@ -10,7 +10,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -375,6 +375,11 @@ class CopyStart:
         )
         if not self.is_pending:
             self._probed.clear()
+
+    def life_counts(self, running: Iterable[MemberId]) -> bool:
+        """Whether one of these members knows that the life counts."""
+        rows = [each.peer for each in ask_members(self._options.group, list(running), ASK_S) if each.peer]
+        return any(row.get("copy_pending") is False and not row.get("deposed") for row in rows)
 
     def why_unfit(self, node: RayNode, members_nodes: Sequence[RayNode]) -> str | None:
         """Returns why no member may join on this node, where the others run on `members_nodes`; None if one may.

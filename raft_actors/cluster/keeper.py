@@ -27,6 +27,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, Final, NoReturn
 
 import ray
@@ -251,6 +252,7 @@ class Keeper:
         self._actors.refresh()
         descriptions = plan.of_the_present_cluster(self._actors.describe())
         self._update_view(descriptions)
+        self._learn_that_the_life_counts(descriptions)
         self._evacuate(descriptions)
         if self._has_lost_its_seed(descriptions):
             self._begin_again(*self._actors.members)
@@ -288,6 +290,15 @@ class Keeper:
         self._failed = plan.blocking_failures(descriptions, peers, self._configuration, self._options.members)
         self._failure_count = sum(each.get("failure_count", 0) for each in map(descriptions.get, self._failed) if each)
         self._rounds += 1
+
+    def _learn_that_the_life_counts(self, descriptions: Descriptions) -> None:
+        """From then on new peers serve at once. Otherwise they would need the bucket, or a member that runs."""
+        options = self._actors.copy
+        if self._copy is None or options is None or options.pending_id is None:
+            return
+        running = [member_id for member_id, each in descriptions.items() if each and each.get("configuration")]
+        if running and self._copy.life_counts(running):
+            self._actors.copy = replace(options, pending_id=None)
 
     def _crashes_of(self, part: str, name: Callable[[str, MemberId], str]) -> dict[MemberId, str]:
         crashes = {each: self._actors.crashes.of(name(self._options.group, each)) for each in self._places()}

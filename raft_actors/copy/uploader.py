@@ -69,6 +69,8 @@ class UploadStatus:
     ended: bool = False
     """The orderly end is marked."""
     snapshot_pending: bool = False
+    snapshot_floor: int = 0
+    """The index that the next snapshot has to cover. It lies beyond the log if the last one could not be read."""
     uploaded_bytes: int = 0
 
 
@@ -206,6 +208,7 @@ class Uploader:
             current_at_s=current_at_s,
             trouble=max(failed, key=lambda task: task.turn).trouble if failed else None,
             snapshot_pending=self._snapshot_due_s() < inf,
+            snapshot_floor=self._snapshot_floor or 0,
         )
 
     # -- survey ---------------------------------------------------------------------------------------------------

@@ -64,6 +64,8 @@ class UploadProgress:
     error: str | None = None
     has_ended: bool = False
     needs_snapshot: bool = False
+    snapshot_floor: int = 0
+    """The index that the next snapshot has to cover."""
 
 
 class CopyRow(TypedDict, total=False):
@@ -112,6 +114,7 @@ class CopyControl:
         """Why the last step failed; None after a success."""
         self.is_pending = is_pending
         """Whether this member has yet to learn that its life counts in the copy (hazards.md#unborn-owner)."""
+        self._snapshot_floor = 0
         self._asking: set[MemberId] = set()
         """Members with that question in flight."""
         self.deposed: Deposed | None = None
@@ -161,9 +164,10 @@ class CopyControl:
         return cluster_id == self._state.cluster_id and not self.is_pending and self.deposed is None
 
     @property
-    def needs_first_entry(self) -> bool:
-        """A snapshot covers at least one entry, and no caller can write it while the life is pending."""
-        return self.is_pending and self._leads and not self._state.log.last.index
+    def needs_entry(self) -> bool:
+        """A snapshot covers at least one entry, and one more than a snapshot that could not be read. No caller can
+        write that entry while the life is pending."""
+        return self.is_pending and self._leads and self._state.log.last.index < max(1, self._snapshot_floor)
 
     def needed_after(self, applied_index: LogIndex) -> LogIndex:
         """Returns the index after which the log should stay in memory, for the application and the upload."""
@@ -274,7 +278,7 @@ class CopyControl:
         self._schedule(progress.due_ms)
         if self.term is None:
             return
-        self._owner = progress.owner
+        self._owner, self._snapshot_floor = progress.owner, progress.snapshot_floor
         if progress.flushed_index:  # until then a new uploader knows nothing of the lag
             self._current_ms = max(self._current_ms, progress.current_ms)
         if self.is_ending and progress.has_ended and progress.flushed_index >= self._wanted_index:

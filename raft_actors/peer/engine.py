@@ -281,7 +281,7 @@ class PeerEngine:
             self._drop_older()
         needed_after = self.feed.applied_index
         if self.copy is not None:
-            if self.copy.needs_first_entry:
+            if self.copy.needs_entry:
                 self.handle(events.Proposed(now_ms=now_ms, proposal_id=OWN_QUESTION, data=b""))
             self.copy.poll(now_ms)
             needed_after = self.copy.needed_after(needed_after)

@@ -150,6 +150,7 @@ class Uploads:
             error=None if status.trouble is None else str(status.trouble),
             has_ended=status.ended,
             needs_snapshot=status.snapshot_pending,
+            snapshot_floor=status.snapshot_floor,
         )
 
     def _uploader_of(self, order: UploadOrder) -> Uploader:

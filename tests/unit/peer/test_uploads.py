@@ -21,6 +21,7 @@ from raft_actors.copy.layout import Life
 from raft_actors.copy.owners import create_claim
 from raft_actors.copy.real_bucket import open_bucket
 from raft_actors.copy.survey import Survey, survey
+from raft_actors.copy.uploader import _SnapshotUpload
 from raft_actors.core.types import LogIndex, MemberId, Role
 from raft_actors.errors import BucketError, Deposed, FlushFailed, PeerFailed
 from raft_actors.peer.environment import Done, PeerOptions
@@ -300,6 +301,22 @@ class TestAPendingLife:
         wait_for(lambda: late.counted == "a")
         self.start(group, "b", 1)
         assert isinstance(first.reported.refusal, LifePending), "the file is of another start"
+
+    def test_counts_although_its_first_snapshot_could_not_be_read(
+        self, unstarted: Group, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """The next snapshot needs another entry, and no caller can write one."""
+        next_object, failures = _SnapshotUpload.next_object, [OSError("bad sector")]
+
+        def fail_once(upload: _SnapshotUpload) -> Any:
+            if failures:
+                raise failures.pop()
+            return next_object(upload)
+
+        monkeypatch.setattr(_SnapshotUpload, "next_object", fail_once)
+        self.start(unstarted, "a", 1, 2, 3)
+        wait_for(lambda: unstarted.leader().counted == "a")
+        assert not failures
 
 
 class TestDeposed:
