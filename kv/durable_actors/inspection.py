@@ -62,10 +62,10 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
 
 
 def read_fields(store: Client, keys: ActorKeys, manifest: ActorManifest) -> dict[str, Any] | None:
-    """Returns the values by path, as of one moment, although an instance may be writing. None: the manifest is no
-    longer this one."""
+    """Returns the values by path, all from one moment, even while an instance writes. Returns None if the manifest
+    has changed meanwhile."""
     prefix, values = keys.prefix(manifest.fields_generation), {}
-    with store.watch(prefix) as watch:  # unlike the pages of a scan, its first state is of one moment
+    with store.watch(prefix) as watch:  # a watch reads all keys at one moment, which a scan does not
         while not watch.synced:
             change = next(watch)
             values[change.key.removeprefix(prefix)] = change.value
