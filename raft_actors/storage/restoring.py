@@ -20,10 +20,10 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from raft_actors.core.effects import Append, HardState, Reset
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Noop, SnapshotMeta
@@ -31,7 +31,7 @@ from raft_actors.core.types import EMPTY_SLOT, GENESIS_ID, DirectoryId, EntryId,
 from raft_actors.errors import RecoveryRejected, StorageError
 from raft_actors.protocol.entries import CHUNK_BYTES_MAX, successor_cluster_id
 from raft_actors.storage.files import Files, closed_after
-from raft_actors.storage.inspection import STAGING_SUFFIX, peek_identity, quarantine
+from raft_actors.storage.inspection import STAGING_SUFFIX
 from raft_actors.storage.interface import Recovered, SnapshotSink
 from raft_actors.storage.wal import FileStorage
 
@@ -61,6 +61,22 @@ class RestoreTarget:
             allow_unsafe_data_dir=self.allow_unsafe_data_dir,
             files=files,
         )
+
+
+class Source(NamedTuple):
+    """The old cluster's state, from an archive, a backup or a member's directory. It can be read only once."""
+
+    genesis: Genesis
+    slots: Collection[MemberId]
+    """The slots of the new group."""
+    snapshot: SnapshotMeta | None
+    chunks: Iterable[bytes | memoryview]
+    """The snapshot's state."""
+    entries: Iterable[Entry] = ()
+    """The log after the snapshot."""
+    term: Term = Term(0)
+    last: EntryId | None = None
+    """The last entry, if the source is a member's directory."""
 
 
 def is_restored(recovered: Recovered) -> bool:
@@ -154,6 +170,18 @@ class RestoreWriter:
         )
 
 
+def stage(target: RestoreTarget, source: Source, first: Command | None = None) -> Genesis:
+    """Writes the complete directory under its temporary name, and returns its genesis.
+
+    Raises the errors of `RestoreWriter` and of reading the source; the unfinished directory is then removed.
+    """
+    with RestoreWriter(target, source.genesis, source.slots, source.snapshot) as restoring:
+        for chunk in source.chunks:
+            restoring.write(chunk)
+        restoring.finish(list(source.entries), source.term, first)
+    return restoring.genesis
+
+
 def genesis_of(
     origin: Genesis, slots: Collection[MemberId], group: str, member_id: MemberId, directory_id: DirectoryId
 ) -> Genesis:
@@ -221,41 +249,11 @@ def settle(target: RestoreTarget) -> None:
         files.sync(parent)
 
 
-# -- from the member's existing directory -----------------------------------------------------------------------------
+# -- the member's existing directory as a source ----------------------------------------------------------------------
 
 
-def restore_in_place_of(
-    target: RestoreTarget,
-    open_old: Callable[[], FileStorage],
-    first: Command | None = None,
-    before_renames: Callable[[Genesis], None] = lambda _: None,
-) -> Genesis:
-    """Restores a new cluster's directory from the old directory, then quarantines the old one. Returns the new genesis.
-
-    `open_old` opens the old directory; see `RestoreWriter.finish` for `first`. A retry completes an interrupted call.
-    Raises `RecoveryRejected`, errors from opening and reading, or OSError; the old directory's data is then unchanged.
-    """
-    if is_ready_to_rename(target):
-        settle(target)
-        with closing(target.open(target.path)) as storage:
-            assert storage.recovered.genesis is not None, "a restored directory has a genesis"
-            return storage.recovered.genesis
-    if peek_identity(target.path, group=target.group, member_id=target.member_id) is None:
-        raise RecoveryRejected(
-            f"member {target.member_id} of group {target.group!r} has no data directory at {target.path}: "
-            "check data_dir, or recover from another member"
-        )
-    with closing(open_old()) as storage:
-        genesis = _restore_from(target, storage, first)
-        before_renames(genesis)
-        directory_id = storage.recovered.incarnation.directory_id
-        quarantine(target.path, group=target.group, member_id=target.member_id, directory_id=directory_id)
-        settle(target)
-    return genesis
-
-
-def _restore_from(target: RestoreTarget, storage: FileStorage, first: Command | None) -> Genesis:
-    """Restores a new directory beside the open `storage`, from its content. Returns the new genesis."""
+def member_source(target: RestoreTarget, storage: FileStorage) -> Source:
+    """Returns all that the member's old directory holds. `storage` must stay open. Raises `RecoveryRejected`."""
     old, snapshot = storage.recovered, storage.recovered.snapshot
     if old.genesis is None:
         raise RecoveryRejected(
@@ -268,14 +266,16 @@ def _restore_from(target: RestoreTarget, storage: FileStorage, first: Command | 
             f"member {target.member_id} of group {target.group!r} was removed from the group, according to its own "
             "log: recover from another member"
         )
-    covered = LogIndex(0) if snapshot is None else snapshot.last.index
-    with RestoreWriter(target, old.genesis, slots, snapshot) as restoring:
+
+    def chunks() -> Iterator[bytes | memoryview]:
         if snapshot is not None:
-            with closing(storage.open_snapshot(snapshot.last.index)) as source:
-                for chunk in source.chunks():
-                    restoring.write(chunk)
-        restoring.finish([entry for entry in old.entries if entry.index > covered], old.hard_state.term, first)
-    return restoring.genesis
+            with closing(storage.open_snapshot(snapshot.last.index)) as file:
+                yield from file.chunks()
+
+    covered = GENESIS_ID if snapshot is None else snapshot.last
+    entries = [entry for entry in old.entries if entry.index > covered.index]
+    last = entries[-1].id if entries else covered
+    return Source(old.genesis, slots, snapshot, chunks(), entries, old.hard_state.term, last)
 
 
 def configuration_of(recovered: Recovered, genesis: Genesis) -> Configuration:

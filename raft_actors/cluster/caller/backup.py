@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 from ray.exceptions import GetTimeoutError, RayError, RayTaskError
@@ -24,7 +25,7 @@ from raft_actors.application.snapshot_transfer import read_snapshot
 from raft_actors.cluster.actors import MemberAnswers, peers_of
 from raft_actors.cluster.caller.lifecycle import member_rows, members_of
 from raft_actors.cluster.caller.recovery import confirmed_membership
-from raft_actors.cluster.caller.restoring import ask_restorer, restorer_of
+from raft_actors.cluster.caller.restoring import RESTORER_TIMEOUT_S, STEP_TIMEOUT_S, ask_restorer, restorer_of
 from raft_actors.cluster.nodes import live_nodes, pin_to_labels, survey, there
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import takes
@@ -35,13 +36,12 @@ from raft_actors.errors import (
     HeadUnreachable,
     NoQuorum,
     OperationError,
-    RaftActorsError,
     RecoveryRejected,
     SnapshotFailed,
     SnapshotGone,
     UnknownGroup,
 )
-from raft_actors.network.actors import answers_of, begin, find_actor, get, require_ray
+from raft_actors.network.actors import answer_of, answers_of, begin, find_actor, get, require_ray
 from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
 from raft_actors.protocol.application_messages import AskSlice, ClusterId, Restore
 from raft_actors.protocol.codec import Malformed
@@ -61,11 +61,6 @@ POLL_S: Final = 0.05
 SAVE_CALL_S: Final = 30.0
 """Timeout of one call to a member. The snapshot continues after a timeout, and the call is retried."""
 ASK_TIMEOUT_S: Final = 5.0
-WRITES_AHEAD_MAX: Final = 2
-"""Chunks in flight to a restorer: one chunk travels while the previous one is written."""
-RESTORER_TIMEOUT_S: Final = 120.0
-"""How long a restorer may take to begin, to write a chunk or to abandon its work, even on a slow disk."""
-FINISH_TIMEOUT_S: Final = 3600.0
 ENDING_S: Final = 10.0
 """Seconds to wait for Ray to free the names of killed actors."""
 
@@ -249,34 +244,24 @@ def restore_group(reader: BackupReader, options: GroupOptions, *, on_bytes: OnCo
         f"a group {group!r} runs on this Ray cluster already: restore under another name, or first shut that group "
         "down and delete its data"
     )
-    member, where = MemberId(0), _where(options)
+    where = _where(options)
     _reject_what_runs(group, rejection)
-    with restorer_of(options, member, where, rejection=rejection) as restorer:
+    with restorer_of(options, where, rejection=rejection) as restorer:
         _reject_data(options, rejection)
-        slots = tuple(MemberId(number) for number in range(options.members))
-        what = f"restoring {reader.path}"
-        header = reader.snapshot_header
+        what, header = f"restoring {reader.path}", encode_header(reader.snapshot_header)[0]
+        ask_restorer(lambda: restorer.open_backup.remote(header), STEP_TIMEOUT_S, what)
+        restored = restorer.restore.remote()
         try:
-            ask_restorer(lambda: restorer.acquire_ownership.remote(header.genesis.cluster_id), FINISH_TIMEOUT_S, what)
-            ask_restorer(lambda: restorer.begin.remote(encode_header(header)[0], slots), RESTORER_TIMEOUT_S, what)
-            under_way: deque[Any] = deque()
-            for number, chunk in enumerate(reader.chunks()):
-                under_way.append((restorer.write.remote(number, chunk), len(chunk)))
-                while len(under_way) > WRITES_AHEAD_MAX:
-                    _written(under_way, on_bytes, what)
-            while under_way:
-                _written(under_way, on_bytes, what)
-            ask_restorer(restorer.finish.remote, FINISH_TIMEOUT_S, what)
+            for chunk in chain(reader.chunks(), [None]):  # the reader has verified the whole file before the None
+                if not ask_restorer(partial(restorer.feed.remote, chunk), RESTORER_TIMEOUT_S, what):
+                    break
+                if chunk is not None:
+                    on_bytes(len(chunk))
         except BaseException:
-            with suppress(RaftActorsError):  # the restorer may be dead; the next attempt removes its leftovers
-                ask_restorer(restorer.abandon.remote, RESTORER_TIMEOUT_S, what)
+            begin(restorer, "release")
+            answer_of(restored, RESTORER_TIMEOUT_S)  # the restorer removes the unfinished directory
             raise
-
-
-def _written(under_way: deque[Any], on_bytes: OnCount, what: str) -> None:
-    ref, size = under_way.popleft()
-    ask_restorer(lambda: ref, RESTORER_TIMEOUT_S, what)
-    on_bytes(size)
+        ask_restorer(lambda: restored, STEP_TIMEOUT_S, what)
 
 
 def _where(options: GroupOptions) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from typing import Final
 
 from raft_actors.cluster.actors import ask_membership, peers_of
 from raft_actors.cluster.caller.lifecycle import member_rows
-from raft_actors.cluster.caller.restoring import ask_restorer, restorer_of
+from raft_actors.cluster.caller.restoring import STEP_TIMEOUT_S, ask_restorer, restorer_of
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode, contents_of, live_nodes, survey, there
 from raft_actors.cluster.options import GroupOptions
@@ -32,8 +32,6 @@ QUORUM_TIMEOUT_S: Final = 3.0
 POLL_S: Final = 0.1
 INSPECT_TIMEOUT_S: Final = 60.0
 """Seconds allowed for reading a data directory, which may hold a large log."""
-BOOTSTRAP_TIMEOUT_S: Final = 3600.0
-"""Seconds allowed for writing the new cluster's directory. A crash of the restorer is reported at once."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,12 +135,10 @@ def carry_out(plan: RecoveryPlan, options: GroupOptions) -> Genesis:
     """
     stop_without_quorum(plan.group)
     rejection = f"group {plan.group!r} is being started by another process: shut it down, then recover it again"
-    with restorer_of(options, plan.member, there(plan.node.node_id), rejection=rejection) as restorer:
+    with restorer_of(options, there(plan.node.node_id), rejection=rejection) as restorer:
         what = f"recovering group {plan.group!r} on node {plan.node.address}"
-        if plan.chosen is not None:  # otherwise the generation has begun, and only the last rename is missing
-            origin, last = bytes.fromhex(plan.chosen.cluster or ""), plan.chosen.last
-            ask_restorer(lambda: restorer.acquire_ownership.remote(origin, last), BOOTSTRAP_TIMEOUT_S, what)
-        genesis: Genesis = ask_restorer(restorer.recover.remote, BOOTSTRAP_TIMEOUT_S, what)
+        ask_restorer(lambda: restorer.open_member.remote(plan.member), STEP_TIMEOUT_S, what)
+        genesis: Genesis = ask_restorer(restorer.restore.remote, STEP_TIMEOUT_S, what)
         return genesis
 
 

@@ -1,6 +1,10 @@
 """Creates and calls the restorer, the actor that writes a group's first data directory during a restore or a recovery.
 
 See also: what the restorer does (restore/restorer.py), when a restore is allowed (backup.py, recovery.py).
+
+The keeper's actor name is the mutex for starting a group (keeper/actor.py), and a caller's restorer takes that name. A
+concurrent start therefore sees what looks like a keeper that is still starting, and waits. The restorer dies with its
+driver, which releases the mutex.
 """
 
 from __future__ import annotations
@@ -10,24 +14,25 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-import ray
 from ray.exceptions import GetTimeoutError, RayActorError, RayError, RayTaskError
 
+from raft_actors.cluster import restore
 from raft_actors.cluster.caller.shutdown import NAME_WAIT_S, end_keeper
 from raft_actors.cluster.nodes import own_variables
 from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.restore.restorer import Restorer
-from raft_actors.core.types import MemberId
 from raft_actors.errors import AlreadyExists, RaftActorsError, RecoveryRejected
-from raft_actors.network.actors import IN_NO_GROUP, create_or_find, get
+from raft_actors.network.actors import IN_NO_GROUP, answer_of, begin, create_or_find, get
 from raft_actors.network.names import NAMESPACE, keeper_name
 
 NAME_POLL_S: Final = 0.05
-RayRestorer: Any = ray.remote(concurrency_groups={"admin": 2}, max_concurrency=1)(Restorer)  # calls run in order
+RESTORER_TIMEOUT_S: Final = 120.0
+"""How long a restorer may take to write a chunk or to abandon its work, even on a slow disk."""
+STEP_TIMEOUT_S: Final = 3600.0
+"""Seconds allowed for acquiring ownership, and for writing the directory. A restorer's crash is reported at once."""
 
 
 @contextmanager
-def restorer_of(options: GroupOptions, member_id: MemberId, where: dict[str, Any], *, rejection: str) -> Iterator[Any]:
+def restorer_of(options: GroupOptions, where: dict[str, Any], *, rejection: str) -> Iterator[Any]:
     """Runs the group's restorer for the duration of the block, placed by the actor options in `where`.
 
     Raises `AlreadyExists` with the message `rejection` if the group has a keeper that is not shutting down. The group
@@ -35,14 +40,17 @@ def restorer_of(options: GroupOptions, member_id: MemberId, where: dict[str, Any
     """
     deadline_s = time.monotonic() + NAME_WAIT_S
     name = keeper_name(options.group)
-    actor_options = {"name": name, "namespace": NAMESPACE, "max_restarts": 0, "num_cpus": 0, **IN_NO_GROUP}
-    actor_class = RayRestorer.options(**{**actor_options, **own_variables(), **where})
-    while not (made := create_or_find(name, lambda: actor_class.remote(options, member_id)))[1]:
+    actor_options = {"name": name, "namespace": NAMESPACE, "max_restarts": 0, **IN_NO_GROUP}
+    actor_class = restore.RayRestorer.options(**{**actor_options, **own_variables(), **where})
+    while not (made := create_or_find(name, lambda: actor_class.remote(options)))[1]:
         if time.monotonic() >= deadline_s:
             raise AlreadyExists(rejection)
         time.sleep(NAME_POLL_S)
     try:
         yield made[0]
+    except BaseException:
+        answer_of(begin(made[0], "release"), RESTORER_TIMEOUT_S)
+        raise
     finally:
         end_keeper(options.group, made[0])  # the group is started next, and its keeper needs the name
 

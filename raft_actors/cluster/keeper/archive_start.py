@@ -4,9 +4,9 @@ Before any member exists, the keeper compares the data directories on the nodes 
 local data, restores the archive, or creates an empty group. To write to the archive, the start acquires ownership of
 it, which begins a new generation.
 
-Never:  a call to the bucket, because the keeper's node may lack the credentials or the mount. A helper actor,
-        `NewGeneration`, makes those calls on a member's node. Nor a decision while any member has an actor: the group
-        is running then, and its own keeper would supersede it.
+Never:  a call to the bucket, because the keeper's node may lack the credentials or the mount. The restorer makes
+        those calls on a member's node. Nor a decision while any member has an actor: the group is running then, and its
+        own keeper would supersede it.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from raft_actors.cluster.nodes import (
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
 from raft_actors.cluster.restore import probing
-from raft_actors.cluster.restore.new_generation import Decision, NewGeneration, about_this_cluster
+from raft_actors.cluster.restore.restorer import Decision, RayRestorer, about_this_cluster
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration
@@ -63,7 +63,7 @@ STALLED_S: Final = 90.0
 """After this many seconds without progress, a step's time counts towards the start's timeout again. A single call to
 the bucket times out sooner."""
 STEP_S_MAX: Final = 600.0
-"""After this many seconds without progress, the helper actor is killed and the start is retried."""
+"""After this many seconds without progress, the restorer is killed and the start is retried."""
 READ_S: Final = 120.0
 """Seconds that a node may take to read its data directories. A node that takes longer is asked again."""
 POLL_S: Final = 0.1
@@ -172,8 +172,8 @@ class ArchiveStart:
         self._uri = location.uri(options.group)
         self._earlier_starts: Mapping[str, EntryId] = {}
         """The earlier starts that ran on the local data being resumed, each with its last log entry."""
-        self._helper: Any = None
-        """The `NewGeneration` actor, which dies with the keeper. It outlives `apply` only for a new, empty group, to
+        self._restorer: Any = None
+        """The `Restorer` actor, which dies with the keeper. It outlives `apply` only for a new, empty group, to
         hold ownership of the archive until `begin_new_group`."""
         self._probed: set[str] = set()
         """Ids of the nodes that have just passed the start's probe."""
@@ -315,7 +315,7 @@ class ArchiveStart:
         """Applies the decision. Writes the generation's record before any rename (hazards.md#archive-ahead)."""
         if decision.action is Action.RESTORE:
             self.progress = f"downloading {self._uri}"
-            cluster_id = self._call("download")
+            cluster_id = self._call("stage")
             self._require_no_more_data(held)
             self._call("begin", cluster_id)
         elif decision.action is Action.ADOPT:
@@ -332,7 +332,7 @@ class ArchiveStart:
         if decision.action is Action.RESTORE:
             self._call("settle")
         if decision.action is not Action.CREATE:
-            self._end_helper()
+            self._end_restorer()
         self.decision = decision
         self.is_pending = decision.needs_flush or decision.action is Action.RESTORE
         self.excuses.begin()
@@ -350,7 +350,7 @@ class ArchiveStart:
         Returns False if this keeper does not own the archive, because Ray restarted the keeper or another start has
         acquired ownership. The caller must then kill the empty members and start over.
         """
-        if self._helper is None:
+        if self._restorer is None:
             return False
         try:
             self._call("begin", cluster_id)
@@ -364,22 +364,22 @@ class ArchiveStart:
             return False
         finally:
             self.progress = None
-        self._end_helper()
+        self._end_restorer()
         return True
 
     def abandon(self) -> None:
         """Releases ownership of the archive if the start stopped before it began a generation."""
-        if self._helper is not None:
-            answer_of(begin(self._helper, "release"), RELEASE_S)
-            self._end_helper()
+        if self._restorer is not None:
+            answer_of(begin(self._restorer, "release"), RELEASE_S)
+            self._end_restorer()
 
     def _preview(self, nodes: Sequence[RayNode], local: LocalState, *, may_resume: bool) -> Decision:
-        """Probes the archive from `nodes`, and returns the decision that a helper on the first node would make.
+        """Probes the archive from `nodes`, and returns the decision that a restorer on the first node would make.
 
         If the probe fails on every node, the bucket itself is failing. Local data that can resume then does so anyway.
         """
         self.abandon()
-        self._helper = self._new_helper(nodes[0])
+        self._restorer = self._new_restorer(nodes[0])
         try:
             self._call("probe", nodes)
         except BucketError as failure:
@@ -442,13 +442,13 @@ class ArchiveStart:
                 self.excuses.note(None)
 
     def _call(self, step: str, *arguments: Any) -> Any:
-        """Calls the helper's method `step`, and reports its progress while waiting. Raises the method's own error."""
-        ref = getattr(self._helper, step).remote(*arguments)
+        """Calls the restorer's method `step`, and reports its progress while waiting. Raises the method's own error."""
+        ref = getattr(self._restorer, step).remote(*arguments)
         self.excuses.begin()
         while not ray.wait([ref], timeout=POLL_S)[0]:
             if self._stop.is_set():
                 raise Undecided("the group is being shut down")
-            sentence = answer_of(begin(self._helper, "progress"), ASK_S)
+            sentence = answer_of(begin(self._restorer, "activity"), ASK_S)
             self.progress = sentence or self.progress
             if self.excuses.note(self.progress) > STEP_S_MAX:
                 raise TimeoutError(
@@ -460,13 +460,13 @@ class ArchiveStart:
         except RayTaskError as failure:
             raise failure.cause if isinstance(failure.cause, RaftActorsError) else failure from None
 
-    def _new_helper(self, node: RayNode) -> Any:
+    def _new_restorer(self, node: RayNode) -> Any:
         where = there(node.node_id)
-        return ask_head(lambda: RayNewGeneration.options(**where).remote(self._options), once=True)
+        return ask_head(lambda: RayRestorer.options(**where).remote(self._options), once=True)
 
-    def _end_helper(self) -> None:
-        ray.kill(self._helper)
-        self._helper = None
+    def _end_restorer(self) -> None:
+        ray.kill(self._restorer)
+        self._restorer = None
 
     def _warn_of_an_unread_source(self) -> None:
         """Warns that `restore_from` was ignored. A restore test that reused old data would prove nothing."""
@@ -575,6 +575,3 @@ def _ask_for_a_node(pin: Mapping[str, Any]) -> Any:
 @TASK
 def _demand() -> None:
     """Does nothing."""
-
-
-RayNewGeneration: Any = ray.remote(num_cpus=0, max_concurrency=2)(NewGeneration)

@@ -147,7 +147,7 @@ class TestSaveAndRestore:
     ) -> None:
         monkeypatch.setattr(restoring_module, "NAME_WAIT_S", 0.0)
         options = store_options(other, data_dir)
-        restoring = partial(restorer_of, options, MemberId(0), {}, rejection="another one is at it")
+        restoring = partial(restorer_of, options, {}, rejection="another one is at it")
         with restoring() as restorer:
             assert ray.get(restorer.progress.remote())["started"] is False
             with pytest.raises(AlreadyExists, match="another one is at it"), restoring():

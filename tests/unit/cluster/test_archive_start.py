@@ -27,10 +27,10 @@ from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import NEWEST, ArchiveArguments, GroupOptions, archive_options
-from raft_actors.cluster.restore import new_generation, probing
-from raft_actors.cluster.restore.new_generation import SESSION, Decision, NewGeneration
+from raft_actors.cluster.restore import probing, restorer
+from raft_actors.cluster.restore.restorer import SESSION, Decision, Restorer
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions
-from raft_actors.core.entries import Configuration, Member
+from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import (
     ArchiveDamaged,
@@ -44,6 +44,7 @@ from raft_actors.errors import (
     RecoveryRejected,
 )
 from raft_actors.storage.inspection import Holds, inspect_directory, quarantine
+from raft_actors.storage.restoring import Source
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.support import error_cases
@@ -56,7 +57,7 @@ FIRST = MemberId(0)
 
 
 class Died(BaseException):
-    """The keeper's process has ended, and its helper with it."""
+    """The keeper's process has ended, and its restorer with it."""
 
 
 class Site:
@@ -86,9 +87,9 @@ class Site:
         archive = ArchiveOptions(storage_path="/archive")
         return options_of(**{"members": 3, **place, "application": Application, "archive": archive, **others})
 
-    def generation(self, options: GroupOptions) -> NewGeneration:
-        generation = NewGeneration(options)
-        generation._source = self.source.bucket
+    def generation(self, options: GroupOptions) -> Restorer:
+        generation = Restorer(options)
+        generation._other_bucket = self.source.bucket
         generation._bucket, generation.probe = self.path.bucket, self.probe
         return generation
 
@@ -136,7 +137,7 @@ class Site:
 
 
 class InProcess(ArchiveStart):
-    """Its helper is a plain object."""
+    """Its restorer is a plain object."""
 
     def __init__(self, site: Site, options: GroupOptions, maker: str) -> None:
         super().__init__(
@@ -163,22 +164,22 @@ class InProcess(ArchiveStart):
         )
         return machine.has_lost_restored_member(replace(state, is_restoring=self.restored is not None))
 
-    def _new_helper(self, node: RayNode) -> Any:
+    def _new_restorer(self, node: RayNode) -> Any:
         return self.site.generation(self._options)
 
     def _call(self, step: str, *arguments: Any) -> Any:
         self.site.step()
-        return getattr(self._helper, step)(*arguments)
+        return getattr(self._restorer, step)(*arguments)
 
     def abandon(self) -> None:
-        if self._helper is not None:
+        if self._restorer is not None:
             if self.site.steps_left != -1:  # the dead release nothing
-                self._helper.release()
-            self._end_helper()
+                self._restorer.release()
+            self._end_restorer()
 
-    def _end_helper(self) -> None:
-        self._helper._ended.set()
-        self._helper = None
+    def _end_restorer(self) -> None:
+        self._restorer._ended.set()
+        self._restorer = None
 
     def _wait_for_nodes(self, reports: list[NodeReport], until_s: float, *, is_excused: bool) -> None:
         self.waits.append(is_excused)
@@ -194,11 +195,11 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
     monkeypatch.setattr(archive_start, "contents_of", contents_of)
     monkeypatch.setattr(archive_start, "quarantine_on", site.quarantine)
     monkeypatch.setattr(archive_start, "_demand", SimpleNamespace(options=lambda **_: SimpleNamespace(remote=object)))
-    monkeypatch.setattr(new_generation, "about_this_cluster", lambda: {SESSION: site.session or site.keeper})
+    monkeypatch.setattr(restorer, "about_this_cluster", lambda: {SESSION: site.session or site.keeper})
     monkeypatch.setattr(archive_start, "about_this_cluster", dict)
-    monkeypatch.setattr(new_generation, "_now_us", lambda: rig.Path.now_us(site.path))
-    monkeypatch.setattr(new_generation, "this_node", lambda: NODES[0])
-    monkeypatch.setattr(new_generation, "any_passes", lambda *_: False)
+    monkeypatch.setattr(restorer, "_now_us", lambda: rig.Path.now_us(site.path))
+    monkeypatch.setattr(restorer, "this_node", lambda: NODES[0])
+    monkeypatch.setattr(restorer, "any_passes", lambda *_: False)
     monkeypatch.setattr(archive_start, "live_nodes", lambda: site.nodes)
     monkeypatch.setattr(archive_start, "survey", lambda *_: site.reports())
     return site
@@ -235,7 +236,7 @@ class TestARestore:
         def reject(*_: object) -> None:
             raise BucketError("gone")
 
-        monkeypatch.setattr(NewGeneration, "begin", reject)
+        monkeypatch.setattr(Restorer, "begin", reject)
         with pytest.raises(BucketError):
             site.start()
         assert not (site.root / "g" / "0").exists()
@@ -302,7 +303,7 @@ class TestARestore:
             site.start(placement=tuple(node.labels for node in NODES))
         assert site.path.survey().listing.highest_owner == 1
 
-    @pytest.mark.parametrize("step", ["acquire_ownership", "download"])
+    @pytest.mark.parametrize("step", ["acquire_ownership", "stage"])
     def test_gives_way_to_data_that_a_node_brings_meanwhile(
         self, site: Site, monkeypatch: pytest.MonkeyPatch, step: str
     ) -> None:
@@ -310,15 +311,15 @@ class TestARestore:
         site.path.now_s += DEAD_S
         before, place, away = site.holds(), site.root / "g" / "0", site.root / "away"
         place.rename(away)
-        absent, real = site.nodes.pop(), getattr(NewGeneration, step)
+        absent, real = site.nodes.pop(), getattr(Restorer, step)
 
-        def joins(generation: NewGeneration) -> Any:
+        def joins(generation: Restorer) -> Any:
             site.nodes.append(absent)
             away.rename(place)
             return real(generation)
 
         with monkeypatch.context() as patch:
-            patch.setattr(NewGeneration, step, joins)
+            patch.setattr(Restorer, step, joins)
             with pytest.raises(Undecided, match="meanwhile"):
                 site.start()
         assert (site.start().restored, site.holds(), site.owner_of_the_directory()) == (None, before, 4)
@@ -338,7 +339,7 @@ class TestARestore:
             await real(*arguments)
             raise BucketUnreachable("503")
 
-        monkeypatch.setattr(new_generation, "POLL_S", 0.01)
+        monkeypatch.setattr(restorer, "POLL_S", 0.01)
         monkeypatch.setattr(site.path.bucket, call, once)
         assert site.start().restored
         assert site.owner_of_the_directory() == 2
@@ -355,7 +356,7 @@ class TestARestore:
                 site.path.bucket.before = None
                 raise failure("no")
 
-        monkeypatch.setattr(new_generation, "POLL_S", 0.01)
+        monkeypatch.setattr(restorer, "POLL_S", 0.01)
         site.path.bucket.before = once
         options = site.start().for_peers()
         assert (site.owner_of_the_directory(), options.generation is None) == (owner, owner == 2)
@@ -433,7 +434,7 @@ class TestRestoreFrom:
                 site.options(restore_from=ArchiveOptions(storage_path=path))
         (tmp_path / "link").symlink_to("/archive")
         with pytest.raises(ConfigError, match="the same place"):
-            NewGeneration(site.options(restore_from=ArchiveOptions(storage_path=str(tmp_path / "link")))).probe(NODES)
+            Restorer(site.options(restore_from=ArchiveOptions(storage_path=str(tmp_path / "link")))).probe(NODES)
 
 
 class TestARejection:
@@ -487,9 +488,14 @@ class TestARejection:
     ) -> None:
         site.start()
         site.probe_failure = kind("no rights", node=probing.name_of(NODES[node]))
-        monkeypatch.setattr(new_generation, "any_passes", lambda *_: others_pass)
+        monkeypatch.setattr(restorer, "any_passes", lambda *_: others_pass)
         with contextlib.nullcontext() if resumes else pytest.raises(kind):
             assert "no rights" in site.start().warnings[0]
+
+
+def acquire_for(generation: Restorer, cluster_id: bytes, last: EntryId | None) -> None:
+    genesis = Genesis(cluster_id=cluster_id, group="g", configuration=voters(1), settings=b"")
+    generation._acquire_for(Source(genesis, [FIRST], None, (), last=last))
 
 
 class TestAStateFromElsewhere:
@@ -509,7 +515,7 @@ class TestAStateFromElsewhere:
         ids = {"earlier": site.old.cluster_id, "newest": site.another_generation().cluster_id, "foreign": bytes(16)}
         generation = site.generation(site.options(take_over=take_over))
         with contextlib.nullcontext() if claims else pytest.raises(ArchiveRejected, match="take_over"):
-            generation.acquire_for(ids[origin], None if is_backup else EntryId(Term(99), LogIndex(99)))
+            acquire_for(generation, ids[origin], None if is_backup else EntryId(Term(99), LogIndex(99)))
         generation.release()
         assert site.path.survey().listing.highest_owner == 2 + claims
 
@@ -518,8 +524,8 @@ class TestAStateFromElsewhere:
 def test_a_recovery_gives_up_no_flushed_write_unasked(site: Site, terms: int, entries: int) -> None:
     end, generation = site.old.history.entries[-1].id, site.generation(site.options())
     with pytest.raises(RecoveryRejected, match="flushed writes"):
-        generation.acquire_for(site.old.cluster_id, EntryId(Term(end.term + terms), LogIndex(end.index + entries)))
-    generation.acquire_for(site.old.cluster_id, end)
+        acquire_for(generation, site.old.cluster_id, EntryId(Term(end.term + terms), LogIndex(end.index + entries)))
+    acquire_for(generation, site.old.cluster_id, end)
     generation.release()
 
 

@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from raft_actors.core.entries import Command, Configuration, Entry, Member, Noop, SnapshotMeta
+from raft_actors.cluster.restore.restorer import Restorer
+from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Noop, SnapshotMeta
 from raft_actors.core.state import State
 from raft_actors.core.types import EMPTY_SLOT, GENESIS_ID, CoreSettings, DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import RecoveryRejected, StorageError
@@ -31,7 +32,6 @@ from raft_actors.storage.restoring import (
     RestoreTarget,
     RestoreWriter,
     is_restored,
-    restore_in_place_of,
     settle,
 )
 from raft_actors.storage.wal import FileStorage
@@ -60,6 +60,7 @@ from tests.support.storage.logs import (
     take_snapshot,
     vote,
 )
+from tests.unit.cluster.options import options_of
 
 PLACES = tuple(MemberId(number) for number in range(3))
 BEHIND = (command(2, 4, 300), entry(3, 5, CONFIGURATION), command(3, 6, 500))
@@ -80,7 +81,7 @@ FAULTY = Beside(path=PATH + ".place", group=GROUP, member_id=MEMBER, segment_byt
 
 def place_at(folder: Path) -> RestoreTarget:
     return RestoreTarget(
-        path=str(folder / "group" / "0"),
+        path=str(folder / GROUP / "0"),
         group=GROUP,
         member_id=MEMBER,
         segment_bytes_max=600,
@@ -275,7 +276,7 @@ class TestADirectory:
         place = place_at(tmp_path)
         with pytest.raises(KeyError), RestoreWriter(place, GENESIS, PLACES, meta(2, 3)):
             raise KeyError
-        assert list((tmp_path / "group").iterdir()) == []
+        assert list((tmp_path / GROUP).iterdir()) == []
 
     def test_two_have_different_clusters(self, tmp_path: Path) -> None:
         ids = {found(place_at(tmp_path / str(number))).genesis.cluster_id for number in range(3)}
@@ -302,11 +303,23 @@ def holds(storage: FileStorage) -> list[Any]:
     return [covered, read_snapshot(storage, covered), commands]
 
 
+def recover(place: RestoreTarget) -> Genesis:
+    """Takes the steps of `kv.recover`, in this process."""
+    root = str(Path(place.path).parents[1])
+    restorer = Restorer(replace(options_of(1, data_dir=root, allow_unsafe_data_dir=True), group=GROUP))
+    try:
+        restorer.open_member(place.member_id)
+        return restorer.restore()
+    finally:
+        if restorer._old is not None:  # as the end of the restorer's process would
+            restorer._old.close()
+
+
 class TestInPlaceOfAnotherOne:
     def test_continues_with_all_that_the_other_held(self, tmp_path: Path) -> None:
         place = place_at(tmp_path)
         before = old_directory(place)
-        genesis = restore_in_place_of(place, lambda: place.open(place.path))
+        genesis = recover(place)
         assert [member.member_id for member in genesis.configuration.members] == [0, 1, 2, 3]
         assert genesis.settings == b"limits"
         new, old = place.open(place.path), place.open(place.path + QUARANTINE_SUFFIX)
@@ -325,18 +338,18 @@ class TestInPlaceOfAnotherOne:
     def test_one_that_is_empty_or_was_removed_is_rejected_and_stays(self, tmp_path: Path) -> None:
         place = place_at(tmp_path)
         with pytest.raises(RecoveryRejected, match="has no data directory at"):
-            restore_in_place_of(place, lambda: place.open(place.path))
+            recover(place)
         place.open(place.path).close()
         with pytest.raises(RecoveryRejected, match="never belonged to a cluster"):
-            restore_in_place_of(place, lambda: place.open(place.path))
+            recover(place)
         storage = place.open(place.path)
         storage.write_genesis(GENESIS)
         without = Configuration(members=CONFIGURATION.members[1:])
         storage.write([vote(1), append(entry(1, 1, without))])
         storage.close()
         with pytest.raises(RecoveryRejected, match="was removed from the group"):
-            restore_in_place_of(place, lambda: place.open(place.path))
-        assert os.listdir(tmp_path / "group") == ["0"]
+            recover(place)
+        assert os.listdir(tmp_path / GROUP) == ["0"]
 
     def test_what_it_holds_can_be_looked_at_before(self, tmp_path: Path) -> None:
         place = place_at(tmp_path)
@@ -393,7 +406,7 @@ class TestKilledAtEachStep:
             steps.stop_at = number
             with steps.watched(monkeypatch):
                 try:
-                    restore_in_place_of(place, lambda place=place: place.open(place.path))  # type: ignore[misc]
+                    recover(place)
                     break
                 except MachineStopped:
                     pass
@@ -404,7 +417,7 @@ class TestKilledAtEachStep:
                 assert not os.path.exists(place.path + QUARANTINE_SUFFIX)
             else:
                 assert peek_identity(place.path + QUARANTINE_SUFFIX, group=GROUP, member_id=MEMBER) == before
-            genesis = restore_in_place_of(place, lambda place=place: place.open(place.path))  # type: ignore[misc]
+            genesis = recover(place)
             storage = place.open(place.path)
             assert storage.recovered.genesis == genesis
             assert genesis.cluster_id != GENESIS.cluster_id

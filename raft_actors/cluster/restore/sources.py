@@ -1,0 +1,80 @@
+"""Reads each of the three sources of a restore as a `Source`: the archive, a backup, and a member's old directory.
+
+See also: the steps that are the same for all sources (restorer.py), the layout of the directory that they write
+          (raft_actors/storage/restoring.py).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import suppress
+from itertools import chain
+from typing import Final, TypeVar
+
+from raft_actors.archive.bucket import complete
+from raft_actors.archive.reading import PointReader
+from raft_actors.cluster.compatibility import judge_archive
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.core.types import MemberId
+from raft_actors.errors import DirectoryLocked, RaftActorsError, RecoveryRejected
+from raft_actors.storage.backups import header_of
+from raft_actors.storage.inspection import peek_identity, read_settings
+from raft_actors.storage.restoring import RestoreTarget, Source
+from raft_actors.storage.wal import FileStorage
+
+T = TypeVar("T")
+
+LOCK_WAIT_S: Final = 15.0
+"""Seconds to wait for an exiting process to release its lock on a data directory."""
+LOCK_POLL_S: Final = 0.1
+
+
+def archive_source(options: GroupOptions, reader: PointReader) -> Source:
+    """Reads only the restore point's header at once. Raises the errors of `PointReader` and `judge_archive`."""
+    header = complete(reader.header())
+    count = judge_archive(options, header.genesis.settings, header.meta.configuration)
+    entries = chain.from_iterable(_blocking(reader.entries()))
+    return Source(header.genesis, _slots(count), header.meta, _blocking(reader.chunks()), entries)
+
+
+def backup_source(options: GroupOptions, header: bytes, chunks: Iterable[bytes]) -> Source:
+    decoded = header_of(header)
+    return Source(decoded.genesis, _slots(options.members), decoded.meta, chunks)
+
+
+def open_old_directory(options: GroupOptions, target: RestoreTarget) -> FileStorage:
+    """Opens the member's directory for `member_source`, waiting for an exiting process to release the lock.
+
+    Raises `RecoveryRejected`, `IncompatibleVersion`, and the errors of opening a directory.
+    """
+    if peek_identity(target.path, group=target.group, member_id=target.member_id) is None:
+        raise RecoveryRejected(
+            f"member {target.member_id} of group {target.group!r} has no data directory at {target.path}: "
+            "check data_dir, or recover from another member"
+        )
+    settings = None
+    with suppress(RaftActorsError, OSError):  # opening the directory repairs or reports the damage
+        settings = read_settings(target.path, group=target.group, member_id=target.member_id)
+    if settings is not None:  # check the version first, because opening a directory writes to it
+        options.application.check_settings(settings)
+    deadline_s = time.monotonic() + LOCK_WAIT_S
+    while True:
+        try:
+            return target.open(target.path)
+        except DirectoryLocked:
+            if time.monotonic() > deadline_s:
+                raise
+            time.sleep(LOCK_POLL_S)
+
+
+def _slots(count: int) -> list[MemberId]:
+    return [MemberId(number) for number in range(count)]
+
+
+def _blocking(items: AsyncIterator[T]) -> Iterator[T]:
+    async def take() -> T | None:
+        return await anext(items, None)
+
+    while (item := complete(take())) is not None:
+        yield item
