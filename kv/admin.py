@@ -134,9 +134,9 @@ def start(
         faults: Whether to allow fault injection: `raft_actors.faults.connect` can then cut network links and kill
             processes.
         allow_pickle: Whether the client may pickle and unpickle values.
-        replace_after_s: If set, a member that has not answered for this many seconds (at least 5) is replaced by a new,
-            empty member, on the same node or on a node without a member. At most a minority of the members is replaced.
-            By default, no member is replaced automatically.
+        replace_after_s: Seconds (at least 5) after which a member that does not answer is replaced, on its own machine
+            or on a free one; `math.inf` means never. By default a member is replaced only if its node is gone, after
+            30 s, and only without a `placement`. The value is stored in the log, and a later start can change it.
         must_exist: Whether to raise `NotFound` instead of creating a new store, if the store is not running and has
             neither local data nor an archive.
         runtime_env: Ray runtime environment for the members. They do not inherit the runtime environment of this job.

@@ -184,7 +184,7 @@ def restore_snapshot(
         options = store_options(
             name,
             wanted,
-            members=len(reader.snapshot_header.meta.configuration.members) if members is None else members,
+            members=len(reader.snapshot_header.meta.configuration.slots()) if members is None else members,
             data_dir=data_dir,
             placement=placement,
             record_dir=record_dir,

@@ -29,6 +29,7 @@ from raft_actors.cluster.caller.group import (
     dropped_archive,
     group_status,
     low_priority,
+    shared_machine,
 )
 from raft_actors.cluster.keeper.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
@@ -107,7 +108,7 @@ def examine(group: str) -> Findings:
     ]
     if found.runs:
         _examine_relays(found)
-        _examine_members(found)
+        _examine_members(found, [report.node for report in reports])
     return found
 
 
@@ -208,7 +209,7 @@ def _ms(action: Callable[[], object]) -> float:
 # -- members --------------------------------------------------------------------------------------------------
 
 
-def _examine_members(found: Findings) -> None:
+def _examine_members(found: Findings, nodes: Sequence[RayNode]) -> None:
     members = group_status(found.group)
     fsync = {row["node"]: row.get("fsync_ms") for row in found.nodes}
     paths = {row["directory_id"]: row["path"] for row in found.data}
@@ -234,6 +235,7 @@ def _examine_members(found: Findings) -> None:
             (found.risks if member.pressure == "low" else found.problems).append(member.warning)
     found.problems.extend({member.keeper_failure for member in members if member.keeper_failure})
     found.risks.extend(filter(None, (low_priority(members), dropped_archive(members), archive_loss(members))))
+    found.risks.extend(filter(None, [shared_machine(found.group, members, nodes)]))
     found.risks.extend(quota_risks(found.group, members))
     if (problem := archive_problem(members)) is not None:
         found.problems.append(problem)

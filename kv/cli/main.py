@@ -21,9 +21,10 @@ from ray.exceptions import RayActorError, RayError
 from raft_actors import kv
 from raft_actors._version import __version__
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.group import MemberStatus, shared_machine
 from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
 from raft_actors.cluster.caller.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
+from raft_actors.cluster.nodes import live_nodes
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError, UnknownGroup
@@ -160,8 +161,8 @@ for command in (archive, bench, demo, dump, load, recover, snapshot, top, *actor
     "replace_after_s",
     type=float,
     metavar="SECONDS",
-    help="Automatically replace a member that has not responded for this many seconds (at least 5) with a new, empty "
-    "member. [default: never]",
+    help="Replace a member that has not responded for this many seconds (at least 5; inf means never). This also "
+    "changes the setting of a running store. [default: 30, and only if the member's node is gone]",
 )
 @click.option(
     "--must-exist",
@@ -259,13 +260,14 @@ def status(common: Common) -> None:
     with common.connected():
         found = kv.status(common.name)
         hint = "" if found.has_quorum else _recovery_hint(common.name)
+        crowded = shared_machine(common.name, found.members, live_nodes())
     superseded = next(filter(None, (member.superseded for member in found.members)), None)
     with preserve_exit_code(0 if found.has_quorum and not superseded else NO):
         common.show(found.rows(), STATUS_COLUMNS)
         say(f"Keeper: {found.keeper_phase or 'no answer'}.")
         if found.keeper_failure:
             say(found.keeper_failure)
-        for warning in filter(None, (member.warning for member in found.members)):
+        for warning in filter(None, (crowded, *(member.warning for member in found.members))):
             say(warning)
         if not superseded and (sentence := found.archive_problem or archive_progress(found.members)):
             say(sentence)
@@ -484,6 +486,27 @@ def replace(common: Common, member_id: int, node: str | None) -> None:
     """
     _change(common, _with_progress(Members.replace), member_id, FILL_TIMEOUT_S, node=node)
     say(f"Replaced member {member_id} of store {common.name!r}. It is a voter again, with a new data directory.")
+
+
+@member.command()
+@command_options
+def rebalance(common: Common) -> None:
+    """Spread the members over more machines.
+
+    Members that share a machine move to machines without a member, while the store serves requests. Use this after the
+    store has started on a lone head, and workers have joined. A member that moves gets a new id, and keeps its new node
+    from being scaled down.
+
+    The command waits for 300 seconds unless --timeout is given. If it is interrupted, the moves continue; follow them
+    with `raft-kv member list`.
+    """
+    with common.connected(), showing_progress() as on_progress:
+        members = kv.membership(common.name)
+        machines = members.rebalance(timeout_s=common.timeout or FILL_TIMEOUT_S, on_progress=on_progress)
+        rows = _rows(common, members)
+    common.show(rows, MEMBER_COLUMNS)
+    more = " Add machines to give each member its own." if machines < len(rows) else ""
+    say(f"Members of store {common.name!r}: {len(rows)}. Machines that they are on: {machines}.{more}")
 
 
 @cli.command("move-leader")

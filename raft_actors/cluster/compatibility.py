@@ -45,4 +45,4 @@ def judge_archive(options: GroupOptions, settings: bytes, configuration: Configu
             differences=lines,
         )
     is_named = "members" in options.expected or options.placement is not None
-    return options.members if is_named else len(configuration.members)
+    return options.members if is_named else len(configuration.slots())

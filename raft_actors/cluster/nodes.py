@@ -5,9 +5,11 @@ Never:  choosing a member's node (placement.py); killing an actor that may still
 
 from __future__ import annotations
 
+import math
 import os
+import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeVar
 
 import ray
@@ -45,6 +47,9 @@ NOT_READ: Final = "the member's data directory was not read within"
 """The start of the message for a directory that could not be read in time. Such a directory may well be intact."""
 PIN_AMOUNT: Final = 0.001
 """The amount of a node's `node:<address>` resource that an actor requests in order to be pinned to the node."""
+HEAD_RESOURCE: Final = "node:__internal_head__"
+MARKET_TYPE_LABEL: Final = "ray.io/market-type"
+SPOT_MARKET_TYPES: Final = ("spot", "preemptible")
 TASK: Final[Any] = ray.remote(num_cpus=0, max_retries=0)
 """Turns a function into a Ray task. Apply it at import time: each use stores another copy of the function on Ray's head
 node."""
@@ -88,12 +93,14 @@ def state_of(actor: Any) -> ActorState | None:
         return None
 
 
-def draining_nodes() -> frozenset[str]:
-    """Returns the ids of the nodes that Ray is about to stop; empty if this version of Ray does not report them."""
+def draining_nodes() -> dict[str, float]:
+    """Returns the nodes that Ray is about to stop: by node id, the seconds until the deadline, or `math.inf` if there
+    is none. Empty if this version of Ray does not report them."""
     try:
-        return frozenset(ask_head(ray._private.state.state.get_draining_nodes))
+        deadlines_ms: dict[str, int] = ask_head(ray._private.state.state.get_draining_nodes)
     except AttributeError:
-        return frozenset()
+        return {}
+    return {node_id: at_ms / 1000 - time.time() if at_ms else math.inf for node_id, at_ms in deadlines_ms.items()}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,6 +112,15 @@ class RayNode:
     labels: Mapping[str, str]
     draining: bool = False
     """Whether Ray is about to stop the node. No new actors or tasks are started on a draining node."""
+    stops_in_s: float = field(default=math.inf, compare=False)
+    """Seconds from the listing of the nodes to the deadline of the drain, if there is one."""
+    is_head: bool = False
+    has_gpu: bool = False
+
+    @property
+    def is_spot(self) -> bool:
+        """Whether the node's label says that its provider may reclaim it at any time."""
+        return self.labels.get(MARKET_TYPE_LABEL, "").lower() in SPOT_MARKET_TYPES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,6 +168,9 @@ def live_nodes() -> list[RayNode]:
             address=row["NodeManagerAddress"],
             labels=dict(row.get("Labels") or {}),
             draining=row["NodeID"] in draining,
+            stops_in_s=draining.get(row["NodeID"], math.inf),
+            is_head=HEAD_RESOURCE in row["Resources"],
+            has_gpu=row["Resources"].get("GPU", 0) > 0,
         )
         for row in ask_head(ray.nodes)
         if row["Alive"]
@@ -188,6 +207,12 @@ def run_on(node: RayNode, task: Any, *arguments: Any, once: bool = False) -> Any
     """
     options = there(node.node_id)
     return ask_head(lambda: task.options(**options).remote(*arguments), once=once)
+
+
+def preferably_on_the_head() -> dict[str, Any]:
+    """Returns options for an actor that runs on Ray's head node while that node is there, and else on any node."""
+    heads = [node.node_id for node in live_nodes() if node.is_head]
+    return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node_id=heads[0], soft=True)} if heads else {}
 
 
 def pin_to_address(address: str) -> dict[str, Any]:

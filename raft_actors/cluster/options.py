@@ -109,7 +109,7 @@ class GroupOptions:
     """The persister: opens a member's directory (raft_actors.storage)."""
     record_dir: str | None
     replace_after_s: float | None = None
-    """Seconds that a voter may be silent before the keeper replaces it automatically; None: never replace."""
+    """Seconds that a voter may be silent before the keeper replaces it; None: only if its node is gone (repairs.py)."""
     faults: bool = False
     """Whether a fault injector may intercept the group's calls."""
     must_exist: bool = False

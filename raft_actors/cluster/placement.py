@@ -108,6 +108,15 @@ def _in_words(held: Sequence[Held]) -> str:
     return " and ".join(sorted(f"{node.address}:{found.path}" for node, found in held))
 
 
+def preference(node: RayNode) -> tuple[bool, bool, bool, str, str]:
+    """The sort key that puts the best nodes for a member first.
+
+    The head is never scaled down. A spot node may be reclaimed at any time. And a member keeps its node from being
+    scaled down, which costs most on a node with a GPU.
+    """
+    return not node.is_head, node.is_spot, node.has_gpu, node.address, node.node_id
+
+
 def first_pin(member_id: MemberId, placement: Placement, reports: Sequence[NodeReport]) -> dict[str, Any]:
     """Returns the actor options for a member of a new group: its labels from `placement`, or else an address, chosen so
     that the members are spread over the machines.
@@ -116,25 +125,38 @@ def first_pin(member_id: MemberId, placement: Placement, reports: Sequence[NodeR
     and server on different machines.
     """
     wanted = {} if placement is None else placement[member_id]
-    addresses = sorted({report.node.address for report in reports if _matches(wanted, report.node)})
+    nodes = sorted((report.node for report in reports if _matches(wanted, report.node)), key=preference)
+    addresses = list(dict.fromkeys(node.address for node in nodes))
     if placement is not None and len(addresses) < 2:
         return pin_to_labels(wanted)
+    if not addresses:
+        raise RuntimeError("all nodes that were checked for the new group have left the Ray cluster")
     return pin_to_address(addresses[member_id % len(addresses)])
 
 
 def for_empty_slot(
-    member_id: MemberId, selector: str | None, placement: Placement, reports: Sequence[NodeReport], busy: Counter[str]
+    member_id: MemberId,
+    selector: str | None,
+    placement: Placement,
+    nodes: Sequence[RayNode],
+    occupied: Sequence[RayNode],
+    failures: Mapping[str, int],
 ) -> RayNode | None:
     """Chooses a new member's node: the requested node, else a node with the member's labels, else the least busy node.
 
-    `busy` holds the number of other members by node id. Returns None if the requested node is not alive.
+    `occupied` holds the node of each other member. `failures` says, by node id, how many new members have failed to
+    start there; such a node is tried last. Returns None if none of `nodes` is the requested node.
     """
-    nodes = [report.node for report in reports]
     if selector is not None:
         nodes = [node for node in nodes if names(selector, node)]
     elif placement is not None and member_id < len(placement):
         nodes = [node for node in nodes if _matches(placement[member_id], node)] or nodes
-    return min(nodes, key=lambda node: (busy[node.node_id], node.address, node.node_id), default=None)
+    by_machine, by_node = Counter(node.address for node in occupied), Counter(node.node_id for node in occupied)
+
+    def cost(node: RayNode) -> tuple[object, ...]:
+        return failures.get(node.node_id, 0), by_machine[node.address], by_node[node.node_id], preference(node)
+
+    return min(nodes, key=cost, default=None)
 
 
 def names(selector: str, node: RayNode) -> bool:
@@ -156,6 +178,11 @@ def pin_of(member_id: MemberId, node: RayNode, placement: Placement, nodes: Sequ
             if [each for each in nodes if _matches(labels, each) and not each.draining] == [node]:
                 return pin_to_labels(labels)
     return pin_to_address(node.address)
+
+
+def is_draining(address: str | None, nodes: Sequence[RayNode]) -> bool:
+    """Whether the machine with this address has live nodes, and Ray is draining all of them."""
+    return {node.draining for node in nodes if node.address == address} == {True}
 
 
 def is_unschedulable(actor: ActorState, nodes: Sequence[RayNode]) -> bool:
@@ -196,12 +223,15 @@ def placement_risks(
 
 
 def _on_few_machines(placed: Placed) -> Iterator[str]:
-    for address, members in _grouped({member_id: each.node.address for member_id, each in placed.items()}):
+    for risk in shared_machines({member_id: each.node.address for member_id, each in placed.items()}, len(placed)):
+        yield f"{risk}; for fault tolerance, run each member on its own machine"
+
+
+def shared_machines(addresses: Mapping[MemberId, str], size: int) -> Iterator[str]:
+    """Describes each machine that has several of these members. The group has `size` voters."""
+    for address, members in _grouped(addresses):
         if len(members) > 1:
-            yield (
-                f"{members_named(members)} share the machine {address}: {_what_its_loss_means(members, placed)}; for "
-                "fault tolerance, run each member on its own machine"
-            )
+            yield f"{members_named(members)} share the machine {address}: {_what_its_loss_means(members, size)}"
 
 
 def _in_few_zones(placed: Placed, reports: Sequence[NodeReport]) -> Iterator[str]:
@@ -232,10 +262,10 @@ def _without_a_volume(placed: Placed) -> Iterator[str]:
         )
 
 
-def _what_its_loss_means(members: Sequence[MemberId], placed: Placed) -> str:
-    if len(placed) - len(members) < majority(len(placed)):
+def _what_its_loss_means(members: Sequence[MemberId], size: int) -> str:
+    if size - len(members) < majority(size):
         return "the group does not survive its loss"
-    return f"its loss would stop {len(members)} of {len(placed)} members"
+    return f"its loss would stop {len(members)} of {size} members"
 
 
 def _grouped(keys: Mapping[MemberId, str]) -> list[tuple[str, list[MemberId]]]:

@@ -7,7 +7,7 @@ See also: which configuration is in force (configuration.py), bytes on a disk (r
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from raft_actors.core.types import EMPTY_SLOT, DirectoryId, EntryId, LogIndex, MemberId, Term
 
@@ -17,6 +17,8 @@ ENTRY_OVERHEAD_BYTES: Final = 64
 MEMBER_BYTES: Final = 32
 """What one member of a configuration entry costs, rounded up."""
 
+ANNOTATIONS_BYTES_MAX: Final = 1024
+"""Largest size of a configuration's annotations."""
 
 COUNT_MAX: Final = 2**62
 """Highest index or stamp accepted from outside; it leaves headroom to keep counting within eight bytes."""
@@ -54,11 +56,22 @@ class Member:
         return self.directory_id == EMPTY_SLOT
 
 
+class Move(NamedTuple):
+    """The slot `target` is to take over from the slot `source`. A move ends when either slot is removed."""
+
+    source: MemberId
+    target: MemberId
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Configuration:
     """Members of the group, from the entry that carries them on (dissertation §4.1). Sorted by member id."""
 
     members: tuple[Member, ...]
+    moves: tuple[Move, ...] = ()
+    """The moves in progress, sorted. They change no majority (docs/internals/adr/0050)."""
+    annotations: bytes = b""
+    """What the keeper must remember about the group; the core never looks inside."""
     _served: tuple[Member, ...] = field(init=False, repr=False, compare=False)
     _voters: tuple[Member, ...] = field(init=False, repr=False, compare=False)
     _voting: frozenset[DirectoryId] = field(init=False, repr=False, compare=False)
@@ -74,6 +87,10 @@ class Configuration:
             )
         if any(member.is_empty and member.voter for member in self.members):
             raise ValueError("an empty slot cannot be a voter: give the member a directory id, or set voter=False")
+        moving = [member_id for move in self.moves for member_id in move]
+        if len(set(moving).intersection(ids)) != len(moving) or list(self.moves) != sorted(self.moves):
+            raise ValueError(f"moves must be sorted, and name listed slots, each at most once, got {self.moves}")
+        require_short_annotations(self.annotations)
         voters = tuple(member for member in self.members if member.voter)
         object.__setattr__(self, "_served", served)  # cached, because every message needs these
         object.__setattr__(self, "_voters", voters)
@@ -98,6 +115,18 @@ class Configuration:
     def served(self) -> tuple[Member, ...]:
         """The members that have a directory."""
         return self._served
+
+    def slots(self, preferred: MemberId | None = None) -> list[MemberId]:
+        """The slots that make up the group's size. Of a move's two slots, only the source is included, unless the
+        target is `preferred`."""
+        extra = {move.source if move.target == preferred else move.target for move in self.moves}
+        return [member.member_id for member in self.members if member.member_id not in extra]
+
+
+def require_short_annotations(annotations: bytes) -> None:
+    """Raises `ValueError` if a configuration cannot hold these annotations."""
+    if len(annotations) > ANNOTATIONS_BYTES_MAX:
+        raise ValueError(f"annotations may take at most {ANNOTATIONS_BYTES_MAX} bytes, got {len(annotations)}")
 
 
 Payload: TypeAlias = Command | Noop | Configuration
@@ -137,8 +166,8 @@ class Entry:
         match self.payload:
             case Command(data=data):
                 return ENTRY_OVERHEAD_BYTES + len(data)
-            case Configuration(members=members):
-                return ENTRY_OVERHEAD_BYTES + MEMBER_BYTES * len(members)
+            case Configuration(members=members, annotations=annotations):
+                return ENTRY_OVERHEAD_BYTES + MEMBER_BYTES * len(members) + len(annotations)
             case Noop():
                 return ENTRY_OVERHEAD_BYTES
 

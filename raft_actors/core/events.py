@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from raft_actors.core.entries import Member, SnapshotMeta
+from raft_actors.core.entries import Member, SnapshotMeta, require_short_annotations
 from raft_actors.core.messages import Envelope
 from raft_actors.core.types import DirectoryId, FreeSpace, Incarnation, LogIndex, MemberId, RequestId, RpcId, WriteSeq
 
@@ -233,7 +233,25 @@ class RemoveSlot:
     member_id: MemberId
 
 
-Change: TypeAlias = AddMember | Promote | RemoveMember | RemoveSlot
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BeginMove:
+    """Add the empty slot `target`, and record that it is to take over from the slot `source`."""
+
+    source: MemberId
+    target: MemberId
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Annotate:
+    """Replace the configuration's annotations. The members stay as they are."""
+
+    annotations: bytes
+
+    def __post_init__(self) -> None:
+        require_short_annotations(self.annotations)
+
+
+Change: TypeAlias = AddMember | Promote | RemoveMember | RemoveSlot | BeginMove | Annotate
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

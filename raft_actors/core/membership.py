@@ -40,7 +40,8 @@ replacement has the same index. Then the directories decide, since a change name
 A member that returns with another disk is another voter: the smaller group first removes the old directory, then adds
 the new directory. Both at once would change two voters. In between the slot is empty: a line without a directory,
 vote or address. An empty slot changes no majority. It records in the log that the slot needs a directory, even if the
-process that requested the replacement has since ended (docs/internals/adr/0013).
+process that requested the replacement has since ended (docs/internals/adr/0013). A move in progress and the keeper's
+annotations are recorded in the same way, and change no majority either (docs/internals/adr/0050).
 
 Progress (D9). The leader keeps progress for exactly the members of the configuration in force, by directory. At the
 append it forgets a removed member and starts a new member from scratch, whatever that slot held before.
@@ -72,19 +73,28 @@ from typing import assert_never
 
 from raft_actors.core.configuration import majority
 from raft_actors.core.effects import ChangeRejected, ChangeRejection, ChangeStarted, Effect
-from raft_actors.core.entries import Configuration, Member, Noop
-from raft_actors.core.events import AddMember, Change, ChangeRequested, Promote, RemoveMember, RemoveSlot
+from raft_actors.core.entries import Configuration, Member, Move, Noop
+from raft_actors.core.events import (
+    AddMember,
+    Annotate,
+    BeginMove,
+    Change,
+    ChangeRequested,
+    Promote,
+    RemoveMember,
+    RemoveSlot,
+)
 from raft_actors.core.progress import Progress
 from raft_actors.core.replication import append_as_leader, broadcast, feed_all
 from raft_actors.core.roles import become_follower
 from raft_actors.core.state import Leading, State
-from raft_actors.core.types import EMPTY_SLOT
+from raft_actors.core.types import EMPTY_SLOT, MemberId
 
 # -- what a change makes of a configuration --------------------------------------------------------------------------
 
 
 def after_change(configuration: Configuration, change: Change) -> Configuration | ChangeRejection:
-    """Returns the next configuration, which differs by one line, or the reason to reject the change."""
+    """Returns the next configuration, which differs by at most one line, or the reason to reject the change."""
     match change:
         case AddMember(member=member):  # a slot is taken by one directory at a time
             line = configuration.find(member.member_id)
@@ -106,8 +116,7 @@ def after_change(configuration: Configuration, change: Change) -> Configuration 
                 return ChangeRejection.NOT_MEMBER
             if configuration.voters() == (line,):  # without a voter, nothing could be committed again (bug D12)
                 return ChangeRejection.LAST_VOTER
-            empty = Member(member_id=line.member_id, directory_id=EMPTY_SLOT, voter=False)
-            return _with(configuration, empty if keep_slot else None, instead_of=line)
+            return _with(configuration, _empty_slot(line.member_id) if keep_slot else None, instead_of=line)
         case RemoveSlot(member_id=member_id):
             line = configuration.find(member_id)
             if line is None:
@@ -115,6 +124,15 @@ def after_change(configuration: Configuration, change: Change) -> Configuration 
             if not line.is_empty:  # the slot was filled meanwhile: the caller must remove its directory
                 return ChangeRejection.ALREADY_MEMBER
             return _with(configuration, None, instead_of=line)
+        case BeginMove(source=source, target=target):
+            if configuration.find(source) is None:
+                return ChangeRejection.NOT_MEMBER
+            if configuration.find(target) is not None or any(source in move for move in configuration.moves):
+                return ChangeRejection.ALREADY_MEMBER
+            larger = _with(configuration, _empty_slot(target), instead_of=None)
+            return replace(larger, moves=tuple(sorted((*configuration.moves, Move(source, target)))))
+        case Annotate(annotations=annotations):
+            return replace(configuration, annotations=annotations)
         case _:
             assert_never(change)
 
@@ -124,7 +142,16 @@ def _with(configuration: Configuration, new: Member | None, *, instead_of: Membe
     lines = [line for line in configuration.members if line != instead_of]
     if new is not None:
         lines.append(new)
-    return Configuration(members=tuple(sorted(lines, key=lambda line: line.member_id)))
+    ids = {line.member_id for line in lines}
+    return Configuration(
+        members=tuple(sorted(lines, key=lambda line: line.member_id)),
+        moves=tuple(move for move in configuration.moves if ids.issuperset(move)),
+        annotations=configuration.annotations,
+    )
+
+
+def _empty_slot(member_id: MemberId) -> Member:
+    return Member(member_id=member_id, directory_id=EMPTY_SLOT, voter=False)
 
 
 # -- the leader appends a change -------------------------------------------------------------------------------------

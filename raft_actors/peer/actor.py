@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 import psutil
@@ -52,7 +52,7 @@ from raft_actors.storage.directory import (
     write_stopped,
     write_superseded,
 )
-from raft_actors.storage.inspection import member_path, peek_identity
+from raft_actors.storage.inspection import goes_with, member_path, peek_identity
 from raft_actors.storage.interface import Storage
 from raft_actors.storage.starts import record_start
 from raft_actors.system import require_calls
@@ -178,7 +178,7 @@ class RayPeer(Peer):
                 )
 
     def describe(self) -> PeerDescription:
-        return {**super().describe(), **_where()}
+        return {**super().describe(), **_where(self._options)}
 
     def made_with(self) -> PeerOptions:
         """Returns this peer's options, for a keeper that is created while the member already runs."""
@@ -259,18 +259,24 @@ def peer_actor_options(name: str) -> dict[str, Any]:
     }
 
 
-def _where() -> ProcessRow:
+def _where(options: PeerOptions) -> ProcessRow:
     context, process = ray.get_runtime_context(), psutil.Process()
     cpu = process.cpu_times()
     return {
         "node_id": context.get_node_id(),
         "node": ray.util.get_node_ip_address(),
+        "goes_with": _goes_with(options.data_dir, options.group, options.member_id),
         "pid": os.getpid(),
         "rss_bytes": process.memory_info().rss,
         "cpu_s": cpu.user + cpu.system,
         "niceness": niceness(),
         "version": __version__,
     }
+
+
+@cache
+def _goes_with(data_dir: str | None, group: str, member_id: MemberId) -> str | None:
+    return goes_with(member_path(data_dir, group, member_id))
 
 
 class _Node:

@@ -15,8 +15,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from raft_actors.core.entries import Configuration, Member
-from raft_actors.core.events import AddMember, ChangeRequested, Question, RemoveSlot
+from raft_actors.core.entries import Configuration, Member, Move
+from raft_actors.core.events import AddMember, BeginMove, ChangeRequested, Question, RemoveSlot
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.errors import ConfigError
@@ -51,6 +51,14 @@ class Membership:
     """Whether that configuration is committed; until then the leader accepts no other change."""
     commit_index: LogIndex
     lines: tuple[MemberLine, ...]
+    moves: tuple[Move, ...] = ()
+    annotations: bytes = b""
+    """`moves` and `annotations` are those of the configuration."""
+
+    @property
+    def size(self) -> int:
+        """The number of members that the group should have. The two slots of a move count as one."""
+        return len(self.lines) - len(self.moves)
 
     def line(self, member_id: int) -> MemberLine | None:
         """The line of this slot, or None."""
@@ -90,6 +98,8 @@ def membership_of(state: State, now_ms: int) -> Membership | None:
         committed=configurations.in_force_index <= state.commit_index,
         commit_index=state.commit_index,
         lines=tuple(lines),
+        moves=configurations.in_force.moves,
+        annotations=configurations.in_force.annotations,
     )
 
 
@@ -115,7 +125,9 @@ def well_formed(question: Question) -> Question:
         raise _no_question(question) from rejection
     match copy:
         case ChangeRequested(
-            change=AddMember(member=Member(member_id=member_id)) | RemoveSlot(member_id=member_id)
+            change=AddMember(member=Member(member_id=member_id))
+            | RemoveSlot(member_id=member_id)
+            | BeginMove(target=member_id)
         ) if member_id > MEMBER_ID_MAX:
             raise _no_question(question)
     return copy
@@ -145,7 +157,7 @@ class Invitations:
         self._state = state
         self._ports = ports
         self._under_way: dict[MemberId, DirectoryId] = {}
-        """The directory being invited, by slot. A call to a reslotd directory may never end if its process is
+        """The directory being invited, by slot. A call to a replaced directory may never end if its process is
         stopped; that call does not block inviting the replacement."""
         self._invited_ms: dict[MemberId, int] = {}
 

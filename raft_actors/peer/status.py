@@ -124,6 +124,8 @@ class ProcessRow(TypedDict):
     """Ray's id of the node."""
     node: str
     """Address of the node."""
+    goes_with: str | None
+    """Either "container" or "pod" if the member's data is lost when the container or pod stops; otherwise None."""
     pid: int
     rss_bytes: int
     cpu_s: float

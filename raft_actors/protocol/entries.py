@@ -22,7 +22,7 @@ from hashlib import blake2b
 from struct import Struct
 from typing import Final
 
-from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Noop, Payload
+from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Move, Noop, Payload
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, MemberId
 from raft_actors.protocol.codec import FRAME_BYTES_MAX
 
@@ -61,6 +61,9 @@ _ENTRY: Final = Struct("<BBqIQQI")  # version, payload kind, stamp, read lease, 
 _COMMAND, _NOOP, _CONFIGURATION = 1, 2, 3
 _COUNT: Final = Struct("<H")
 _MEMBER: Final = Struct("<I16sB")  # member id, directory id, voter
+_EXTENDED: Final = 0x8000
+"""Set in a configuration's member count if moves and annotations follow the members."""
+_MOVE: Final = Struct("<II")  # source, target
 _LENGTH: Final = Struct("<I")
 
 ENTRY_BYTES_MIN: Final = _ENTRY.size
@@ -158,11 +161,20 @@ def read_entries(data: bytes, at: int, count: int) -> tuple[Entry, ...]:
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """Encode the member count, then one record per member."""
-    parts = [_COUNT.pack(len(configuration.members))]
+    """Encode the member count, then one record per member, then the moves and annotations if there are any."""
+    is_extended = bool(configuration.moves or configuration.annotations)
+    parts = [_COUNT.pack(len(configuration.members) | (_EXTENDED if is_extended else 0))]
     for member in configuration.members:
         assert len(member.directory_id) == DIRECTORY_ID_BYTES, f"directory id of {len(member.directory_id)} bytes"
         parts.append(_MEMBER.pack(member.member_id, member.directory_id, member.voter))
+    if is_extended:
+        moves = b"".join(_MOVE.pack(*move) for move in configuration.moves)
+        parts += (
+            _LENGTH.pack(len(moves)),
+            moves,
+            _LENGTH.pack(len(configuration.annotations)),
+            configuration.annotations,
+        )
     return b"".join(parts)
 
 
@@ -177,6 +189,7 @@ def _read_configuration(data: bytes, at: int, end: int) -> tuple[Configuration, 
     if end - at < _COUNT.size:
         raise CodecError("configuration cut off before its count")
     (count,) = _COUNT.unpack_from(data, at)
+    is_extended, count = count & _EXTENDED, count & ~_EXTENDED
     at += _COUNT.size
     if count * _MEMBER.size > end - at:
         raise CodecError(f"configuration of {count} members cut off: {end - at} bytes left")
@@ -187,8 +200,15 @@ def _read_configuration(data: bytes, at: int, end: int) -> tuple[Configuration, 
             Member(member_id=MemberId(member_id), directory_id=DirectoryId(directory_id), voter=boolean_of(voter))
         )
         at += _MEMBER.size
+    packed_moves = annotations = b""
+    if is_extended:
+        packed_moves, at = _read_bytes(data, at)
+        annotations, at = _read_bytes(data, at)
+        if at > end or len(packed_moves) % _MOVE.size or not (packed_moves or annotations):
+            raise CodecError("the moves and annotations of a configuration are cut off or missing")
+    moves = tuple(Move(*pair) for pair in _MOVE.iter_unpack(packed_moves))
     try:
-        return Configuration(members=tuple(members)), at
+        return Configuration(members=tuple(members), moves=moves, annotations=annotations), at
     except ValueError as rejection:
         raise CodecError(f"impossible configuration: {rejection}") from rejection
 

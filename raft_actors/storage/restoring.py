@@ -262,7 +262,7 @@ def _restore_from(target: RestoreTarget, storage: FileStorage, first: Command | 
             f"member {target.member_id} of group {target.group!r} never belonged to a cluster, so its data directory "
             "is empty: recover from another member"
         )
-    slots = [member.member_id for member in configuration_of(old, old.genesis).members]
+    slots = configuration_of(old, old.genesis).slots(preferred=target.member_id)
     if target.member_id not in slots:
         raise RecoveryRejected(
             f"member {target.member_id} of group {target.group!r} was removed from the group, according to its own "

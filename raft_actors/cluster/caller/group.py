@@ -24,6 +24,7 @@ from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.shared_client import Requester, shared_caller
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
 from raft_actors.cluster.actors import MemberAnswers
+from raft_actors.cluster.annotations import DYNAMIC_SETTINGS
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.lifecycle import (
     ASK_TIMEOUT_S,
@@ -39,9 +40,10 @@ from raft_actors.cluster.caller.lifecycle import (
     start_group,
     waited_for,
 )
-from raft_actors.cluster.caller.membership import Members
+from raft_actors.cluster.caller.membership import Members, change_settings
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.descriptions import SILENT
+from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.options import (
     MEMBERS_DEFAULT,
     ArchiveArguments,
@@ -53,14 +55,14 @@ from raft_actors.cluster.options import (
     run_root,
 )
 from raft_actors.cluster.phases import AWAITING_LEADER, PhaseReporter
-from raft_actors.cluster.placement import members_named
+from raft_actors.cluster.placement import members_named, shared_machines
 from raft_actors.cluster.recorder import start_recorder
 from raft_actors.config import RaftConfig
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId, WriteClass
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout, Superseded, UnknownGroup
 from raft_actors.network.actors import NICENESS_VARIABLE, begin_named, find_actor, get, head_timeout
-from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
+from raft_actors.network.names import check_group, keeper_name, peer_name, server_name, shell_command
 from raft_actors.protocol import rejections
 from raft_actors.protocol.batches import raw_batch
 from raft_actors.protocol.client_messages import ANSWER, CONSISTENCIES, Consistency, Done, encode_submit
@@ -146,9 +148,9 @@ def start(
         allow_unsafe_data_dir: Whether `data_dir` may be on tmpfs, on a network file system or below a world-writable
             directory.
         record_dir: Directory in which to record the run, for `analysis`. By default nothing is recorded.
-        replace_after_s: If set, a member that has not answered for this many seconds (at least 5) is replaced by a new,
-            empty member, on the same node or on a node without a member. At most a minority of the members is replaced.
-            By default, no member is replaced automatically.
+        replace_after_s: Seconds (at least 5) after which a member that does not answer is replaced, on its own machine
+            or on a free one; `math.inf` means never. By default a member is replaced only if its node is gone, after
+            30 s, and only without a `placement`. The value is stored in the log, and a later start can change it.
         faults: Whether to allow fault injection: `raft_actors.faults.connect` can then cut network links and kill
             processes.
         must_exist: Whether to raise `NotFound` instead of creating a new group, if the group is not running and has
@@ -738,6 +740,19 @@ def low_priority(rows: Sequence[MemberStatus]) -> str | None:
     )
 
 
+def shared_machine(group: str, rows: Sequence[MemberStatus], nodes: Sequence[RayNode]) -> str | None:
+    """Returns a warning if running voters share a machine in a Ray cluster of several machines; otherwise None."""
+    voters = _voters(rows)
+    machines = {MemberId(row.id): row.node for row in rows if row.id in voters and row.state == "running" and row.node}
+    addresses = {node.address for node in nodes if not node.draining}
+    if len(addresses) < 2:
+        return None
+    cure = "" if addresses - {*machines.values()} else "add a machine, and then "
+    for risk in shared_machines(machines, len(voters)):
+        return f"{risk}; {cure}spread the members with {shell_command(group, 'member rebalance')}"
+    return None
+
+
 def dropped_archive(rows: Sequence[MemberStatus]) -> str | None:
     """Returns a warning if the group had an archive but was last started without `storage_path`; otherwise None."""
     for path in filter(None, (row.dropped_archive for row in rows)):
@@ -798,6 +813,8 @@ def start_and_write(
     how = start_group(options, given, deadline, phases)
     phases.report(AWAITING_LEADER)
     index = _committed_write(options.group, deadline.at_s, timeout_s, phases)
+    if settings := {option: float(given[option]) for option in DYNAMIC_SETTINGS if option in given}:
+        change_settings(options.group, settings, deadline.at_s)
     _warn(options.group, how)
     if options.record_dir is not None:
         start_recorder(options.group, how, options.members, options.record_dir, options.config.to_dict())

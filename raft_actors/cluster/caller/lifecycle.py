@@ -36,8 +36,10 @@ from raft_actors.cluster.actors import (
     peers_of,
     peers_were_made_with,
 )
+from raft_actors.cluster.annotations import DYNAMIC_SETTINGS
 from raft_actors.cluster.caller.shutdown import end_keeper
 from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
+from raft_actors.cluster.nodes import preferably_on_the_head
 from raft_actors.cluster.options import IN_THE_LOG, Began, GroupOptions, StartProgress, differences
 from raft_actors.cluster.phases import STARTING_KEEPER, STARTING_MEMBERS, STOPPED, SUPERVISING, PhaseReporter
 from raft_actors.cluster.placement import members_named
@@ -112,6 +114,7 @@ def start_group(options: GroupOptions, given: Mapping[str, Any], deadline: Deadl
     `ConfigError`, `IncompatibleVersion`, `StartTimeout`, `StartFailed`, `NotFound` or `UnsupportedEnvironment`.
     """
     require_ray()
+    given = {option: value for option, value in given.items() if option not in DYNAMIC_SETTINGS}
     options = replace(options, expected={option: value for option, value in given.items() if option in IN_THE_LOG})
     while True:
         try:
@@ -450,7 +453,8 @@ def could_not_be_made(group: str, why: str) -> StartFailed:
 
 
 def _created(group: str, options: bytes, runtime_env: dict[str, Any] | None) -> tuple[Any, bool]:
-    actor_options = keeper_actor_options(group) | ({"runtime_env": runtime_env} if runtime_env else {})
+    actor_options = keeper_actor_options(group) | preferably_on_the_head()  # anywhere else it keeps a node from idling
+    actor_options |= {"runtime_env": runtime_env} if runtime_env else {}
     return create_or_find(
         keeper_name(group), lambda: RAY_KEEPER.options(**actor_options).remote(*in_fragments(options))
     )

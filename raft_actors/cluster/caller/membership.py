@@ -15,13 +15,15 @@ import inspect
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial, wraps
 from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast
 
+from raft_actors.client.discovery import group_options
 from raft_actors.client.timeouts import limit_s
-from raft_actors.cluster.actors import ask_membership, members_with_actors, peers_of
-from raft_actors.cluster.nodes import live_nodes
+from raft_actors.cluster.actors import ask_members, ask_membership, members_with_actors, peers_of
+from raft_actors.cluster.annotations import Annotations
+from raft_actors.cluster.nodes import live_nodes, survey
 from raft_actors.cluster.options import MEMBERS_MAX
 from raft_actors.cluster.placement import names
 from raft_actors.core.configuration import majority
@@ -38,7 +40,7 @@ from raft_actors.core.events import (
     TransferRequested,
 )
 from raft_actors.core.types import EMPTY_SLOT, MemberId
-from raft_actors.errors import MembershipError, NoLeader, TransferFailed, UnknownGroup
+from raft_actors.errors import MembershipError, NoLeader, StartTimeout, TransferFailed, UnknownGroup
 from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_timeout, require_ray
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, keeper_name, peer_name
@@ -80,6 +82,11 @@ _REJECTIONS: Final[Mapping[ChangeRejection, str]] = {
         "the unreachable members with `raft-kv status`, and bring them back first"
     ),
 }
+
+NOT_PERSISTENT: Final = (
+    "{0.node.address}:{0.group_path} is lost when its {0.goes_with} stops, unlike the members' present disks; mount a "
+    "volume there, or start the group with a storage_path"
+)
 
 TIMEOUT_S: Final = 10.0
 FILL_TIMEOUT_S: Final = 300.0
@@ -223,8 +230,59 @@ class Members:
             MembershipError: `timeout_s` has passed. The keeper continues to fill the slots.
         """
         deadline_s = time.monotonic() + limit_s(timeout_s)
-        for line in self._view(deadline_s).lines:
-            self._fill(line.member_id, None, deadline_s, on_progress)
+        while True:
+            view = self._view(deadline_s)
+            moving = {member_id for move in view.moves for member_id in move}
+            unfilled = [line.member_id for line in view.lines if not line.voter and line.member_id not in moving]
+            if not unfilled:
+                return
+            self._fill(unfilled[0], None, deadline_s, on_progress)
+
+    @_within_timeout
+    def rebalance(self, *, timeout_s: float | None = FILL_TIMEOUT_S, on_progress: Progress | None = None) -> int:
+        """Moves members that share a machine to machines without a member, while the group serves requests.
+
+        Use this method after a group has started on a small Ray cluster, such as a lone head, and workers have joined.
+        A member that moves gets a new id, and keeps its new node from being scaled down.
+
+        Args:
+            timeout_s: Seconds that the call may take.
+            on_progress: Called with a line such as "replicating to member 3: 120 entries behind" when progress changes.
+
+        Returns:
+            The number of machines that the members are on afterwards.
+
+        Raises:
+            MembershipError: The group has a `placement`. Or the free machines cannot run a member, or their disks are
+                lost with their containers. Or `timeout_s` has passed; the keeper then continues.
+        """
+        deadline_s, change_s = self._deadlines(limit_s(timeout_s))
+        taken, free = self._machines(change_s)
+        spread = min(self._view(deadline_s).size, len(taken | free))
+        if spread <= len(taken):
+            return len(taken)
+        self._annotate(lambda annotations: replace(annotations, target_spread=spread), deadline_s)
+        ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
+        reported = ""
+        while True:
+            with _unknown_if(True):
+                view = self._view(deadline_s)
+            if not Annotations.decode(view.annotations).target_spread:
+                return spread
+            joining = next((line for line in view.lines if not line.voter), None)
+            keeper = find_actor(keeper_name(self._group))
+            sentence = "waiting for the keeper" if joining is None else self._how_far(joining, keeper, None)
+            if sentence != reported and on_progress is not None:
+                on_progress(sentence)
+            reported = sentence
+            time.sleep(FILL_POLL_S)
+            if time.monotonic() > deadline_s:
+                raise MembershipError(
+                    f"the members of group {self._group!r} are not on {spread} machines yet, and the timeout has "
+                    f"passed ({reported}): the group continues to move them; see `raft-kv member list`",
+                    outcome="unknown",
+                    retryable=True,
+                )
 
     @_within_timeout
     def remove(self, member_id: int, *, timeout_s: float | None = TIMEOUT_S) -> None:
@@ -385,6 +443,40 @@ class Members:
                 f"no live node matches {node!r}: give a node's address, a node id from `ray list nodes`, or LABEL=VALUE"
             )
 
+    def _machines(self, deadline_s: float) -> tuple[set[str], set[str]]:
+        """Returns the addresses of the members' machines, and of the machines that a member could move to."""
+        options = group_options(self._group, max(0.0, deadline_s - time.monotonic()))
+        if not options or options["placement"] is not None:
+            why = "has a placement, which decides where its members run" if options else "has no keeper that answers"
+            raise MembershipError(
+                f"cannot rebalance group {self._group!r}, because it {why}: move a single member with `raft-kv member "
+                "replace ID --node NODE`"
+            )
+        rows = ask_members(self._group, [line.member_id for line in self._view(deadline_s).lines], ASK_TIMEOUT_S)
+        peers = [row.peer for row in rows if row.peer is not None]
+        taken = {peer["node"] for peer in peers}
+        free = [node for node in live_nodes() if node.address not in taken and not node.draining]
+        needs_disk = options["storage_path"] is None and any(peer["goes_with"] is None for peer in peers)
+        unfit: dict[str, str] = {}
+        for report in survey(free if len(taken) < len(peers) else [], options["data_dir"], self._group):
+            if report.problem is not None or (needs_disk and report.goes_with is not None):
+                unfit[report.node.address] = report.problem or NOT_PERSISTENT.format(report)
+        usable = {node.address for node in free} - unfit.keys()
+        if unfit and not usable:
+            raise MembershipError(
+                f"no member of group {self._group!r} can move to a free machine: {min(unfit.values())}"
+            )
+        return taken, usable
+
+    def _annotate(self, update: Callable[[Annotations], Annotations], deadline_s: float) -> None:
+        """Commits the annotations that `update` returns for the current annotations."""
+
+        def change(view: Membership, _: bool) -> Change | None:
+            current = Annotations.decode(view.annotations)
+            return None if update(current) == current else update(current).as_change()
+
+        self._change(change, deadline_s)
+
     def _view(self, deadline_s: float) -> Membership:
         while True:
             peers = peers_of(self._group)
@@ -465,6 +557,13 @@ class Members:
         now = view.line(wanted.member_id)
         if now is None:
             return None
+        for source, target in view.moves:
+            if wanted.member_id in (source, target):
+                raise MembershipError(
+                    f"member {source} of group {self._group!r} is moving to another machine as member {target}: wait "
+                    "until `raft-kv member list` shows only one of them, and try again",
+                    retryable=True,
+                )
         if now.directory_id != wanted.directory_id:
             if keep_slot:
                 return None
@@ -529,6 +628,20 @@ class Members:
         snapshot = (status or {}).get("snapshot")
         lag = f"{line.lag} entries behind" if line.lag is not None else "no reply to the leader yet"
         return f"replicating to member {line.member_id}: {lag}" + (f", {snapshot}" if snapshot else "")
+
+
+def change_settings(group: str, settings: Mapping[str, float], deadline_s: float) -> None:
+    """Commits these `DYNAMIC_SETTINGS` to the group's log, from where its keeper reads them. Raises
+    `StartTimeout`."""
+    try:
+        Members(group)._annotate(
+            lambda current: replace(current, settings={**current.settings, **settings}), deadline_s
+        )
+    except MembershipError as failure:
+        raise StartTimeout(
+            f"group {group!r} runs, but has not confirmed the new {' and '.join(settings)} in time ({failure})"
+        ) from failure
+    ask(keeper_name(group), "wake", timeout_s=ASK_TIMEOUT_S)
 
 
 def _row(view: Membership, line: MemberLine) -> MemberRow:

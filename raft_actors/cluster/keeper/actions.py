@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.nodes import NodeReport, RayNode
+from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
 from raft_actors.core.entries import Configuration
 from raft_actors.core.types import DirectoryId, MemberId
@@ -125,9 +126,12 @@ class Evacuate:
 
 @dataclass(frozen=True, slots=True)
 class Reconcile:
-    """Add and remove members as the log requires (reconciler.py)."""
+    """Add and remove members as the log and the nodes require (reconciler.py): `Reconciled`."""
 
+    options: GroupOptions
     descriptions: Descriptions
+    gone: frozenset[MemberId]
+    """The members whose node is dead, and whose directory is on no live node."""
 
 
 # -- the archive (archive_start.py) -----------------------------------------------------------------------------------

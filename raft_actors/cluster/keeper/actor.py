@@ -38,6 +38,7 @@ from raft_actors.cluster.keeper.state import KeeperState, Stage
 from raft_actors.cluster.nodes import (
     PROBE_TIMEOUT_S,
     contents_of,
+    draining_nodes,
     last_entries,
     live_nodes,
     preflight,
@@ -46,6 +47,7 @@ from raft_actors.cluster.nodes import (
 )
 from raft_actors.cluster.options import GroupOptions, StartProgress
 from raft_actors.core.types import MemberId
+from raft_actors.errors import HeadUnreachable
 from raft_actors.failures import Failures
 from raft_actors.network.actors import answer_of, begin, detached, find_actor, this_node_id, was_restarted
 from raft_actors.network.names import faults_name, keeper_name, recorder_name, server_name
@@ -57,6 +59,8 @@ START_INTERVAL_S: Final = 0.2
 """Seconds between two checks while the group starts; afterwards the reconciler adds its own pause."""
 AWAY_INTERVAL_S: Final = 1.0
 """Longest extra pause between two checks while a member does not answer, because its node may return at any time."""
+DRAIN_INTERVAL_S: Final = 1.0
+"""Seconds between two questions to Ray's head about new drains."""
 STOP_TIMEOUT_S: Final = 15.0
 RECORDER_S_MAX: Final = 60.0
 """Seconds after the keeper's start at which a recorder is no longer expected."""
@@ -94,7 +98,7 @@ class Keeper:
         self._wakeup = threading.Event()
         self._thread = threading.Thread(target=self._run, name="keeper", daemon=True)
         self._thread.start()
-        self._metrics = MetricsExport(options.group, self._failures)
+        self._metrics = MetricsExport(options.group, self._failures, self._reconciler.repair_counts)
         if self._metrics.is_read():
             self._metrics.start()
 
@@ -102,9 +106,10 @@ class Keeper:
 
     def options(self) -> RunningOptions:
         """Returns the group's options. Values from the members' logs override those given at the start."""
-        public, state = self._options.public(), self._state
+        state = self._state
+        public = state.options.public()
         if state.configuration is not None:
-            public["members"] = len(state.configuration.members)
+            public["members"] = len(state.configuration.slots())
         public["settings"] = None if state.settings is None else state.settings.hex()
         public["likely_leader"] = self._reconciler.leader
         public["recorded"] = self._recorded or time.monotonic() > self._recorder_until_s
@@ -185,9 +190,18 @@ class Keeper:
             self._check()
             if self._state.has_started:
                 away_s = AWAY_INTERVAL_S if self._state.health.is_away else float("inf")
-                self._wakeup.wait(min(self._reconciler.pause_s, away_s))
+                self._pause(min(self._reconciler.pause_s, away_s))
         if self._archive is not None:
             self._archive.release()
+
+    def _pause(self, pause_s: float) -> None:
+        """Waits for the next check. A drain ends the wait, because its notice may be only a few seconds."""
+        until_s = time.monotonic() + pause_s
+        known = {node.node_id for node in self._state.actors.nodes if node.draining}
+        while not self._wakeup.wait(min(DRAIN_INTERVAL_S, until_s - time.monotonic())) and time.monotonic() < until_s:
+            with contextlib.suppress(HeadUnreachable, RayError):  # the next check reports such an error
+                if draining_nodes().keys() - known:
+                    return
 
     def _check(self) -> None:
         """Runs the state machine until it has finished one check."""
@@ -207,8 +221,10 @@ class Keeper:
         """Executes one action, and returns its result if it has one. A stopped keeper starts and moves no member."""
         options, group = self._options, self._options.group
         match action:
-            case do.CreateMember() | do.Evacuate() | do.Reconcile() if self._stop.is_set():
+            case do.CreateMember() | do.Evacuate() if self._stop.is_set():
                 pass
+            case do.Reconcile() if self._stop.is_set():
+                return seen.Reconciled(frozenset())
             case do.ListActors():
                 self._watch_other_actors()
                 return self._list_actors()
@@ -247,8 +263,8 @@ class Keeper:
             case do.Evacuate(going, successors):
                 LOG.warning("group=%s members %s are restarted, because Ray is draining their nodes", group, going)
                 make_leave(self._actors, going, successors)
-            case do.Reconcile(descriptions):
-                self._reconciler.reconcile(descriptions)
+            case do.Reconcile(current, descriptions, gone):
+                return seen.Reconciled(self._reconciler.reconcile(current, descriptions, gone))
             case do.ReviewArchive(reports):
                 return self._archive_start.review(reports)
             case do.AcquireArchive():

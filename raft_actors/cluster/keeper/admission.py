@@ -72,7 +72,7 @@ def judge_data(options: GroupOptions, contents: Mapping[DirectoryId | None, Hold
         return None
     newest = max(readable, key=lambda each: each.last)
     assert newest.configuration is not None, "a directory of a cluster has a configuration"
-    stored: RunningOptions = {"members": len(newest.configuration.members), "settings": (newest.settings or b"").hex()}
+    stored: RunningOptions = {"members": len(newest.configuration.slots()), "settings": (newest.settings or b"").hex()}
     lines = differences(options.expected, stored, options.application, "stored")
     if not lines:
         return None

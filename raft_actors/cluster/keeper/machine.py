@@ -24,11 +24,13 @@ from their answers, so the keeper may crash before or after any action. The keep
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
 from raft_actors.cluster import placement
+from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.compatibility import judge_version
 from raft_actors.cluster.descriptions import SILENT
 from raft_actors.cluster.keeper import actions as do
@@ -137,6 +139,8 @@ class _Transition:
                 self._enter(Stage.LOCATING, do.SurveyNodes())
             case Stage.LOCATING, seen.Surveyed(reports):
                 self._note(reports=reports)
+                not_found = (line.directory_id for line in self._served if not self._directories_of(line))
+                self._set(not_found=frozenset(not_found))
                 self._end_strays(self._strays())
             case Stage.VERIFYING_STRAY, seen.LastEntriesRead([last]):
                 self._end_stray(last)
@@ -157,6 +161,9 @@ class _Transition:
                 member_id, *waiting = self.state.check.recipients
                 self._wait_for(member_id, plan.RECEIVING if rejection is None else rejection)
                 self._send_to(waiting)
+            case Stage.RECONCILING, seen.Reconciled(leaving):
+                self._set(leaving=leaving)
+                self._poll_generation()
             case Stage.FINISHING, seen.GenerationPolled(is_pending):
                 self._set(is_pending=is_pending)
                 self._end_check()
@@ -192,6 +199,10 @@ class _Transition:
         descriptions = plan.of_the_present_cluster(described.descriptions)
         self._note(descriptions=descriptions, actor_states=described.states)
         self._set(configuration=plan.newest_configuration(descriptions) or self.state.configuration)
+        if self.state.configuration is not None:
+            logged: Mapping[str, Any] = Annotations.decode(self.state.configuration.annotations).settings
+            if any(getattr(self.state.options, name) != value for name, value in logged.items()):
+                self._set(options=replace(self.state.options, **logged))
         if (record := plan.record_of(descriptions)) is not None:
             self._set(settings=decode_genesis(record).settings)
         slots = self.state.slots
@@ -229,12 +240,23 @@ class _Transition:
         if self._options.archive is not None:
             self.actions.append(do.UpdateArchiveOptions(descriptions))
         going, successors = plan.leaves(descriptions, actors.nodes, self.state.configuration)
-        if going:
+        if going := [member_id for member_id in going if not self._awaits_successor(member_id)]:
             self.actions.append(do.Evacuate(going, successors))
         draining = [node.node_id for node in actors.nodes if node.draining]
         if actors.own_node_id in draining and len(draining) < len(actors.nodes):
             self.actions.append(do.Exit())
         self._enter(Stage.EVACUATING)
+
+    def _awaits_successor(self, member_id: MemberId) -> bool:
+        """Whether this member is a voter that keeps running on its draining node while the keeper tries to move it."""
+        configuration, nodes = self.state.configuration, self.state.actors.nodes
+        description = self.state.check.descriptions[member_id]
+        if configuration is None or description is None or not self._does_majority_run(configuration):
+            return False
+        is_voter = any(line.directory_id == description["directory_id"] for line in configuration.voters())
+        # On a machine with another live node, Ray restarts the member there, with the same disk.
+        may_move = self._options.placement is None and placement.is_draining(description["node"], nodes)
+        return is_voter and may_move and member_id not in self.state.leaving
 
     def _find_missing_members(self) -> None:
         if has_lost_restored_member(self.state):
@@ -247,7 +269,29 @@ class _Transition:
     def _finish(self) -> None:
         state = self.state
         if state.has_run:
-            self.actions.append(do.Reconcile(state.check.descriptions))
+            self._enter(Stage.RECONCILING, do.Reconcile(state.options, state.check.descriptions, self._gone()))
+        else:
+            self._poll_generation()
+
+    def _gone(self) -> frozenset[MemberId]:
+        """Returns the members whose node is dead, and whose directory is on no live node.
+
+        If a node with an empty disk has taken over the dead node's address, the member's peer runs there.
+        """
+        actors, check = self.state.actors, self.state.check
+        alive = {node.node_id for node in actors.nodes}
+
+        def has_lost_its_node(line: Member) -> bool:
+            actor = check.actor_states.get(line.member_id)
+            is_empty = plan.is_empty(check.descriptions.get(line.member_id)) and line in self._strays()
+            return line.member_id not in actors.peers or (is_empty and actor is not None and not actor.ran_on <= alive)
+
+        lines = () if self.state.configuration is None else self._served
+        missing = (line for line in lines if line.directory_id in self.state.not_found)
+        return frozenset(line.member_id for line in missing if has_lost_its_node(line))
+
+    def _poll_generation(self) -> None:
+        state = self.state
         if state.is_pending and state.configuration is not None:
             self.actions.append(do.PollGeneration(state.configuration))
         self._enter(Stage.FINISHING)
@@ -469,7 +513,9 @@ class _Transition:
         problems = (report.problem for report in self.state.check.reports if report.problem is not None)
         silent = next(problems, "bring that node back")
         command = shell_command(self._options.group, f"member replace {member_id}")
-        return f"the member's data directory is on no live node: {silent}, or replace the member with {command}"
+        advice = f"the member's data directory is on no live node: {silent}, or replace the member with {command}"
+        is_automatic = self._options.placement is None and self._options.replace_after_s != math.inf
+        return f"{advice}; the keeper replaces it by itself once a machine is free" if is_automatic else advice
 
     def _home_of(self, line: Member, last: EntryId | None) -> RayNode | str:
         """Returns the node with the only directory that was found for this member, or the reason why the member cannot

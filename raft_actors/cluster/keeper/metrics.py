@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import importlib.util
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import accumulate
 from typing import Any, Final
 
@@ -34,6 +34,8 @@ TIMEOUT_S: Final = 2.0
 METRICS: Final = {
     "raft_members": "Number of voters in the group.",
     "raft_has_quorum": "1 if a majority of the voters is running and there is a leader, else 0.",
+    "raft_shared_machine": "1 if two running voters are on the same machine, else 0.",
+    "raft_repairs_total": "Membership changes that the keeper made by itself, by `kind`: move, replace, spread ...",
     "raft_archive_lag_seconds": "Time since the archive at `storage_path` last held all committed entries.",
     "raft_archive_failing": "1 if uploads to the archive are failing, else 0.",
     "raft_archive_owner": "The owner number under which the group writes to its archive.",
@@ -92,6 +94,7 @@ def samples(rows: list[MemberAnswers]) -> Iterator[Sample]:
     if voters:
         yield "raft_members", {}, len(voters)
     yield "raft_has_quorum", {}, bool(voters) and leads and len(up) >= majority(len(voters))
+    yield "raft_shared_machine", {}, len({peer["node"] for peer in running if peer["member_id"] in up}) < len(up)
     yield from _archive(running)
     for row in rows:
         member = {"member": str(row.member_id)}
@@ -148,7 +151,9 @@ def _requests(labels: dict[str, str], times: dict[str, Any]) -> Iterator[Sample]
 class MetricsExport:
     """Periodically reports the members' metrics to Ray, until it is stopped or this process exits."""
 
-    def __init__(self, group: str, failures: Failures) -> None:
+    def __init__(self, group: str, failures: Failures, repair_counts: Mapping[str, int]) -> None:
+        """`repair_counts` has a fixed set of keys. The keeper's supervision thread increments its values."""
+        self._repair_counts = repair_counts
         self._failures = failures
         self._group = group
         self._metrics: dict[str, Metric] = {}
@@ -173,6 +178,8 @@ class MetricsExport:
             with self._failures.attempt("the keeper cannot export metrics"):
                 for sample in samples(ask_members(self._group, members_with_actors(self._group), TIMEOUT_S)):
                     self.take(*sample)
+                for kind, total in self._repair_counts.items():
+                    self.take("raft_repairs_total", {"kind": kind}, total)
 
     def take(self, name: str, labels: dict[str, str], value: float) -> None:
         """Sets a gauge, or increments a counter by its growth since the previous sample."""

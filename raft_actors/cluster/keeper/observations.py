@@ -148,6 +148,13 @@ class GenesisAnswered:
 
 
 @dataclass(frozen=True, slots=True)
+class Reconciled:
+    """The voters that should leave their draining nodes now, because no successor will be ready in time."""
+
+    leaving: frozenset[MemberId]
+
+
+@dataclass(frozen=True, slots=True)
 class ArchiveReviewed:
     """What the start would be if the keeper acquired ownership of the archive now."""
 
@@ -201,6 +208,7 @@ Observation: TypeAlias = (
     | NodesChecked
     | AcknowledgedKnown
     | GenesisAnswered
+    | Reconciled
     | ArchiveReviewed
     | ArchiveAcquired
     | ArchiveApplied

@@ -14,8 +14,8 @@ The only harm that a keeper could do is to lose data. These rules prevent that:
 - The keeper kills a member's actors only if the member's slot is empty or unlisted in a *committed* configuration. A
   leader must have confirmed that configuration *after* the actor reported which directory it holds. The same rule
   decides which directory is quarantined (reconciler.py).
-- A voter is removed automatically only if the group was started with `replace_after_s`, and only while the slots
-  without an answering voter, including this voter's slot, are a minority.
+- A silent voter is replaced only while the slots without an answering voter, including this voter's slot, are a
+  minority. repairs.py decides when that happens.
 - A learner has no vote to lose. After a minute without an answer, it is considered lost and is replaced.
 """
 
@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from raft_actors.cluster.descriptions import ALIVE, SILENT, Descriptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Genesis, Member
-from raft_actors.core.events import AddMember, Change, Promote, RemoveMember, RemoveSlot
+from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Promote, RemoveMember, RemoveSlot
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.peer.membership import MemberLine, Membership
 from raft_actors.peer.status import PeerDescription, PeerState
@@ -62,8 +62,8 @@ SILENT_S_MAX: Final = 10.0
 presumably gone."""
 NEWCOMER_S_MAX: Final = 60.0
 """Seconds that a new actor may take to answer. Ray must first schedule and start the actor."""
-PROMOTED_SILENT_MS_MAX: Final = 1000
-"""A member that has been silent for longer is not proposed for promotion, because the leader would reject that."""
+ANSWERING_MS_MAX: Final = 1000
+"""A member that has been silent for longer counts as not answering. The leader would not promote it."""
 
 
 class Undecided(RuntimeError):
@@ -332,7 +332,7 @@ class Seen:
     answered: bool
     """Whether the peer has ever answered, or was created by an earlier keeper."""
     in_the_way: bool
-    """Whether a caller has requested a different node for this slot."""
+    """Whether the peer's node is draining, or a caller has requested a different node for this slot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -359,13 +359,12 @@ def next_steps(
     seen: Mapping[MemberId, Seen],
     *,
     promotion_lag_max: int,
-    replace_after_s: float | None,
-    lost_before: frozenset[DirectoryId] = frozenset(),
+    lost_before: Collection[DirectoryId] = (),
 ) -> list[Step]:
     """Returns the next steps. They include at most one membership change, and there are no steps while the previous
     change is uncommitted.
 
-    `lost_before` holds the members that were already lost at the previous check. Only those are removed, because a
+    `lost_before` holds the learners that were already lost at the previous check. Only those are removed, because a
     leader that has stalled briefly sees all members as silent.
     """
     if not view.committed:
@@ -386,7 +385,7 @@ def next_steps(
             changes.append(Promote(directory_id=line.directory_id))
     changes += [
         RemoveMember(directory_id=directory_id, keep_slot=True)
-        for directory_id in lost(view, replace_after_s)
+        for directory_id in lost_learners(view)
         if directory_id in lost_before
     ]
     return steps + changes[:1]
@@ -395,7 +394,7 @@ def next_steps(
 def _has_caught_up(line: MemberLine, promotion_lag_max: int) -> bool:
     if line.voter or line.lag is None or line.silent_ms is None:
         return False
-    return line.lag <= promotion_lag_max and line.silent_ms < PROMOTED_SILENT_MS_MAX
+    return line.lag <= promotion_lag_max and line.silent_ms < ANSWERING_MS_MAX
 
 
 def _for_empty_slot(member_id: MemberId, seen: Seen | None) -> AddMember | Fill | End | None:
@@ -417,24 +416,23 @@ def _for_empty_slot(member_id: MemberId, seen: Seen | None) -> AddMember | Fill 
             return End(member_id, "the member's data directory is no longer in the configuration")
 
 
-def lost(view: Membership, replace_after_s: float | None) -> list[DirectoryId]:
-    """Returns the directories of the members that are considered lost.
+def lost_learners(view: Membership) -> list[DirectoryId]:
+    """Returns the directories of the learners that have been silent for `NEWCOMER_S_MAX`."""
+    silent = (line for line in view.lines if not line.voter and _is_silent(line, NEWCOMER_S_MAX))
+    return [line.directory_id for line in silent if line.directory_id is not None]
 
-    A learner is lost after `NEWCOMER_S_MAX` of silence. A voter is lost after `replace_after_s` of silence, but only if
-    the slots without an answering voter are a minority.
-    """
 
-    def is_silent(line: MemberLine, for_s: float) -> bool:
-        return line.silent_ms is not None and line.silent_ms >= for_s * 1000
+def lost_voters(view: Membership, silent_s: float) -> list[MemberLine]:
+    """Returns the voters that have been silent for `silent_s`, if the slots without an answering voter are a minority.
+    The target of a move is an additional slot, and is not counted."""
+    voters = [line for line in view.lines if line.voter and _is_silent(line, silent_s)]
+    targets = {move.target for move in view.moves}
+    missing = len(voters) + sum(not line.voter and line.member_id not in targets for line in view.lines)
+    return [] if missing > (view.size - 1) // 2 else voters
 
-    newcomers = [line for line in view.lines if not line.voter and is_silent(line, NEWCOMER_S_MAX)]
-    voters = [
-        line for line in view.lines if line.voter and replace_after_s is not None and is_silent(line, replace_after_s)
-    ]
-    missing = len(voters) + sum(not line.voter for line in view.lines)
-    if missing > (len(view.lines) - 1) // 2:
-        voters = []
-    return [line.directory_id for line in (*voters, *newcomers) if line.directory_id is not None]
+
+def _is_silent(line: MemberLine, for_s: float) -> bool:
+    return line.silent_ms is not None and line.silent_ms >= for_s * 1000
 
 
 def in_words(change: Change) -> str:
@@ -448,3 +446,7 @@ def in_words(change: Change) -> str:
             return f"remove directory {directory_id.hex()}{', keeping its slot' if keep_slot else ''}"
         case RemoveSlot(member_id=member_id):
             return f"remove the empty slot {member_id}"
+        case BeginMove(source=source, target=target):
+            return f"add the empty slot {target}, to take over from member {source}"
+        case Annotate(annotations=annotations):
+            return f"record the annotations {annotations!r}"

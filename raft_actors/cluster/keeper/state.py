@@ -50,6 +50,7 @@ class Stage(Enum):
     CONFIRMING_NO_DATA = auto()
     RECORDING_GENERATION = auto()
     SENDING_GENESIS = auto()
+    RECONCILING = auto()
     FINISHING = auto()
     REJECTING = auto()
 
@@ -101,6 +102,7 @@ class KeeperState:
     """Everything that the keeper's decisions depend on."""
 
     options: GroupOptions
+    """The options of the start, with the dynamic settings that the log holds (annotations.py)."""
     stage: Stage = Stage.IDLE
     check: Check = field(default_factory=Check)
 
@@ -123,6 +125,10 @@ class KeeperState:
     """The last survey's reason (members and nodes) and time."""
     doubted: Mapping[MemberId, float] = field(default_factory=dict)
     """For each member whose start is delayed by nodes that do not answer, the time at which the delay began."""
+    not_found: frozenset[DirectoryId] = frozenset()
+    """The members' directories that the last survey looked for, and found on no node."""
+    leaving: frozenset[MemberId] = frozenset()
+    """`Reconciled.leaving` of the previous check."""
 
     began: Began = "resumed"
     health: Health = field(default_factory=Health)

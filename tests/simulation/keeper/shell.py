@@ -83,6 +83,8 @@ class Shell:
                     del cluster.actors[member_id]
             case do.SendGenesis(member_id, record):
                 return seen.GenesisAnswered(self._send(member_id, record))
+            case do.Reconcile():
+                return seen.Reconciled(frozenset())
             case do.ReviewArchive(reports):
                 return self._review(reports)
             case do.AcquireArchive():

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raft_actors.cluster.keeper.plan import End, Fill, LivenessTracker, Seen, lost, next_steps
+from raft_actors.cluster.keeper.plan import End, Fill, LivenessTracker, Seen, lost_learners, lost_voters, next_steps
 from raft_actors.core.effects import ChangeRejection, TransferEnded
 from raft_actors.core.entries import Configuration
 from raft_actors.core.entries import Member as Line
@@ -104,14 +104,13 @@ class Administrator:
         if view is None or leader.engine.state.configurations.in_force != self._world.checks.newest_configuration:
             return None
         view = self._liveness.across_leaders(view, self._world.timeline.now_us // 1000)
-        steps = next_steps(
-            view,
-            seen,
-            promotion_lag_max=self._options.promotion_lag_max,
-            replace_after_s=REPLACE_AFTER_S,
-            lost_before=self._lost_before,
-        )
-        self._lost_before = frozenset(lost(view, REPLACE_AFTER_S))
+        steps = next_steps(view, seen, promotion_lag_max=self._options.promotion_lag_max, lost_before=self._lost_before)
+        silent = [line.directory_id for line in lost_voters(view, REPLACE_AFTER_S) if line.directory_id is not None]
+        if view.committed and all(isinstance(step, End | Fill) for step in steps):  # every machine is free here
+            steps += [RemoveMember(directory_id=each, keep_slot=True) for each in silent if each in self._lost_before][
+                :1
+            ]
+        self._lost_before = frozenset((*silent, *lost_learners(view)))
         for step in steps:
             if isinstance(step, End):
                 self._end(step.member_id, seen[step.member_id])

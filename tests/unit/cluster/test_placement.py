@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import replace
 from typing import Any
 
@@ -137,21 +136,46 @@ def test_of_several_nodes_with_its_labels_one_is_named() -> None:
 
 class TestAnEmptySlot:
     def test_goes_where_fewest_are(self) -> None:
-        assert for_empty_slot(TWO, None, None, ALL, Counter({"id-a": 1, "id-b": 1})) == C
-        assert for_empty_slot(TWO, None, None, ALL[:2], Counter({"id-a": 1, "id-b": 2})) == A
+        assert for_empty_slot(TWO, None, None, [A, B, C], [A, B], {}) == C
+        assert for_empty_slot(TWO, None, None, [A, B], [A, B, B], {}) == A
+
+    def test_counts_the_members_on_all_nodes_of_a_machine(self) -> None:
+        assert for_empty_slot(TWO, None, None, [A, replace(A, node_id="id-a2"), B], [A], {}) == B
+
+    def test_goes_last_where_a_member_has_failed_to_start(self) -> None:
+        assert for_empty_slot(TWO, None, None, [A, C], [A, B], {C.node_id: 1}) == A
 
     def test_goes_where_its_labels_are_while_such_a_node_lives(self) -> None:
-        busy = Counter({"id-c": 5})
-        assert for_empty_slot(TWO, None, RACKS, ALL, busy) == C
-        assert for_empty_slot(TWO, None, RACKS, ALL[:2], busy) == A, "a whole node is gone"
-        assert for_empty_slot(MemberId(3), None, RACKS, ALL, busy) == A, "a member that was added has none"
+        assert for_empty_slot(TWO, None, RACKS, [A, B, C], [C, C], {}) == C
+        assert for_empty_slot(TWO, None, RACKS, [A, B], [C, C], {}) == A, "a whole node is gone"
+        assert for_empty_slot(MemberId(3), None, RACKS, [A, B, C], [C], {}) == A, "a member that was added has none"
 
     @pytest.mark.parametrize("wish", ["10.0.0.2", "id-b", "rack=b"])
     def test_goes_where_somebody_wants_it(self, wish: str) -> None:
-        assert for_empty_slot(TWO, wish, RACKS, ALL, Counter({"id-b": 9})) == B
+        assert for_empty_slot(TWO, wish, RACKS, [A, B, C], [B, B], {}) == B
 
     def test_goes_nowhere_else(self) -> None:
-        assert for_empty_slot(TWO, "rack=z", RACKS, ALL, Counter()) is None
+        assert for_empty_slot(TWO, "rack=z", RACKS, [A, B, C], [], {}) is None
+
+
+def test_members_prefer_the_head_then_on_demand_nodes_then_nodes_without_a_gpu() -> None:
+    spot = {"ray.io/market-type": "spot"}
+    best_first = [
+        RayNode(node_id="head", address="10.0.0.9", labels={}, is_head=True, has_gpu=True),
+        RayNode(node_id="plain", address="10.0.0.8", labels={"ray.io/market-type": "on-demand"}),
+        RayNode(node_id="gpu", address="10.0.0.7", labels={}, has_gpu=True),
+        RayNode(node_id="spot", address="10.0.0.6", labels=spot),
+        RayNode(node_id="spot-gpu", address="10.0.0.5", labels=spot, has_gpu=True),
+    ]
+    reports = [report(each) for each in reversed(best_first)]
+    for number, wanted in enumerate(best_first):
+        assert first_pin(MemberId(number), None, reports) == pin_to_address(wanted.address)
+        assert for_empty_slot(TWO, None, None, best_first[::-1], best_first[:number], {}) == wanted
+
+
+def test_a_new_group_whose_nodes_have_all_left_gets_an_error_that_says_so() -> None:
+    with pytest.raises(RuntimeError, match="have left the Ray cluster"):
+        first_pin(TWO, None, [])
 
 
 @pytest.mark.parametrize(

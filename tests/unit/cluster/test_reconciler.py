@@ -12,7 +12,7 @@ from raft_actors.cluster.actors import Actors
 from raft_actors.cluster.keeper import reconciler
 from raft_actors.cluster.keeper.reconciler import Reconciler
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
-from raft_actors.core.events import AddMember, ChangeRequested, Promote, RemoveMember
+from raft_actors.core.events import AddMember, Annotate, ChangeRequested, Promote, RemoveMember
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.failures import Failures
 from raft_actors.peer.membership import MemberLine, Membership
@@ -43,8 +43,9 @@ class Played(Actors):
         self.joined = set(self.disks.values())
         """Directories that belong to the group, or did."""
         self.fresh = 0
-        options = options_of(len(nodes), replace_after_s=REPLACE_AFTER_S)
-        self.reconciler = Reconciler(options, self, Failures())
+        self.annotations = b""
+        self.options = options_of(len(nodes), replace_after_s=REPLACE_AFTER_S)
+        self.reconciler = Reconciler(self.options, self, Failures())
 
     @staticmethod
     def voter(number: int, directory: DirectoryId) -> MemberLine:
@@ -62,6 +63,9 @@ class Played(Actors):
     def peers(self) -> dict[MemberId, Any]:
         return dict.fromkeys(self.where, "a peer")
 
+    def state(self, member_id: MemberId) -> None:
+        return None
+
     def end(self, member_id: MemberId) -> None:
         del self.where[member_id]
 
@@ -75,7 +79,7 @@ class Played(Actors):
         del self.disks[node.node_id, found.member_id]
         return "aside"
 
-    def survey(self, *_: object) -> list[NodeReport]:
+    def survey(self, nodes: Sequence[RayNode], *_: object) -> list[NodeReport]:
         def lies_there(node: RayNode) -> tuple[FoundDirectory, ...]:
             return tuple(
                 FoundDirectory(member_id=member, directory_id=directory, empty=False, path="/data")
@@ -85,7 +89,7 @@ class Played(Actors):
 
         return [
             NodeReport(node=node, found=lies_there(node), problem="it does not answer" if node in self.ill else None)
-            for node in self.nodes
+            for node in nodes
         ]
 
     def membership(self, *_: object) -> Membership:
@@ -94,7 +98,13 @@ class Played(Actors):
             for line in self.lines
         )
         return Membership(
-            leader=MemberId(0), term=Term(1), index=LogIndex(1), committed=True, commit_index=LogIndex(1), lines=lines
+            leader=MemberId(0),
+            term=Term(1),
+            index=LogIndex(1),
+            committed=True,
+            commit_index=LogIndex(1),
+            lines=lines,
+            annotations=self.annotations,
         )
 
     def change(self, leader: object, method: str, question: Callable[..., ChangeRequested], timeout_s: float) -> None:
@@ -107,6 +117,8 @@ class Played(Actors):
                 self.lines = [
                     replace(each, voter=True) if each.directory_id == directory else each for each in self.lines
                 ]
+            case Annotate(annotations=annotations):
+                self.annotations = annotations
             case RemoveMember(directory_id=directory):
                 (gone,) = (each for each in self.lines if each.directory_id == directory)
                 self.empty_the_slot(gone.member_id)
@@ -128,7 +140,7 @@ class Played(Actors):
         """Until nothing moves; on which machine each voter is."""
         for _ in range(LOOKS):
             said = {member: None if member in self.silent else self.says(member) for member in self.where}
-            self.reconciler.reconcile(said)
+            self.reconciler.reconcile(self.options, said, gone=())
             self.silent -= {line.member_id for line in self.lines if line.directory_id is None}
         return {line.member_id: self.where[line.member_id].address for line in self.lines if line.voter}
 
@@ -140,6 +152,7 @@ class Played(Actors):
             "directory_id": directory,
             "node_id": node.node_id,
             "node": node.address,
+            "goes_with": None,
             "error": None,
             "genesis": None,
         }
@@ -154,7 +167,6 @@ def play(monkeypatch: pytest.MonkeyPatch) -> Any:
 
     def begin(*nodes: RayNode) -> Played:
         played = Played(nodes)
-        monkeypatch.setattr(reconciler, "live_nodes", lambda: played.nodes)
         monkeypatch.setattr(reconciler, "survey", played.survey)
         monkeypatch.setattr(reconciler, "quarantine_on", played.quarantine)
         monkeypatch.setattr(reconciler, "ask_membership", played.membership)
@@ -205,7 +217,7 @@ class TestUnasked:
         group.lose(2)
         group.look()
         assert group.lines[2].directory_id == directory_id(2), "it waits for its machine, or another one"
-        group.nodes.append(D)
+        group.nodes = [*group.nodes, D]
         assert group.look() == {0: A.address, 1: B.address, 2: D.address}
 
     def test_nor_because_of_a_machine_that_ray_has_not_given_up_yet(self, play: Any) -> None:
@@ -215,7 +227,15 @@ class TestUnasked:
         group.look()
         assert group.lines[2].directory_id == directory_id(2)
 
-    def test_members_that_share_machines_anyway_continue_doing_so(self, play: Any) -> None:
+    def test_nor_beside_members_that_share_a_machine_already(self, play: Any) -> None:
         group = play(A, A, B)
         group.lose(2)
+        group.look()
+        assert group.lines[2].directory_id == directory_id(2)
+
+    def test_on_a_single_machine_a_silent_voter_is_replaced_where_it_is(self, play: Any) -> None:
+        group = play(A, A, A)
+        group.nodes = [A]
+        group.silent.add(MemberId(2))
         assert group.look() == {0: A.address, 1: A.address, 2: A.address}
+        assert group.lines[2].directory_id != directory_id(2)

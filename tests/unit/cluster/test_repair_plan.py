@@ -15,11 +15,12 @@ from raft_actors.cluster.keeper.plan import (
     Seen,
     Step,
     in_words,
-    lost,
+    lost_learners,
+    lost_voters,
     next_steps,
 )
 from raft_actors.core.entries import Member
-from raft_actors.core.events import AddMember, Promote, RemoveMember, RemoveSlot
+from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Promote, RemoveMember, RemoveSlot
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.peer.membership import MemberLine, Membership
 from raft_actors.peer.status import PeerState
@@ -71,16 +72,13 @@ def silent(seconds: float, *, answered: bool = True) -> Seen:
     return Seen(state=None, directory_id=None, for_s=seconds, answered=answered, in_the_way=False)
 
 
-def steps(membership: Membership, *, replace_after_s: float | None = None, looks: int = 2, **seen: Seen) -> list[Step]:
+def steps(membership: Membership, **seen: Seen) -> list[Step]:
     """`seen`: what the actor of a member says, as m2=...; the others run. What the second look in a row wants."""
     actors = {MemberId(int(name[1:])): each for name, each in seen.items()}
     for line in membership.lines:
         if line.directory_id is not None:
             actors.setdefault(line.member_id, says(PeerState.RUNNING, line.directory_id))
-    before = frozenset(lost(membership, replace_after_s)) if looks > 1 else frozenset()
-    return next_steps(
-        membership, actors, promotion_lag_max=LAG_MAX, replace_after_s=replace_after_s, lost_before=before
-    )
+    return next_steps(membership, actors, promotion_lag_max=LAG_MAX, lost_before=lost_learners(membership))
 
 
 THREE = view(voter(0), voter(1), voter(2))
@@ -160,20 +158,11 @@ def test_one_change_at_a_time() -> None:
     assert len(steps(two)) == 1
 
 
-class TestReplacingUnasked:
-    """`replace_after_s`: never for more than a minority."""
-
-    def test_never_unless_it_was_asked_for_at_the_start(self) -> None:
-        assert steps(view(voter(0), voter(1), voter(2, silent_ms=10**9))) == []
-
-    def test_who_is_silent_for_that_long_loses_its_directory_and_keeps_its_place(self) -> None:
+class TestLostVoters:
+    def test_a_voter_is_lost_after_the_given_silence(self) -> None:
         gone = view(voter(0), voter(1), voter(2, silent_ms=10_000))
-        assert steps(gone, replace_after_s=10) == [RemoveMember(directory_id=directory_id(2), keep_slot=True)]
-        assert steps(gone, replace_after_s=10.1) == []
-
-    def test_at_the_second_look_for_a_leader_that_stood_still_hears_nobody_at_first(self) -> None:
-        gone = view(voter(0), voter(1), voter(2, silent_ms=10_000))
-        assert steps(gone, replace_after_s=10, looks=1) == []
+        assert [line.member_id for line in lost_voters(gone, 10)] == [2]
+        assert lost_voters(gone, 10.1) == []
 
     @pytest.mark.parametrize(
         "lines",
@@ -186,11 +175,11 @@ class TestReplacingUnasked:
         ],
     )
     def test_more_than_a_minority_is_left_alone(self, lines: tuple[MemberLine, ...]) -> None:
-        assert not [step for step in steps(view(*lines), replace_after_s=10) if isinstance(step, RemoveMember)]
+        assert lost_voters(view(*lines), 10) == []
 
     def test_of_five_two_may_be_missing(self) -> None:
         lines = (voter(0), voter(1), voter(2), empty(3), voter(4, silent_ms=10_000))
-        assert RemoveMember(directory_id=directory_id(4), keep_slot=True) in steps(view(*lines), replace_after_s=10)
+        assert [line.member_id for line in lost_voters(view(*lines), 10)] == [4]
 
 
 @pytest.mark.parametrize(
@@ -203,7 +192,9 @@ class TestReplacingUnasked:
         (Promote(directory_id=NEW), f"let directory {NEW.hex()} vote"),
         (RemoveMember(directory_id=OLD, keep_slot=True), f"remove directory {OLD.hex()}, keeping its slot"),
         (RemoveSlot(member_id=MemberId(4)), "remove the empty slot 4"),
+        (BeginMove(source=MemberId(1), target=MemberId(4)), "add the empty slot 4, to take over from member 1"),
+        (Annotate(annotations=b"{}"), "record the annotations"),
     ],
 )
-def test_a_change_in_words(change: AddMember | Promote | RemoveMember | RemoveSlot, words: str) -> None:
+def test_a_change_in_words(change: Change, words: str) -> None:
     assert in_words(change).startswith(words)

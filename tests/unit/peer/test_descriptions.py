@@ -8,7 +8,7 @@ from raft_actors.peer.archiving import ArchiveRow
 from raft_actors.peer.status import PeerDescription, PeerRow
 from tests.unit.peer.node import QUICK, Begin, Node, genesis, wait_for_state
 
-WHERE = {"node_id", "node", "pid", "rss_bytes", "cpu_s", "niceness", "version"}
+WHERE = {"node_id", "node", "goes_with", "pid", "rss_bytes", "cpu_s", "niceness", "version"}
 """Added by the actor."""
 OF_A_ARCHIVE = get_type_hints(ArchiveRow).keys()
 OF_A_DISK = {"path", "disk_free_bytes", "disk_total_bytes"}

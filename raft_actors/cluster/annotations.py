@@ -1,0 +1,42 @@
+"""What a group's log records for its keeper: the settings that can change at run time, and the spread to restore.
+
+Ray restarts a keeper with the arguments of its first start, so a value that changes later must be stored elsewhere. The
+values are stored as JSON in the annotations of the group's configuration (docs/internals/adr/0050).
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from raft_actors.core.events import Annotate
+
+DYNAMIC_SETTINGS: Final = ("replace_after_s",)
+"""The options of a start that a later start can change while the group runs."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Annotations:
+    """The decoded annotations of a configuration."""
+
+    settings: Mapping[str, float] = field(default_factory=dict)
+    """The `DYNAMIC_SETTINGS` that any start has given."""
+    target_spread: int = 0
+    """The number of machines that the keeper is to spread the members over; 0 once it has done so."""
+
+    @classmethod
+    def decode(cls, data: bytes) -> Annotations:
+        """Returns no annotations for bytes that are empty or malformed, so that such bytes cannot stop the keeper."""
+        with suppress(ValueError, TypeError, KeyError, OverflowError):
+            fields = json.loads(data)
+            settings = {name: float(fields[name]) for name in DYNAMIC_SETTINGS if name in fields}
+            return cls(settings=settings, target_spread=int(fields["target_spread"]))
+        return cls()
+
+    def as_change(self) -> Annotate:
+        """Returns the membership change that stores these annotations."""
+        fields = {**self.settings, "target_spread": self.target_spread}
+        return Annotate(annotations=b"" if self == Annotations() else json.dumps(fields, sort_keys=True).encode())

@@ -1,0 +1,434 @@
+"""Decides how a running group follows its nodes: which member moves or is replaced, and where a new member goes.
+
+Never:  side effects, a clock or Ray calls. reconciler.py gathers the `Situation`, and executes the `Decision`.
+See also: filling an empty slot and promoting its learner (plan.py), the reasons (docs/internals/adr/0050).
+
+For example, Ray drains the node of member 2. The keeper adds the empty slot 3 as the *target* of a *move* whose
+*source* is slot 2. It fills slot 3 on a free machine, promotes the learner there, and then removes member 2.
+
+Every repair is one ordinary membership change. A majority commits it, and the leader accepts it only under the
+configuration that it was decided for. So no repair can lose an acknowledged write, even if the `Situation` is outdated.
+The rules here protect against the *next* failure:
+
+- A member that answers is removed only after its successor votes. The exception is a drain that is about to take the
+  majority: then the voters on the draining nodes are removed first, while they can still commit their own removal.
+- Members come to share a machine only if a drain would otherwise take the majority. Before its first repair, the keeper
+  records in the log over how many machines the members are spread, and it restores that spread when it can.
+- In a group without an archive, no member moves from a persistent disk to a disk that is lost with its container.
+- A group with a `placement` moves no member, and replaces a member only after an explicit `replace_after_s`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import chain, count
+from typing import Final, Literal, TypeAlias
+
+from raft_actors.cluster import placement
+from raft_actors.cluster.annotations import DYNAMIC_SETTINGS, Annotations
+from raft_actors.cluster.keeper import plan
+from raft_actors.cluster.nodes import NodeReport, RayNode
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.core.configuration import majority
+from raft_actors.core.entries import Move
+from raft_actors.core.events import BeginMove, Change, RemoveMember, RemoveSlot
+from raft_actors.core.types import DirectoryId, MemberId
+from raft_actors.peer.membership import MemberLine, Membership
+
+GRACE_S: Final = 30.0
+"""The default of `replace_after_s` for a member whose node is gone. A node that only restarts is usually back by then,
+and Ray needs about half of this time to declare a node dead."""
+URGENT_S: Final = 10.0
+"""Seconds before a drain's deadline at which the keeper stops waiting for successors to protect the majority."""
+LEAVE_S: Final = 4.0
+"""Seconds before a drain's deadline at which a member leaves, unless the group would lose its majority."""
+FAILURES_MAX: Final = 3
+"""The keeper does not spread the members onto a node on which this many new members have failed to start."""
+
+RepairKind: TypeAlias = Literal[
+    "move", "finish_move", "cancel_move", "replace", "shrink", "spread", "transfer", "record"
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Site:
+    """Where a member's actors run, or last ran."""
+
+    address: str | None = None
+    """The address of the machine; None if it is unknown."""
+    node: RayNode | None = None
+    """None unless the node is known and alive."""
+    is_draining: bool = False
+    """Whether Ray is draining every node of the machine."""
+    is_gone: bool = False
+    """Whether the member's node is dead, and the member's directory is on no live node."""
+    is_persistent: bool | None = None
+    """Whether the member's disk outlives its container; None if the member has never answered this keeper."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Situation:
+    """Everything that a decision depends on."""
+
+    options: GroupOptions
+    view: Membership
+    """The membership that the leader has just confirmed."""
+    sites: Mapping[MemberId, Site]
+    """The site of each member, and of each empty slot whose new member is being started."""
+    nodes: Sequence[RayNode]
+    """All live nodes."""
+    reports: Sequence[NodeReport] = ()
+    """The nodes that can run a new member. It may be empty unless `needs_survey` is true."""
+    failures: Mapping[str, int] = field(default_factory=dict)
+    """By node id: how many new members have failed to start there."""
+    requests: Mapping[MemberId, str | None] = field(default_factory=dict)
+    """The empty slots that a user is waiting for, each with the node that the user has chosen, if any."""
+    lost_before: Collection[DirectoryId] = ()
+    """`Decision.lost` of the previous check. A leader that has stalled briefly sees all members as silent."""
+
+
+@dataclass(frozen=True, slots=True)
+class Repair:
+    """A membership change that the keeper makes without being asked, and the reason for the keeper's log."""
+
+    kind: RepairKind
+    change: Change
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Decision:
+    """What the keeper does in this check, in addition to `plan.next_steps`."""
+
+    repair: Repair | None = None
+    next_leader: MemberLine | None = None
+    """The voter to transfer leadership to, because the leader is about to be removed."""
+    homes: Mapping[MemberId, RayNode] = field(default_factory=dict)
+    """The node for each empty slot that has no new member yet. A slot that is missing here must wait."""
+    leaving: frozenset[MemberId] = frozenset()
+    """The members on draining nodes that should stop now, because no successor will be ready in time."""
+    lost: frozenset[DirectoryId] = frozenset()
+    """The directories of the members that are due to be replaced."""
+
+
+def decide(situation: Situation) -> Decision:
+    """Returns the next repair, and the nodes for new members."""
+    return _Planner(situation).decision()
+
+
+def needs_survey(situation: Situation) -> bool:
+    """Whether `decide` has to choose a node. A survey runs a task on every node, which keeps idle nodes from being
+    scaled down."""
+    return _Planner(situation).needs_nodes()
+
+
+class _Planner:
+    """Builds the result of one call of `decide`."""
+
+    def __init__(self, situation: Situation) -> None:
+        self._situation = situation
+        self._options, self._view = situation.options, situation.view
+        self._annotations = Annotations.decode(self._view.annotations)
+        self._lines = {line.member_id: line for line in self._view.lines}
+        self._voters = [line for line in self._view.lines if line.voter]
+        self._targets = dict(self._view.moves)
+        """The target of each move in progress, by source."""
+        self._may_move = self._options.placement is None
+        self._draining = [line for line in self._voters if self._site(line.member_id).is_draining]
+        self._staying = [line for line in self._voters if _answers(line) and not self._is_doomed(line.member_id)]
+        self._lost = self._find_lost()
+        self._homes: dict[MemberId, RayNode] = {}
+        """The nodes chosen so far: for empty slots, and for the successors of voters whose move has not begun."""
+
+    def needs_nodes(self) -> bool:
+        is_crowded = self._spread() < self._target_spread() and self._has_free_machine()
+        return bool(self._unfilled() or self._lost or self._unmoved() or is_crowded)
+
+    def decision(self) -> Decision:
+        self._choose_homes()
+        repair = next(self._repairs(), None) if self._view.committed else None
+        next_leader = self._next_leader(repair)
+        if repair is not None and self._removes_leader(repair):
+            repair = None  # the leader's clients would get no answer, so its successor makes this change
+        return Decision(
+            repair=repair,
+            next_leader=next_leader,
+            homes={member_id: self._homes[member_id] for member_id in self._unfilled() if member_id in self._homes},
+            leaving=frozenset(line.member_id for line in self._draining if self._must_leave(line.member_id)),
+            lost=frozenset(line.directory_id for line in self._lost if line.directory_id is not None),
+        )
+
+    # -- the repairs, most urgent first -------------------------------------------------------------------------------
+
+    def _repairs(self) -> Iterator[Repair]:
+        for repair in chain(self._end_moves(), self._shrink(), self._move_off_draining_nodes(), self._replace()):
+            if self._annotations.target_spread == 0 and repair.kind not in ("finish_move", "cancel_move"):
+                yield self._record(f"the members are spread over {self._spread()} machines", self._spread())
+            yield repair
+        yield from self._restore_spread()
+        given = {name: value for name in DYNAMIC_SETTINGS if (value := getattr(self._options, name)) is not None}
+        if missing := given.keys() - self._annotations.settings.keys():
+            settings = {**given, **self._annotations.settings}
+            change = replace(self._annotations, settings=settings).as_change()
+            yield Repair("record", change, f"the log records the start's {' and '.join(sorted(missing))}")
+
+    def _end_moves(self) -> Iterator[Repair]:
+        for move in self._view.moves:
+            source, target = self._lines[move.source], self._lines[move.target]
+            if target.voter and _answers(source) and self._is_lost_early(target):
+                yield from self._removal("cancel_move", target, f"it was to succeed member {move.source}, and is lost")
+            elif target.voter or self._is_lost_early(source):
+                yield from self._removal("finish_move", source, f"member {move.target} succeeds it")
+            elif not self._is_still_wanted(move):
+                reason = f"member {move.source} no longer has to move, or has nowhere to go"
+                yield from self._removal("cancel_move", target, reason)
+
+    def _shrink(self) -> Iterator[Repair]:
+        """Removes voters whose nodes are about to stop, until the other voters are a majority."""
+        if not self._staying or self._has_staying_majority() or not any(map(self._is_urgent, self._draining)):
+            return
+        keeps_a_disk = any(self._site(line.member_id).is_persistent for line in self._staying)
+        for line in sorted(self._voters, key=_answers):  # a silent voter first, or the others could not commit
+            is_movable = self._has_successor(line.member_id) and (keeps_a_disk or not self._needs_disk(line.member_id))
+            if (line in self._draining and is_movable) or (self._may_move and self._is_lost_early(line)):
+                reason = "a drain is about to take the majority of the voters"
+                yield from self._removal("shrink", line, reason, keep_slot=line.member_id not in self._targets)
+
+    def _move_off_draining_nodes(self) -> Iterator[Repair]:
+        for source in self._unmoved():
+            if source in self._homes:
+                yield self._move("move", source, f"Ray is draining its node {self._site(source).address}")
+
+    def _replace(self) -> Iterator[Repair]:
+        for line in self._view.lines:
+            member_id, site = line.member_id, self._site(line.member_id)
+            if line.directory_id is None:
+                continue
+            if not line.voter and self._is_doomed(member_id):
+                yield from self._removal("replace", line, "its node is draining or gone", keep_slot=True)
+            elif line in self._lost and line.directory_id in self._situation.lost_before and self._can_replace(line):
+                why = "its node is gone, and " if site.is_gone else ""
+                reason = f"{why}it has not answered for {(line.silent_ms or 0) / 1000:.0f} s"
+                yield from self._removal("replace", line, reason, keep_slot=True)
+
+    def _restore_spread(self) -> Iterator[Repair]:
+        if len(self._staying) < len(self._view.lines) or self._view.moves or not self._annotations.target_spread:
+            return
+        if self._spread() >= self._target_spread():
+            yield self._record(f"all members vote, and are spread over {self._spread()} machines", 0)
+            return
+        for line in sorted(self._voters, key=lambda line: (line.member_id == self._view.leader, -line.member_id)):
+            if self._shares_its_machine(line.member_id) and self._spread_home(line.member_id) is not None:
+                address = self._site(line.member_id).address
+                yield self._move("spread", line.member_id, f"it shares the machine {address}, and another one is free")
+
+    def _move(self, kind: RepairKind, source: MemberId, reason: str) -> Repair:
+        taken = {*self._lines, *self._situation.sites}
+        target = next(MemberId(number) for number in count() if number not in taken)
+        change = BeginMove(source=source, target=target)
+        return Repair(kind, change, f"member {source} moves, and will become member {target}, because {reason}")
+
+    def _removal(self, kind: RepairKind, line: MemberLine, reason: str, *, keep_slot: bool = False) -> Iterator[Repair]:
+        """Yields the removal unless the leader would reject it, so that the keeper tries the next repair instead."""
+        others = [voter for voter in self._voters if voter is not line]
+        reason = f"member {line.member_id} is removed, because {reason}"
+        if line.directory_id is None:
+            yield Repair(kind, RemoveSlot(member_id=line.member_id), reason)
+        elif others and sum(map(_answers, others)) >= majority(len(others)):
+            yield Repair(kind, RemoveMember(directory_id=line.directory_id, keep_slot=keep_slot), reason)
+
+    def _record(self, reason: str, target_spread: int) -> Repair:
+        change = replace(self._annotations, target_spread=target_spread).as_change()
+        return Repair("record", change, f"the log records that {reason}")
+
+    # -- leadership, and leaving a draining node ----------------------------------------------------------------------
+
+    def _next_leader(self, repair: Repair | None) -> MemberLine | None:
+        leader = self._lines.get(self._view.leader)
+        is_draining = self._may_move and leader in self._draining
+        if not is_draining and (repair is None or not self._removes_leader(repair)):
+            return None
+        others = [line for line in self._voters if line is not leader and _answers(line)]
+        candidates = [line for line in others if line in self._staying]
+        if not candidates and repair is not None and self._removes_leader(repair):
+            candidates = others
+        return min(candidates, key=lambda line: line.lag or 0, default=None)
+
+    def _removes_leader(self, repair: Repair) -> bool:
+        leader = self._lines.get(self._view.leader)
+        removed = repair.change.directory_id if isinstance(repair.change, RemoveMember) else None
+        return leader is not None and removed == leader.directory_id
+
+    def _must_leave(self, member_id: MemberId) -> bool:
+        is_late = self._stops_in_s(member_id) < LEAVE_S
+        if self._has_staying_majority():
+            return is_late or not self._has_successor(member_id)
+        if is_late and not self._staying:  # no voter would remain, so use the time to flush the archive
+            return True
+        # The group needs this vote to commit the moves and removals of all members on draining nodes.
+        return not any(self._has_successor(line.member_id) for line in self._draining)
+
+    # -- choosing nodes -----------------------------------------------------------------------------------------------
+
+    def _choose_homes(self) -> None:
+        sources = {target: source for source, target in self._view.moves}
+        # A slot that takes a free machine first may make it unnecessary for a successor to share one.
+        for member_id in sorted(self._unfilled(), key=lambda member_id: member_id in sources):
+            if member_id in sources:
+                self._reserve(member_id, self._successor_home(sources[member_id]))
+            else:
+                self._reserve(member_id, self._home_for_empty_slot(member_id))
+        for source in self._unmoved():
+            self._reserve(source, self._successor_home(source))
+
+    def _reserve(self, member_id: MemberId, node: RayNode | None) -> None:
+        if node is not None:
+            self._homes[member_id] = node
+
+    def _successor_home(self, source: MemberId) -> RayNode | None:
+        if self._is_doomed(source):
+            return self._best_node(source, self._suitable(source), may_share=self._would_lose_majority())
+        return self._spread_home(source)
+
+    def _spread_home(self, source: MemberId) -> RayNode | None:
+        failures = self._situation.failures
+        reports = [each for each in self._suitable(source) if failures.get(each.node.node_id, 0) < FAILURES_MAX]
+        return self._best_node(source, reports, may_share=False) if self._may_move else None
+
+    def _home_for_empty_slot(self, member_id: MemberId) -> RayNode | None:
+        """A slot that a repair has emptied follows the rules for repairs. A user's choice is never overruled."""
+        if member_id in self._situation.requests or not self._annotations.target_spread:
+            return self._best_node(member_id, self._situation.reports, may_share=True)
+        return self._replacement_home(member_id, self._target_spread())
+
+    def _can_replace(self, line: MemberLine) -> bool:
+        if line.member_id in self._targets:
+            return False
+        return self._replacement_home(line.member_id, max(self._spread(), self._target_spread())) is not None
+
+    def _replacement_home(self, member_id: MemberId, spread: int) -> RayNode | None:
+        others = self._occupied(without=member_id)
+        may_share = len({node.address for node in others}) >= spread
+        return self._best_node(member_id, self._suitable(member_id), may_share=may_share, occupied=others)
+
+    def _suitable(self, member_id: MemberId) -> list[NodeReport]:
+        """Returns the nodes whose disks are good enough for this member's data."""
+        return [each for each in self._situation.reports if each.goes_with is None or not self._needs_disk(member_id)]
+
+    def _needs_disk(self, member_id: MemberId) -> bool:
+        """Whether the member's data must stay on a persistent disk. An unknown disk is taken to be like the others."""
+        is_persistent = self._site(member_id).is_persistent
+        if is_persistent is None:
+            is_persistent = any(self._site(line.member_id).is_persistent for line in self._voters)
+        return is_persistent and self._options.archive is None
+
+    def _best_node(
+        self,
+        member_id: MemberId,
+        reports: Sequence[NodeReport],
+        *,
+        may_share: bool,
+        occupied: Sequence[RayNode] | None = None,
+    ) -> RayNode | None:
+        occupied = self._occupied() if occupied is None else occupied
+        taken = set() if may_share else {node.address for node in occupied}
+        nodes = [each.node for each in reports if each.node.address not in taken]
+        request, failures = self._situation.requests.get(member_id), self._situation.failures
+        return placement.for_empty_slot(member_id, request, self._options.placement, nodes, occupied, failures)
+
+    def _occupied(self, without: MemberId | None = None) -> list[RayNode]:
+        """Returns the node of each member that stays or is about to be created."""
+        nodes = (self._site(each).node for each in self._lines if each != without and not self._is_doomed(each))
+        return [*filter(None, nodes), *self._homes.values()]
+
+    def _has_free_machine(self) -> bool:
+        taken = {node.address for node in self._occupied()}
+        return any(not node.draining and node.address not in taken for node in self._situation.nodes)
+
+    # -- facts about the group ----------------------------------------------------------------------------------------
+
+    def _site(self, member_id: MemberId) -> Site:
+        return self._situation.sites.get(member_id, Site())
+
+    def _is_doomed(self, member_id: MemberId) -> bool:
+        return self._site(member_id).is_draining or self._site(member_id).is_gone
+
+    def _is_lost_early(self, line: MemberLine) -> bool:
+        """Whether the member is certain not to return soon, although its grace time may not be over."""
+        return not _answers(line) and (line.directory_id is None or self._is_doomed(line.member_id))
+
+    def _find_lost(self) -> list[MemberLine]:
+        """Returns the voters that have been silent for too long, if they and the unfilled slots are a minority."""
+        after_s = self._options.replace_after_s
+        lost = plan.lost_voters(self._view, GRACE_S if after_s is None else after_s)
+        if after_s is not None:
+            return lost
+        return [line for line in lost if self._may_move and self._is_doomed(line.member_id)]
+
+    def _unfilled(self) -> list[MemberId]:
+        """Returns the empty slots for which no new member is being started on a node that stays."""
+        empty = (line.member_id for line in self._view.lines if line.directory_id is None)
+        return [member_id for member_id in empty if self._site(member_id).node is None or self._is_doomed(member_id)]
+
+    def _unmoved(self) -> list[MemberId]:
+        """Returns the running voters on draining nodes whose move has not begun."""
+        moving = set(chain.from_iterable(self._view.moves))
+        draining = (line.member_id for line in self._draining if self._may_move and _answers(line))
+        return [member_id for member_id in draining if member_id not in moving]
+
+    def _is_placed(self, member_id: MemberId) -> bool:
+        """Whether this slot has a member, or is about to get one, on a node that stays."""
+        return member_id in self._homes or (self._site(member_id).node is not None and not self._is_doomed(member_id))
+
+    def _has_successor(self, member_id: MemberId) -> bool:
+        target = self._targets.get(member_id)
+        return member_id in self._homes if target is None else self._is_placed(target)
+
+    def _is_still_wanted(self, move: Move) -> bool:
+        is_needed = self._is_doomed(move.source) or self._shares_its_machine(move.source)
+        is_replaced = self._is_doomed(move.target) and self._lines[move.target].directory_id is not None
+        return is_needed and (self._is_placed(move.target) or is_replaced)
+
+    def _has_staying_majority(self) -> bool:
+        return len(self._staying) >= majority(len(self._voters))
+
+    def _would_lose_majority(self) -> bool:
+        """Whether the drains would take the majority, even after the new members that have a node so far have
+        joined."""
+        outcomes = []
+        for line in self._view.lines:
+            member_id = line.member_id
+            if member_id in self._targets.values():
+                continue
+            if line.voter:
+                outcomes.append(line in self._staying or self._has_successor(member_id))
+            elif self._is_placed(member_id):
+                outcomes.append(True)
+        return bool(self._draining and outcomes) and sum(outcomes) < majority(len(outcomes))
+
+    def _stops_in_s(self, member_id: MemberId) -> float:
+        node = self._site(member_id).node
+        return math.inf if node is None else node.stops_in_s
+
+    def _is_urgent(self, line: MemberLine) -> bool:
+        return self._stops_in_s(line.member_id) < URGENT_S
+
+    def _shares_its_machine(self, member_id: MemberId) -> bool:
+        address = self._site(member_id).address
+        others = (self._site(line.member_id).address for line in self._voters if line.member_id != member_id)
+        return address is not None and address in others
+
+    def _spread(self) -> int:
+        """Returns the number of machines that the members are on. An unknown machine is taken to be another one."""
+        members = (line.member_id for line in self._view.lines if line.directory_id is not None)
+        machines = {self._site(member_id).address or member_id for member_id in members}
+        return min(len(machines), self._view.size)
+
+    def _target_spread(self) -> int:
+        return min(self._annotations.target_spread, self._view.size)
+
+
+def _answers(line: MemberLine) -> bool:
+    return line.silent_ms is not None and line.silent_ms < plan.ANSWERING_MS_MAX
