@@ -84,8 +84,10 @@ Sample = tuple[str, dict[str, str], float]
 """Name, labels without the group, and value. A counter's value is its total since the member's process started."""
 
 
-def samples(rows: list[MemberAnswers]) -> Iterator[Sample]:
-    """Converts the members' answers to samples."""
+def samples(rows: list[MemberAnswers], repair_counts: Mapping[str, int]) -> Iterator[Sample]:
+    """Converts the members' answers, and the keeper's number of repairs of each kind, to samples."""
+    for kind, total in repair_counts.items():
+        yield "raft_repairs_total", {"kind": kind}, total
     running = [row.peer for row in rows if row.peer is not None and row.peer["state"] == "running"]
     knows_most = max(running, key=lambda peer: (peer.get("term", 0), peer.get("commit_index", 0)), default=None)
     voters = set() if knows_most is None else set(knows_most.get("voters", ()))
@@ -176,10 +178,9 @@ class MetricsExport:
     def _run(self) -> None:
         while not self._stop.wait(PERIOD_S):
             with self._failures.attempt("the keeper cannot export metrics"):
-                for sample in samples(ask_members(self._group, members_with_actors(self._group), TIMEOUT_S)):
+                rows = ask_members(self._group, members_with_actors(self._group), TIMEOUT_S)
+                for sample in samples(rows, self._repair_counts):
                     self.take(*sample)
-                for kind, total in self._repair_counts.items():
-                    self.take("raft_repairs_total", {"kind": kind}, total)
 
     def take(self, name: str, labels: dict[str, str], value: float) -> None:
         """Sets a gauge, or increments a counter by its growth since the previous sample."""

@@ -15,7 +15,7 @@ REQUESTS = {"counts": [0, 2, *[0] * 10, 1], "seconds": 7.5, "operations": 40}
 def answers(member: int, role: str | None, state: str = "running", **peer: Any) -> MemberAnswers:
     said: Any = {"member_id": member, "state": state, "role": role, "term": 3, "commit_index": 9, "voters": [0, 1, 2]}
     server: Any = {"state_bytes": 64, "state_bytes_max": 1024, "gauges": {"keys": 5}, "requests": {"submit": REQUESTS}}
-    return MemberAnswers(member_id=MemberId(member), peer=said | peer, server=server)
+    return MemberAnswers(member_id=MemberId(member), peer=said | {"node": f"10.0.0.{member}"} | peer, server=server)
 
 
 def labels_by_name() -> dict[str, set[str]]:
@@ -29,4 +29,4 @@ def labels_by_name() -> dict[str, set[str]]:
         "superseded": None,
     }
     full = answers(0, "leader", stall_ms_max=5, **disk, **archive, **dict.fromkeys(metrics._OF_PEER.values(), 7))
-    return {name: {"group", *labels} for name, labels, _ in samples([full])}
+    return {name: {"group", *labels} for name, labels, _ in samples([full], {"move": 1})}

@@ -7,7 +7,7 @@ from typing import Any
 
 from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper.actor import Keeper
-from raft_actors.cluster.keeper.observations import Observation
+from raft_actors.cluster.keeper.observations import Observation, Reconciled
 
 
 class SteppedKeeper(Keeper):
@@ -22,7 +22,7 @@ class SteppedKeeper(Keeper):
     def _execute(self, action: do.Action) -> Observation | None:
         if isinstance(action, do.FinishCheck):
             self._failure = action.failure
-        return None if isinstance(action, do.Reconcile) else super()._execute(action)
+        return Reconciled(frozenset()) if isinstance(action, do.Reconcile) else super()._execute(action)
 
     def check(self) -> None:
         """Raises the failure or the rejection that has ended the check."""

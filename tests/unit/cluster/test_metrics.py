@@ -14,7 +14,7 @@ from tests.support.cluster.metrics import answers, labels_by_name
 
 
 def found(*rows: MemberAnswers) -> dict[tuple[str, ...], float]:
-    return {(name, *labels.values()): value for name, labels, value in samples([*rows])}
+    return {(name, *labels.values()): value for name, labels, value in samples([*rows], {})}
 
 
 class TestSamples:
@@ -32,18 +32,27 @@ class TestSamples:
         assert found(answers(0, "leader"), answers(1, None, "failed"))["raft_has_quorum",] == 0
         assert found()["raft_has_quorum",] == 0
 
+    def test_two_running_voters_on_one_machine_are_shown(self) -> None:
+        assert found(answers(0, "leader"), answers(1, "follower"))["raft_shared_machine",] == 0
+        assert found(answers(0, "leader"), answers(1, "follower", node="10.0.0.0"))["raft_shared_machine",] == 1
+        assert found(answers(0, "leader"), answers(3, "follower", node="10.0.0.0"))["raft_shared_machine",] == 0
+
     def test_the_archive_is_described_by_the_newest_leader(self) -> None:
         archive = {"archive_path": "s3://b/g", "archive_owner": 3, "superseded": None}
         old = answers(0, "leader", **archive, archive_lag_s=1, archive_error=None)
         new = answers(1, "leader", **archive, archive_lag_s=70, archive_error="403", term=4)
-        values = {name: value for name, _, value in samples([old, new]) if "archive" in name or "superseded" in name}
+        values = {
+            name: value for name, _, value in samples([old, new], {}) if "archive" in name or "superseded" in name
+        }
         assert values == {
             "raft_archive_lag_seconds": 70,
             "raft_archive_failing": 1,
             "raft_archive_owner": 3,
             "raft_superseded": 0,
         }
-        assert not [name for name, *_ in samples([answers(0, "leader")]) if "archive" in name or "superseded" in name]
+        assert not [
+            name for name, *_ in samples([answers(0, "leader")], {}) if "archive" in name or "superseded" in name
+        ]
 
     def test_buckets_count_all_that_took_no_longer(self) -> None:
         said = found(answers(0, "leader"))
@@ -59,7 +68,7 @@ def test_counters_rise_by_what_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
     risen: list[float] = []
     monkeypatch.setattr(Counter, "inc", lambda self, value, tags: risen.append(value))
     monkeypatch.setattr(Gauge, "set", lambda self, value, tags: pytest.fail("a counter"))
-    export = MetricsExport("g", Failures())
+    export = MetricsExport("g", Failures(), {})
     for value in (100, 105, 105, 3):  # the last one is of a process that has just begun
         export.take("raft_log_syncs_total", {"member": "0"}, value)
     assert risen == [5, 3]
@@ -76,7 +85,7 @@ def test_a_look_that_fails_is_followed_by_others(monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(metrics, "PERIOD_S", 0.001)
     monkeypatch.setattr(metrics, "members_with_actors", members_with_actors)
-    export = MetricsExport("g", Failures())
+    export = MetricsExport("g", Failures(), {})
     export.start()
     export._thread.join(20.0)
     assert looks == ["g"] * 3

@@ -11,7 +11,7 @@ import pytest
 from raft_actors.cluster.actors import Actors
 from raft_actors.cluster.keeper import reconciler
 from raft_actors.cluster.keeper.reconciler import Reconciler
-from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
+from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.core.events import AddMember, Annotate, ChangeRequested, Promote, RemoveMember
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.failures import Failures
@@ -63,8 +63,9 @@ class Played(Actors):
     def peers(self) -> dict[MemberId, Any]:
         return dict.fromkeys(self.where, "a peer")
 
-    def state(self, member_id: MemberId) -> None:
-        return None
+    def state(self, member_id: MemberId) -> ActorState:
+        node = self.where[member_id]
+        return ActorState(state="ALIVE", node_id=node.node_id, pin=pin_to_address(node.address))
 
     def end(self, member_id: MemberId) -> None:
         del self.where[member_id]
