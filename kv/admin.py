@@ -91,6 +91,7 @@ def start(
     faults: bool = False,
     allow_pickle: bool = True,
     replace_after_s: float | None = None,
+    recover_after_s: float | None = None,
     must_exist: bool = False,
     runtime_env: dict[str, Any] | None = None,
     start_timeout_s: float | None = 60.0,
@@ -137,6 +138,9 @@ def start(
         replace_after_s: Seconds (at least 5) after which a member that does not answer is replaced, on its own machine
             or on a free one; `math.inf` means never. By default a member is replaced only if its node is gone, after
             30 s, and only without a `placement`. The value is stored in the log, and a later start can change it.
+        recover_after_s: If set, a store with a `storage_path` recovers by itself once Ray has reported the nodes of a
+            majority dead for this many seconds (at least 5). A recovery can lose acknowledged writes that were not
+            flushed. By default such a store is recovered only by the next `start`, and never if it has a `placement`.
         must_exist: Whether to raise `NotFound` instead of creating a new store, if the store is not running and has
             neither local data nor an archive.
         runtime_env: Ray runtime environment for the members. They do not inherit the runtime environment of this job.
@@ -146,7 +150,8 @@ def start(
             `raft_actors.Progress` lists the phases.
 
     Returns:
-        A client. Its `began` is "created", "resumed" (data existed), "restored" (from the archive) or "running".
+        A client. Its `began` is "created", "resumed" (data existed), "restored" (from the archive), "running", or
+        "recovered" (the running store had lost its majority; a logged warning says what may be lost).
 
     Raises:
         ConfigError: The name or an option is invalid, or an option that you passed differs from that of the running
@@ -192,6 +197,7 @@ def start(
         placement=placement,
         record_dir=record_dir,
         replace_after_s=replace_after_s,
+        recover_after_s=recover_after_s,
         faults=faults,
         must_exist=must_exist,
         runtime_env=runtime_env,
@@ -204,6 +210,7 @@ def start(
         "placement": placement,
         "record_dir": record_dir,
         "replace_after_s": replace_after_s,
+        "recover_after_s": recover_after_s,
         "faults": faults or None,
         "runtime_env": runtime_env,
         "config": config,
@@ -240,8 +247,8 @@ class Status:
     members: tuple[MemberStatus, ...]
     keeper_phase: str | None = None
     """What the keeper (the actor that starts and replaces members) is doing: "starting the keeper", "checking the
-    archive", "restoring from the archive", "starting members", "supervising" or "stopped". None if the keeper does not
-    answer."""
+    archive", "restoring from the archive", "starting members", "supervising", "waiting for lost nodes", "recovering
+    from a lost majority" or "stopped". None if the keeper does not answer."""
 
     @property
     def leader(self) -> int | None:

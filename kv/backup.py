@@ -401,6 +401,7 @@ def _options_of_running(name: str, running: RunningOptions) -> GroupOptions:
         settings=bytes.fromhex(running["settings"] or ""),  # the settings in the data take precedence
         record_dir=running["record_dir"],
         replace_after_s=running["replace_after_s"],
+        recover_after_s=running["recover_after_s"],
         faults=running["faults"],
         runtime_env=running["runtime_env"],
         archive=archive_options(running["storage_path"], running["storage_options"], running["upload_every_s"]),

@@ -25,6 +25,7 @@ from raft_actors.cluster.caller.group import MemberStatus, shared_machine
 from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
 from raft_actors.cluster.caller.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
 from raft_actors.cluster.nodes import live_nodes
+from raft_actors.cluster.phases import RECOVERING
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError, UnknownGroup
@@ -165,6 +166,14 @@ for command in (archive, bench, demo, dump, load, recover, snapshot, top, *actor
     "changes the setting of a running store. [default: 30, and only if the member's node is gone]",
 )
 @click.option(
+    "--recover-after",
+    "recover_after_s",
+    type=float,
+    metavar="SECONDS",
+    help="Automatically recover the store when the nodes of most members have been dead for this many seconds (at "
+    "least 5). Needs --storage-path, and can lose writes that were not flushed. [default: only at the next start]",
+)
+@click.option(
     "--must-exist",
     is_flag=True,
     help="Fail if the store is not running and has neither local data nor an archive, instead of creating an empty "
@@ -211,7 +220,15 @@ def start(common: Common, **options: Any) -> None:
       raft-kv start
       raft-kv --name jobs start --members 5 --storage-path s3://bucket/stores
     """
-    own = ("replace_after_s", "must_exist", "retain_s", "retain_bytes_max", "restore_point", "restore_from")
+    own = (
+        "replace_after_s",
+        "recover_after_s",
+        "must_exist",
+        "retain_s",
+        "retain_bytes_max",
+        "restore_point",
+        "restore_from",
+    )
     with common.connected(), showing_progress() as on_progress:
         kv.start(
             common.name,
@@ -259,7 +276,7 @@ def status(common: Common) -> None:
     """
     with common.connected():
         found = kv.status(common.name)
-        hint = "" if found.has_quorum else _recovery_hint(common.name)
+        hint = "" if found.has_quorum else _recovery_hint(common.name, found.keeper_phase)
         crowded = shared_machine(common.name, found.members, live_nodes())
     superseded = next(filter(None, (member.superseded for member in found.members)), None)
     with preserve_exit_code(0 if found.has_quorum and not superseded else NO):
@@ -280,8 +297,10 @@ def status(common: Common) -> None:
         )
 
 
-def _recovery_hint(name: str) -> str:
+def _recovery_hint(name: str, keeper_phase: str | None) -> str:
     """Returns a sentence on how to restore a store without a quorum from its archive, or "" if it has no archive."""
+    if keeper_phase == RECOVERING:
+        return " The keeper is recovering the store."
     running = ask(keeper_name(name), "options", timeout_s=KEEPER_TIMEOUT_S)
     if not running or not running.get("storage_path"):
         return ""

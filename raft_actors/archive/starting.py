@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from random import Random
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.formats import Owner, Record, Retention
@@ -33,7 +33,7 @@ from raft_actors.archive.points import Point
 from raft_actors.archive.reading import OnProgress, require_intact
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions
-from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ArchiveRejected, BucketError, RecoveryRejected
 
 T = TypeVar("T")
@@ -56,6 +56,20 @@ class LocalData:
 
     Empty if too few directories could be read.
     """
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Survivor:
+    """One intact data directory, from which a recovery could continue."""
+
+    member_id: MemberId
+    position: int
+    """Identifies the directory among those that the start has found."""
+    members: int
+    """The number of slots in the directory's configuration."""
+    cluster_id: bytes
+    last: EntryId
+    starts: Mapping[str, EntryId]
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +103,8 @@ class StartPlan:
     """The cluster whose local data is resumed. All other local data is quarantined."""
     point: Point | None = None
     """The restore point to restore, if any."""
+    survivor: Survivor | None = None
+    """The directory that a recovery restores instead of a restore point, if any."""
     continues: bool = False
     """Whether the new generation's log continues the newest restore point, and so needs no snapshot of its own.
 
@@ -430,6 +446,59 @@ class Starter:
 
     def _decide(self, found: Survey) -> StartPlan:
         return decide(found, self._local, take_over=self._take_over, point=self._point, replaces=self._replaces)
+
+
+class RecoveryStarter(Starter):
+    """Acquires ownership for a group that has lost its majority while it was running (docs/internals/adr/0051).
+
+    The decision is that of any start, except that a surviving member's log is restored instead of the archive if it
+    holds more of the same history.
+    """
+
+    def __init__(self, *arguments: Any, survivors: Sequence[Survivor], **options: Any) -> None:
+        """The other arguments are those of `Starter`."""
+        super().__init__(*arguments, **options)
+        self._survivors = survivors
+
+    async def poll(self) -> StartPlan | Waiting:
+        """Reads the restore point first, so that a damaged archive never costs the lost members their ownership."""
+        preview = self._preview or await self.preview()
+        if preview.point is not None and preview.point != self._intact:
+            await require_intact(self._bucket, *preview.restored(), self._on_progress, self._limits)
+            self._intact = preview.point
+        return await super().poll()
+
+    def _waits_for(self, present: Owner) -> bool:
+        """The lost members ran in this Ray cluster, but may still be running where Ray cannot reach them."""
+        return present.start_id != self._owner.start_id
+
+    def _decide(self, found: Survey) -> StartPlan:
+        _reject_a_deletion(found)
+        ahead = [each for each in self._survivors if _holds_more(found, each)]
+        has_returned = any(data.has_majority and not _is_behind(found, data) for data in self._local)
+        if ahead and not has_returned:
+            survivor = max(ahead, key=lambda each: (_number_of(found, each.cluster_id), each.last))
+            return StartPlan(action=Action.RESTORE, survey=found, survivor=survivor)
+        plan = super()._decide(found)
+        # A path with owners but no restorable generation belongs to a new group that has never served a caller.
+        if plan.is_deferred or (plan.action is Action.CREATE and not found.listing.highest_owner):
+            raise RecoveryRejected(
+                f"the archive at {found.uri} holds no state of this group, so the group cannot be recovered from it: "
+                "bring the lost nodes back, or recover from a member's data with `raft-kv recover --from`"
+            )
+        return plan
+
+
+def _is_behind(found: Survey, data: LocalData) -> bool:
+    """Whether the archive does not know this data's cluster, or holds writes that the data lacks."""
+    number = _number_of(found, data.cluster_id)
+    return number == 0 or (found.generation is not None and bool(_outdated(found, found.generation, data, number)))
+
+
+def _holds_more(found: Survey, survivor: Survivor) -> bool:
+    """Whether the survivor holds all that the archive has ever held, and is a better source than its newest point."""
+    data = LocalData(cluster_id=survivor.cluster_id, has_majority=True, last=survivor.last, starts=survivor.starts)
+    return not _is_behind(found, data) and (found.newest is None or survivor.last != found.newest.last)
 
 
 class LeaderStarter(Starter):

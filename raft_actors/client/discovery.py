@@ -35,6 +35,7 @@ class RunningOptions(TypedDict, total=False):
     allow_unsafe_data_dir: bool
     record_dir: str | None
     replace_after_s: float | None
+    recover_after_s: float | None
     faults: bool
     runtime_env: dict[str, Any] | None
     storage_path: str | None

@@ -34,6 +34,7 @@ MEMBERS_MAX: Final = 15
 """More voters would slow every write and protect against no realistic failure."""
 MEMBERS_DEFAULT: Final = 3
 REPLACE_AFTER_S_MIN: Final = 5.0
+RECOVER_AFTER_S_MIN: Final = 5.0
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 """Valid values of a node label; excludes Ray's operators, such as `!a` and `in(a, b)`."""
 IN_THE_LOG: Final = frozenset({"members", "settings"})
@@ -43,9 +44,10 @@ NEWEST: Final = "newest"
 
 RestorePoint: TypeAlias = str | datetime | float
 """The name of a restore point, or a time given as a `datetime`, an ISO 8601 string, or seconds since 1970."""
-Began: TypeAlias = Literal["created", "restored", "resumed", "running"]
-"""How a start obtained the group: "created" empty, "restored" from an archive, "resumed" from the data on the nodes, or
-"running" if the group was already running or another start was resuming it."""
+Began: TypeAlias = Literal["created", "restored", "resumed", "recovered", "running"]
+"""How a start obtained the group: "created" empty, "restored" from an archive, "resumed" from the data on the nodes,
+"recovered" after the running group had lost its majority, so that its last unflushed writes may be lost, or "running"
+if the group was already running or another start was resuming it."""
 
 
 class StartProgress(TypedDict):
@@ -58,7 +60,9 @@ class StartProgress(TypedDict):
     ready: tuple[int, int]
     """The number of members that are running, and the number of all members."""
     began: Began
-    """What the keeper found; never "running"."""
+    """What the keeper found; never "running" or "recovered"."""
+    loss: str | None
+    """What the latest recovery has continued from and may have lost; None if no recovery has replaced the data."""
     excused_s: float
     """Seconds so far that do not count towards the start's timeout, such as waiting for the archive's current owner and
     downloading the archive."""
@@ -110,6 +114,8 @@ class GroupOptions:
     record_dir: str | None
     replace_after_s: float | None = None
     """Seconds that a voter may be silent before the keeper replaces it; None: only if its node is gone (repairs.py)."""
+    recover_after_s: float | None = None
+    """Seconds after the loss of a majority's nodes at which the keeper recovers the group; None: only for a start."""
     faults: bool = False
     """Whether a fault injector may intercept the group's calls."""
     must_exist: bool = False
@@ -146,6 +152,11 @@ class GroupOptions:
             raise ConfigError(
                 f"replace_after_s={self.replace_after_s!r} must be at least {REPLACE_AFTER_S_MIN:g} seconds, or the "
                 "group would replace members that are only restarting"
+            )
+        if self.recover_after_s is not None and not self.recover_after_s >= RECOVER_AFTER_S_MIN:
+            raise ConfigError(
+                f"recover_after_s={self.recover_after_s!r} must be at least {RECOVER_AFTER_S_MIN:g} seconds, or the "
+                "group would give up writes although its nodes are only restarting"
             )
         if self.placement is not None and len(self.placement) != self.members:
             raise ConfigError(
@@ -215,6 +226,7 @@ class GroupOptions:
             "allow_unsafe_data_dir": self.allow_unsafe_data_dir,
             "record_dir": self.record_dir,
             "replace_after_s": self.replace_after_s,
+            "recover_after_s": self.recover_after_s,
             "faults": self.faults,
             "runtime_env": self.runtime_env,
             "storage_path": None if self.archive is None else self.archive.storage_path,

@@ -16,9 +16,20 @@ from typing import Final
 STARTING_KEEPER: Final = "starting the keeper"
 CHECKING_ARCHIVE: Final = "checking the archive"
 RESTORING: Final = "restoring from the archive"
+AWAITING_NODES: Final = "waiting for lost nodes"
+"""The group has an archive, and has lost its majority with its nodes. A start or `recover_after_s` ends this phase."""
+RECOVERING: Final = "recovering from a lost majority"
 STARTING_MEMBERS: Final = "starting members"
 AWAITING_LEADER: Final = "waiting for a leader"
-PHASES: Final = (STARTING_KEEPER, CHECKING_ARCHIVE, RESTORING, STARTING_MEMBERS, AWAITING_LEADER)
+PHASES: Final = (
+    STARTING_KEEPER,
+    CHECKING_ARCHIVE,
+    RESTORING,
+    AWAITING_NODES,
+    RECOVERING,
+    STARTING_MEMBERS,
+    AWAITING_LEADER,
+)
 """The phases of a start, in order. The first and the last are the caller's own, and the others are the keeper's."""
 SUPERVISING: Final = "supervising"
 """The keeper's phase after the start: it recreates and replaces members. The group may still lack a quorum."""

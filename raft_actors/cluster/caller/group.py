@@ -54,7 +54,7 @@ from raft_actors.cluster.options import (
     data_root,
     run_root,
 )
-from raft_actors.cluster.phases import AWAITING_LEADER, PhaseReporter
+from raft_actors.cluster.phases import AWAITING_LEADER, AWAITING_NODES, RECOVERING, PhaseReporter
 from raft_actors.cluster.placement import members_named, shared_machines
 from raft_actors.cluster.recorder import start_recorder
 from raft_actors.config import RaftConfig
@@ -103,6 +103,7 @@ def start(
     allow_unsafe_data_dir: bool = False,
     record_dir: str | None = None,
     replace_after_s: float | None = None,
+    recover_after_s: float | None = None,
     faults: bool = False,
     must_exist: bool = False,
     runtime_env: dict[str, Any] | None = None,
@@ -151,6 +152,9 @@ def start(
         replace_after_s: Seconds (at least 5) after which a member that does not answer is replaced, on its own machine
             or on a free one; `math.inf` means never. By default a member is replaced only if its node is gone, after
             30 s, and only without a `placement`. The value is stored in the log, and a later start can change it.
+        recover_after_s: If set, a group with a `storage_path` recovers by itself once Ray has reported the nodes of a
+            majority dead for this many seconds (at least 5). A recovery can lose acknowledged writes that were not
+            flushed. By default such a group is recovered only by the next `start`, and never if it has a `placement`.
         faults: Whether to allow fault injection: `raft_actors.faults.connect` can then cut network links and kill
             processes.
         must_exist: Whether to raise `NotFound` instead of creating a new group, if the group is not running and has
@@ -209,6 +213,7 @@ def start(
         open_storage=storage,
         record_dir=run_root(record_dir),
         replace_after_s=replace_after_s,
+        recover_after_s=recover_after_s,
         faults=faults,
         must_exist=must_exist,
         runtime_env=runtime_env,
@@ -223,6 +228,7 @@ def start(
         "settings": sessions,
         "record_dir": record_dir,
         "replace_after_s": replace_after_s,
+        "recover_after_s": recover_after_s,
         "faults": faults or None,
         "runtime_env": runtime_env,
     }
@@ -297,8 +303,8 @@ class Group:
     ) -> None:
         self.name = check_group(name)
         self.began: Began | None = None
-        """What `start` did: "created" a new group, "resumed" from local data, "restored" from the archive, or found the
-        group "running". None if the handle came from `connect`."""
+        """What `start` did: "created" a new group, "resumed" from local data, "restored" from the archive, "recovered"
+        from the loss of a majority, or found the group "running". None if the handle came from `connect`."""
         self._consistency = _chosen(consistency, "linearizable")
         self._label = label
         self._faults = faults
@@ -810,9 +816,13 @@ def start_and_write(
     public: Mapping[str, Any] = options.public()
     given = {option: public[option] for option, value in passed.items() if value is not None}
     phases = PhaseReporter(on_progress)
-    how = start_group(options, given, deadline, phases)
-    phases.report(AWAITING_LEADER)
-    index = _committed_write(options.group, deadline.at_s, timeout_s, phases)
+    how: Began = "running"
+    index = None
+    while index is None:
+        began = start_group(options, given, deadline, phases)
+        how = how if began == "running" else began
+        phases.report(AWAITING_LEADER)
+        index = _committed_write(options.group, deadline.at_s, timeout_s, phases)
     if settings := {option: float(given[option]) for option in DYNAMIC_SETTINGS if option in given}:
         change_settings(options.group, settings, deadline.at_s)
     _warn(options.group, how)
@@ -836,10 +846,18 @@ def _warn(group: str, began: Began) -> None:
         LOG.warning("group=%s %s", group, sentence)
 
 
-def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: PhaseReporter) -> int:
-    """Commits one entry without commands, and returns its index. Raises `StartFailed`, `StartTimeout`, `Superseded`."""
+def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: PhaseReporter) -> int | None:
+    """Commits one entry without commands, and returns its index. Raises `StartFailed`, `StartTimeout`, `Superseded`.
+
+    Returns None if the keeper reports that the group has lost its majority, so that the start must follow its recovery.
+    """
     blocked, diagnose_s = Blocked(), time.monotonic() + DIAGNOSE_S
+    ask_keeper_s = diagnose_s
     while True:
+        if time.monotonic() > ask_keeper_s:
+            if (progress := keeper_progress(group)) is not None and progress["phase"] in (AWAITING_NODES, RECOVERING):
+                return None
+            ask_keeper_s = time.monotonic() + DIAGNOSE_S
         for member_id in members_of(group):
             if (index := _try_to_write(group, member_id)) is not None:
                 return index

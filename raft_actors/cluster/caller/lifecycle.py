@@ -41,7 +41,15 @@ from raft_actors.cluster.caller.shutdown import end_keeper
 from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
 from raft_actors.cluster.nodes import preferably_on_the_head
 from raft_actors.cluster.options import IN_THE_LOG, Began, GroupOptions, StartProgress, differences
-from raft_actors.cluster.phases import STARTING_KEEPER, STARTING_MEMBERS, STOPPED, SUPERVISING, PhaseReporter
+from raft_actors.cluster.phases import (
+    AWAITING_NODES,
+    RECOVERING,
+    STARTING_KEEPER,
+    STARTING_MEMBERS,
+    STOPPED,
+    SUPERVISING,
+    PhaseReporter,
+)
 from raft_actors.cluster.placement import members_named
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownGroup
@@ -75,8 +83,9 @@ Progress: TypeAlias = Callable[[str], None]
 """The type of `on_progress`: a callback that receives one line of text whenever the progress changes.
 
 The line is "PHASE" or "PHASE: DETAIL", such as "starting members: 2 of 3 ready". The phases of a start are, in this
-order: "starting the keeper", "checking the archive", "restoring from the archive", "starting members" and "waiting for
-a leader". A start skips the phases that it does not need. The detail is meant for people, and its wording may change.
+order: "starting the keeper", "checking the archive", "restoring from the archive", "waiting for lost nodes",
+"recovering from a lost majority", "starting members" and "waiting for a leader". A start skips the phases that it does
+not need. The detail is meant for people, and its wording may change.
 """
 
 
@@ -141,7 +150,7 @@ def _start_or_attach(
     running = _within(keeper.options.remote(), deadline.at_s, options.group, made_here=not existed)
     check_version(options.group, running["version"])
     first: StartProgress | None = None
-    blocked = Blocked()
+    blocked, saw_recovery = Blocked(), False
     while True:
         progress: StartProgress = _within(keeper.progress.remote(), deadline.at_s, options.group)
         deadline.excuse(progress["excused_s"])
@@ -157,10 +166,17 @@ def _start_or_attach(
         ):
             _check_options(options, given, running)
         first = first or progress
+        saw_recovery = saw_recovery or progress["phase"] == RECOVERING
+        if progress["phase"] == AWAITING_NODES and not may_reject:
+            keeper.request_recovery.remote()
         if progress["started"]:
             running = _within(keeper.options.remote(), deadline.at_s, options.group)
             if running["settings"] is not None:  # otherwise the keeper just restarted and has heard from no member
                 _check_options(options, given, running)
+                if saw_recovery and progress["loss"] is not None:
+                    for warning in (progress["loss"], *progress["warnings"]):
+                        LOG.warning("group=%s %s", options.group, warning)
+                    return "recovered"
                 if existed and (first["started"] or progress["began"] == "resumed"):
                     return "running"
                 for warning in progress["warnings"]:

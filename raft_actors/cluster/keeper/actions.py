@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from raft_actors.cluster.descriptions import Descriptions
+from raft_actors.cluster.keeper.recovery_record import RecoveryRecord
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
@@ -180,6 +181,21 @@ class UpdateArchiveOptions:
     descriptions: Descriptions
 
 
+# -- recovering from the loss of a majority (recovery.py) -------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class AskForQuorum:
+    """Ask all peers whether a majority confirms a leader: `QuorumKnown`."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecordRecovery:
+    """Store this record with Ray's head. Every later `ActorsListed` holds it, also after the keeper has crashed."""
+
+    record: RecoveryRecord
+
+
 # -- the keeper itself ------------------------------------------------------------------------------------------------
 
 
@@ -231,6 +247,8 @@ Action: TypeAlias = (
     | RecordGeneration
     | PollGeneration
     | UpdateArchiveOptions
+    | AskForQuorum
+    | RecordRecovery
     | Warn
     | FinishCheck
     | Stop

@@ -1,9 +1,9 @@
 """The keeper is the actor that supervises a group. It bootstraps a new group exactly once, creates each member on the
 node that has the member's data, and recreates members whose actors are gone.
 
-Never:  durable state of its own. The members' logs are the source of truth, so the keeper may crash and restart at any
-        time. Nor a decision: this file executes the actions of the keeper's state machine (machine.py), and reports
-        their results back to it.
+Never:  durable state of its own, except the record of a recovery. The members' logs are the source of truth, so the
+        keeper may crash and restart at any time. Nor a decision: this file executes the actions of the keeper's state
+        machine (machine.py), and reports their results back to it.
 
 The keeper also serves as the mutex for starting a group. If several processes call `start` at once, each tries to
 create the keeper as a named actor, and Ray gives the name to only one actor. That actor's arguments become the group's
@@ -26,13 +26,20 @@ from ray.exceptions import RayError
 
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.cluster import keeper, phases
-from raft_actors.cluster.actors import Actors, kill_if_node_is_gone, members_with_actors, peers_were_made_with
+from raft_actors.cluster.actors import (
+    Actors,
+    ask_membership,
+    kill_if_node_is_gone,
+    members_with_actors,
+    peers_were_made_with,
+)
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper import machine, plan
+from raft_actors.cluster.keeper import machine, plan, recovery
 from raft_actors.cluster.keeper import observations as seen
-from raft_actors.cluster.keeper.metrics import MetricsExport
+from raft_actors.cluster.keeper.metrics import MetricsExport, keeper_samples
 from raft_actors.cluster.keeper.reconciler import Reconciler, make_leave
+from raft_actors.cluster.keeper.recovery_record import RecoveryRecord, options_after, read_record, write_record
 from raft_actors.cluster.keeper.relays import Relays
 from raft_actors.cluster.keeper.state import KeeperState, Stage
 from raft_actors.cluster.nodes import (
@@ -61,6 +68,10 @@ AWAY_INTERVAL_S: Final = 1.0
 """Longest extra pause between two checks while a member does not answer, because its node may return at any time."""
 DRAIN_INTERVAL_S: Final = 1.0
 """Seconds between two questions to Ray's head about new drains."""
+RETRY_INTERVAL_S: Final = 3.0
+"""Extra pause after an attempt at a recovery has failed."""
+REQUEST_TTL_S: Final = 5.0
+"""Seconds after which a start's request for a recovery expires unless it is repeated."""
 STOP_TIMEOUT_S: Final = 15.0
 RECORDER_S_MAX: Final = 60.0
 """Seconds after the keeper's start at which a recorder is no longer expected."""
@@ -86,11 +97,9 @@ class Keeper:
         self._failures = Failures(f"group={options.group}")
         self._stop = threading.Event()
         self._stopped_again = threading.Event()
-        self._archive = keeper.ArchiveStart(options, self._stop) if self._state.has_archive else None
-        self._actors.archive = None if self._archive is None else self._archive.for_peers()
-        self._reconciler = Reconciler(
-            options, self._actors, self._failures, None if self._archive is None else self._archive.why_unfit
-        )
+        self._recovery_number = 0
+        self._requested_until_s = float("-inf")
+        self._begin_start(keeper.ArchiveStart(options, self._stop) if self._state.has_archive else None)
         self._recorded = False
         """Whether a recorder has been seen. The caller of `start` creates the recorder after the first write."""
         self._recorder_until_s = time.monotonic() + RECORDER_S_MAX
@@ -98,9 +107,19 @@ class Keeper:
         self._wakeup = threading.Event()
         self._thread = threading.Thread(target=self._run, name="keeper", daemon=True)
         self._thread.start()
-        self._metrics = MetricsExport(options.group, self._failures, self._reconciler.repair_counts)
+        self._metrics = MetricsExport(
+            options.group, self._failures, lambda: keeper_samples(self._state, self._reconciler.repair_counts)
+        )
         if self._metrics.is_read():
             self._metrics.start()
+
+    def _begin_start(self, archive: keeper.ArchiveStart | None) -> None:
+        """Creates the parts whose knowledge concerns only one start. A recovery is a new start."""
+        self._archive = archive
+        self._actors.archive = None if archive is None else archive.for_peers()
+        self._reconciler = Reconciler(
+            self._options, self._actors, self._failures, None if archive is None else archive.why_unfit
+        )
 
     # -- questions ----------------------------------------------------------------------------------------------------
 
@@ -120,13 +139,15 @@ class Keeper:
         state, archive = self._state, self._archive
         health = state.health
         problem = (archive and archive.progress) or state.problem
+        problem = problem or (recovery.what_happens_next(state) if state.lost else None)
         waiting_for = {} if archive and archive.progress and state.configuration is None else state.waiting_for
         return {
-            "started": state.has_started and not is_stopping,
+            "started": state.phase == phases.SUPERVISING and not is_stopping,
             "phase": phases.STOPPED if is_stopping else state.phase,
             "ready": (health.running, self._options.members if health.members is None else health.members),
             "began": state.began,
-            "excused_s": 0.0 if archive is None else archive.excuses.total_s,
+            "loss": None if state.recovery is None else state.recovery.loss,
+            "excused_s": 0.0 if archive is None else archive.excuses.total_s + state.excused_s,
             "warnings": [*state.placement_risks, *(() if archive is None else archive.warnings)],
             "failed": [int(member_id) for member_id in health.failed],
             "stopped": [int(member_id) for member_id in health.stopped],
@@ -145,6 +166,10 @@ class Keeper:
         self._reconciler.request_node(MemberId(member_id), node)
         self._wakeup.set()
         return self._reconciler.notes.get(MemberId(member_id)) or self._state.problem
+
+    def request_recovery(self) -> None:
+        """Says that a start is waiting for the group, which may therefore be recovered. The request soon expires."""
+        self._requested_until_s = time.monotonic() + REQUEST_TTL_S
 
     def start_relay(self, node_id: str, member_id: int) -> None:
         """Asks the relay on this node to forward requests to this member's server. Clients retry if no relay
@@ -189,8 +214,10 @@ class Keeper:
             self._wakeup.clear()
             self._check()
             if self._state.has_started:
-                away_s = AWAY_INTERVAL_S if self._state.health.is_away else float("inf")
+                away_s = AWAY_INTERVAL_S if self._state.health.is_away or self._state.lost else float("inf")
                 self._pause(min(self._reconciler.pause_s, away_s))
+            elif self._state.recovery is not None and self._state.problem is not None:
+                self._stop.wait(RETRY_INTERVAL_S)
         if self._archive is not None:
             self._archive.release()
 
@@ -221,7 +248,7 @@ class Keeper:
         """Executes one action, and returns its result if it has one. A stopped keeper starts and moves no member."""
         options, group = self._options, self._options.group
         match action:
-            case do.CreateMember() | do.Evacuate() if self._stop.is_set():
+            case do.CreateMember() | do.Evacuate() | do.RecordRecovery() if self._stop.is_set():
                 pass
             case do.Reconcile() if self._stop.is_set():
                 return seen.Reconciled(frozenset())
@@ -268,7 +295,7 @@ class Keeper:
             case do.ReviewArchive(reports):
                 return self._archive_start.review(reports)
             case do.AcquireArchive():
-                return seen.ArchiveAcquired(self._archive_start.acquire())
+                return self._archive_start.acquire()
             case do.ApplyArchive():
                 archive = self._archive_start
                 archive.apply()
@@ -284,6 +311,10 @@ class Keeper:
             case do.UpdateArchiveOptions(descriptions):
                 self._note_if_restorable(descriptions)
                 self._learn_the_earlier_starts(descriptions)
+            case do.AskForQuorum():
+                return seen.QuorumKnown(ask_membership(self._actors.peers) is not None)
+            case do.RecordRecovery(record):
+                write_record(options, record)
             case do.Warn(text):
                 LOG.warning("group=%s %s", group, text)
             case do.FinishCheck(failure):
@@ -319,7 +350,17 @@ class Keeper:
             peers=frozenset(actors.peers),
             complete=frozenset(filter(actors.are_complete, actors.members)),
             misplaced=actors.misplaced,
+            recovery=self._read_recovery(),
+            is_recovery_requested=time.monotonic() < self._requested_until_s,
         )
+
+    def _read_recovery(self) -> RecoveryRecord | None:
+        record = read_record(self._options)
+        if record is not None and record.number != self._recovery_number:
+            self._archive_start.release()
+            self._begin_start(keeper.ArchiveStart(options_after(record, self._options), self._stop, is_recovery=True))
+            self._recovery_number = record.number
+        return record
 
     def _describe(self) -> seen.Described:
         descriptions = self._actors.describe()

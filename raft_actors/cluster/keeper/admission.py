@@ -31,6 +31,14 @@ def nothing_to_resume(options: GroupOptions, reports: Sequence[NodeReport]) -> N
     )
 
 
+def nothing_to_recover_from(options: GroupOptions) -> ConfigError:
+    """Returns the error for a start with `recover_after_s` that has no archive."""
+    return ConfigError(
+        f"group {options.group!r} was not started, because recover_after_s applies only to a group with an archive: "
+        "give a storage_path too, or leave recover_after_s out"
+    )
+
+
 def first_nodes(options: GroupOptions, reports: Sequence[NodeReport]) -> dict[MemberId, RayNode]:
     """Returns the node for each member of a new group. Omits a member whose labels match no node yet."""
     pins = {

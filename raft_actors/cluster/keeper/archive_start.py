@@ -23,11 +23,11 @@ from typing import Any, Final, NamedTuple
 import ray
 from ray.exceptions import RayTaskError
 
-from raft_actors.archive.starting import Action, LocalData
+from raft_actors.archive.starting import Action, LocalData, Survivor
 from raft_actors.cluster import placement
 from raft_actors.cluster.actors import ask_members
 from raft_actors.cluster.keeper import admission
-from raft_actors.cluster.keeper.observations import ArchiveReviewed
+from raft_actors.cluster.keeper.observations import ArchiveAcquired, ArchiveReviewed
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.nodes import (
     NOT_READ,
@@ -49,7 +49,7 @@ from raft_actors.config import ArchiveOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
-from raft_actors.errors import BucketError, BucketUnsupported, RaftActorsError
+from raft_actors.errors import ArchiveInUse, BucketError, BucketUnsupported, RaftActorsError
 from raft_actors.network.actors import answer_of, begin, wait_for_all
 from raft_actors.network.head import ask_head
 from raft_actors.storage.inspection import Holds
@@ -80,6 +80,7 @@ class LocalState(NamedTuple):
     is_opaque: bool
     """Whether so many directories are unreadable that they could be a majority of the group, possibly one that is still
     in use. The members that open those directories will report the cause."""
+    survivors: list[Survivor]
 
 
 def local_state(held: Sequence[Held], contents: Sequence[Holds | str], members: int) -> LocalState:
@@ -97,7 +98,23 @@ def local_state(held: Sequence[Held], contents: Sequence[Holds | str], members: 
     unreadable = {found.directory_id for _, found in directories.get(None, [])}
     clusters = [_local_data(cluster_id, logs, unreadable) for cluster_id, logs in readable.items()]
     is_opaque = len(directories.get(None, [])) >= majority(members) and not any(each.has_majority for each in clusters)
-    return LocalState(directories, clusters, is_opaque)
+    return LocalState(directories, clusters, is_opaque, list(_survivors(held, contents)))
+
+
+def _survivors(held: Sequence[Held], contents: Sequence[Holds | str]) -> Iterator[Survivor]:
+    """Skips a member that was removed, or that has stopped after a failure, because its state may have diverged."""
+    for position, ((_, found), holds) in enumerate(zip(held, contents, strict=True)):
+        if isinstance(holds, str) or holds.cluster is None or holds.configuration is None:
+            continue
+        if holds.stopped is None and holds.configuration.find(found.member_id) is not None:
+            yield Survivor(
+                member_id=found.member_id,
+                position=position,
+                members=len(holds.configuration.slots()),
+                cluster_id=bytes.fromhex(holds.cluster),
+                last=holds.last,
+                starts=holds.starts,
+            )
 
 
 def _local_data(
@@ -165,10 +182,11 @@ class ArchiveStart:
     three raises `Undecided` if the keeper should try again, or the error that rejects the start.
     """
 
-    def __init__(self, options: GroupOptions, stop: threading.Event) -> None:
+    def __init__(self, options: GroupOptions, stop: threading.Event, *, is_recovery: bool = False) -> None:
         location = options.archive or options.restore_from
         assert location is not None, "ArchiveStart requires storage_path or restore_from"
         self._options, self._archive, self._stop = options, options.archive, stop
+        self._is_recovery = is_recovery
         self._uri = location.uri(options.group)
         self._earlier_starts: Mapping[str, EntryId] = {}
         """The earlier starts that ran on the local data being resumed, each with its last log entry."""
@@ -255,10 +273,14 @@ class ArchiveStart:
             return ArchiveReviewed(reports)
         restored = None
         if preview.action is Action.RESTORE:
-            if held and not resumable and options.own_point is None:
+            if self._is_recovery:  # the keeper has waited for dead nodes, but a survivor may be slow or still locked
+                if None in local.directories or not all(report.answered for report in reports):
+                    self._wait_for_a_majority(reports)
+            elif held and not resumable and options.own_point is None:
                 self._wait_for_a_majority(reports)
             restored = replace(options, members=preview.members)
-            if (first := self._first_nodes(restored, reports)) != nodes:
+            source = [] if preview.survivor is None else [held[preview.survivor.position][0]]
+            if (first := _distinct([*source, *self._first_nodes(restored, reports)])) != nodes:
                 preview = self._preview(first, local, may_resume=False)
         elif preview.action is Action.CREATE and options.restore_point is not None:
             raise admission.nothing_to_resume(options, reports)
@@ -266,18 +288,14 @@ class ArchiveStart:
         self._findings = ReviewFindings(reports, held, local, outdated, preview)
         return ArchiveReviewed(_without(reports, outdated), restored)
 
-    def acquire(self) -> bool:
-        """Acquires ownership of the archive, which makes the decision final. Returns whether it is to restore."""
+    def acquire(self) -> ArchiveAcquired:
+        """Acquires ownership of the archive, which makes the decision final."""
         if self._findings is None:
-            return False
+            return ArchiveAcquired(restores=False)
         reports, _, local, _, preview = self._findings
         with self._released_on_failure():
             decision = self._call("acquire_ownership")
-            if (decision.action, decision.cluster_id, decision.is_new) != (
-                preview.action,
-                preview.cluster_id,
-                preview.is_new,
-            ):
+            if _outline(decision) != _outline(preview):
                 raise Undecided(f"the archive at {self._uri} has changed meanwhile; checking it again")
             if decision.action is not Action.RESUME and _node_ids(reports) != {node.node_id for node in live_nodes()}:
                 # The next attempt acquires ownership again, without waiting for the ownership acquired here to expire.
@@ -286,7 +304,10 @@ class ArchiveStart:
             (data.starts for data in local.clusters if data.cluster_id == decision.cluster_id), {}
         )
         self._findings = self._findings._replace(decision=decision)
-        return decision.action is Action.RESTORE
+        cluster_id = decision.source_cluster_id or decision.cluster_id
+        return ArchiveAcquired(
+            decision.action is Action.RESTORE, cluster_id.hex() if cluster_id else None, decision.loss
+        )
 
     def apply(self) -> None:
         """Quarantines every directory that the members must not open, and restores the archive if that was decided."""
@@ -307,8 +328,14 @@ class ArchiveStart:
         """Releases ownership before the keeper reports the failure, because a rejected caller kills the keeper."""
         try:
             yield
-        except BaseException:
+        except BaseException as failure:
             self.release()
+            is_here = isinstance(failure, ArchiveInUse) and failure.details.get("about") == about_this_cluster()
+            if self._is_recovery and is_here:
+                raise Undecided(
+                    f"the lost members still write to {self._uri}, although Ray reports their nodes dead: the recovery "
+                    "continues once those machines or their processes have stopped"
+                ) from failure
             raise
 
     def _carry_out(self, decision: Decision, held: Sequence[Held], outdated: Sequence[Held]) -> None:
@@ -323,14 +350,14 @@ class ArchiveStart:
         self._warn(*decision.warnings)
         if not decision.is_new:
             self._warn_of_an_unread_source()
-        for node, found in outdated:
-            if quarantined := quarantine_on(node, self._options.group, found, permanently=True):
-                self._warn(
-                    f"the old data of member {found.member_id} is kept in {node.address}:{quarantined}; delete it "
-                    "when you no longer need it"
-                )
-        if decision.action is Action.RESTORE:
-            self._call("settle")
+        source = None if decision.survivor is None else held[decision.survivor.position]
+        for each in outdated:
+            if each != source:  # the restorer replaces its source in one call
+                self._warn_of_old_data(each, quarantine_on(each[0], self._options.group, each[1], permanently=True))
+        if decision.action is Action.RESTORE and (quarantined := self._call("settle")) and source is not None:
+            self._warn_of_old_data(source, quarantined)
+        if decision.loss is not None:
+            LOG.warning("group=%s %s", self._options.group, decision.loss)
         if decision.action is not Action.CREATE:
             self._end_restorer()
         self.decision = decision
@@ -380,6 +407,7 @@ class ArchiveStart:
         """
         self.abandon()
         self._restorer = self._new_restorer(nodes[0])
+        survivors = local.survivors if self._is_recovery else None
         try:
             self._call("probe", nodes)
         except BucketError as failure:
@@ -388,7 +416,7 @@ class ArchiveStart:
                 raise
             if self._call("any_passes", nodes[1:]):
                 raise
-            decision: Decision = self._call("preview", local.clusters)
+            decision: Decision = self._call("preview", local.clusters, survivors)
             if decision.action is not Action.RESUME:
                 raise
             if decision.is_checked:
@@ -398,7 +426,7 @@ class ArchiveStart:
                 )
             return decision
         self._probed = {node.node_id for node in nodes}
-        decision = self._call("preview", local.clusters)
+        decision = self._call("preview", local.clusters, survivors)
         return decision
 
     def _first_nodes(self, options: GroupOptions, reports: Sequence[NodeReport]) -> list[RayNode]:
@@ -474,6 +502,13 @@ class ArchiveStart:
             self._warn(
                 f"the store exists already, so restore_from={source.storage_path!r} was not read: to restore from "
                 "there, use a new name or delete the store's data first"
+            )
+
+    def _warn_of_old_data(self, held: Held, quarantined: str | None) -> None:
+        if quarantined is not None:
+            self._warn(
+                f"the old data of member {held[1].member_id} is kept in {held[0].address}:{quarantined}; delete it "
+                "when you no longer need it"
             )
 
     def _warn(self, *sentences: str) -> None:
@@ -552,6 +587,11 @@ def outdated_directories(local: LocalState, decision: Decision) -> list[Held]:
         return []
     kept = None, decision.cluster_id
     return [each for cluster_id, held in local.directories.items() if cluster_id not in kept for each in held]
+
+
+def _outline(decision: Decision) -> tuple[object, ...]:
+    """Returns the parts of a decision that the keeper's review depends on."""
+    return decision.action, decision.cluster_id, decision.is_new, decision.survivor
 
 
 def _without(reports: Sequence[NodeReport], held: Sequence[Held]) -> list[NodeReport]:

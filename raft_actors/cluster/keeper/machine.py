@@ -17,6 +17,8 @@ from their answers, so the keeper may crash before or after any action. The keep
 - If the keeper rejects the start (admission.py), it does so before it creates a member, reports the reason and stops.
 - If the group has an archive, the keeper first compares the local data with the archive. It does so only while the
   group has no member actors (archive_start.py).
+- A recovery kills what is left of a group that has lost its majority, and then starts it like any stopped group. It is
+  recorded before the first member is killed, and again before the first new one is created (docs/internals/adr/0051).
 - An empty directory replaces a member only if the log marks the member's slot as empty (docs/internals/adr/0013).
 - If a member's node comes back under another address, the keeper recreates the member there, because Ray would wait for
   the old address forever. A member that is only slow or paused is left alone (docs/internals/adr/0007).
@@ -34,8 +36,9 @@ from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.compatibility import judge_version
 from raft_actors.cluster.descriptions import SILENT
 from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper import admission, plan
+from raft_actors.cluster.keeper import admission, plan, recovery
 from raft_actors.cluster.keeper import observations as seen
+from raft_actors.cluster.keeper.recovery_record import RecoveryRecord
 from raft_actors.cluster.keeper.state import NEVER, Check, Health, KeeperState, Stage
 from raft_actors.cluster.nodes import NodeReport, RayNode, pin_in_words
 from raft_actors.cluster.options import GroupOptions
@@ -43,7 +46,7 @@ from raft_actors.cluster.placement import Held
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import EntryId, MemberId
-from raft_actors.errors import RaftActorsError, RequestRejected
+from raft_actors.errors import ArchiveInUse, RaftActorsError, RequestRejected
 from raft_actors.failures import describe
 from raft_actors.network.names import shell_command
 from raft_actors.peer.status import PeerState
@@ -101,7 +104,10 @@ class _Transition:
                 self._enter(Stage.LISTING, do.ListActors())
             case Stage.LISTING, seen.ActorsListed() as actors:
                 self._set(actors=actors)
-                self._enter(Stage.DESCRIBING, do.Describe())
+                if actors.recovery is not None and actors.recovery.has_old_members:
+                    self._end_old_members(actors.recovery)
+                else:
+                    self._enter(Stage.DESCRIBING, do.Describe())
             case Stage.DESCRIBING, seen.Described() as described:
                 self._update_view(described)
                 self._evacuate()
@@ -112,7 +118,7 @@ class _Transition:
                 self._begin(reports)
             case Stage.REVIEWING_ARCHIVE, seen.ArchiveReviewed() as candidate:
                 self._admit(candidate)
-            case Stage.ADMITTING, seen.RestartKnown(True):
+            case Stage.ADMITTING, seen.RestartKnown(was_restarted) if was_restarted or self.state.recovery:
                 self._admitted()  # the members may have changed since this keeper's start was admitted
             case Stage.ADMITTING, seen.RestartKnown(False):
                 self._enter(Stage.ADMITTING, do.ReadSettings(self._candidate_data))
@@ -122,8 +128,9 @@ class _Transition:
                 self._judge_data(contents)
             case Stage.ADMITTING, seen.NodesChecked(unfit):
                 self._judge_nodes(unfit)
-            case Stage.ACQUIRING_ARCHIVE, seen.ArchiveAcquired(restores):
-                self._set(is_restoring=restores)
+            case Stage.ACQUIRING_ARCHIVE, seen.ArchiveAcquired() as acquired:
+                self._set(is_restoring=acquired.restores)
+                self._record_loss(acquired)
                 self._enter(Stage.APPLYING_ARCHIVE, do.ApplyArchive())
             case Stage.APPLYING_ARCHIVE, seen.ArchiveApplied(restored=restored, is_pending=is_pending):
                 self._set(is_pending=is_pending, began=self.state.began if restored is None else "restored")
@@ -150,7 +157,12 @@ class _Transition:
                 self._recreate_missing(others)
 
             case Stage.CREATING, seen.ActionsDone():
+                self._watch_majority()
+            case Stage.CONFIRMING_NO_QUORUM, seen.QuorumKnown(True):
+                self._set(lost=())  # the keeper's configuration is outdated
                 self._bootstrap()
+            case Stage.CONFIRMING_NO_QUORUM, seen.QuorumKnown(False):
+                self._begin_recovery(self.state.check.recovery_reason)
             case Stage.CONFIRMING_NO_DATA, seen.Surveyed(reports):
                 self._create_group(reports)
             case Stage.RECORDING_GENERATION, seen.GenerationRecorded(True):
@@ -178,7 +190,7 @@ class _Transition:
     def fail(self, error: Exception) -> None:
         """Ends the check. One of this package's own errors rejects the start if it concerns the archive's decision."""
         if self.state.has_archive and self.state.stage in SETTLING_ARCHIVE:
-            if isinstance(error, RaftActorsError):
+            if isinstance(error, RaftActorsError) and self._may_reject(error):
                 self._reject(error)
                 return
             self.actions.append(do.ReleaseArchive())
@@ -259,7 +271,9 @@ class _Transition:
         return is_voter and may_move and member_id not in self.state.leaving
 
     def _find_missing_members(self) -> None:
-        if has_lost_restored_member(self.state):
+        if has_lost_restored_member(self.state) and self.state.recovery is not None:
+            self._begin_recovery("the recovered group has lost its only voter before the other members had joined")
+        elif has_lost_restored_member(self.state):
             self._begin_again(sorted(self.state.actors.members))
         elif self.state.configuration is None:
             self._search()
@@ -309,6 +323,55 @@ class _Transition:
         self._end(members)
         self._enter(Stage.FINISHING, do.AwaitNoMembers())
 
+    # -- recovering from the loss of a majority -----------------------------------------------------------------------
+
+    def _watch_majority(self) -> None:
+        """Runs after the keeper has recreated every member whose directory it could find."""
+        lost = recovery.lost_majority(self.state, self._gone())
+        is_new = bool(lost and not self.state.lost)
+        self._set(lost=lost)
+        if is_new:  # a start that finds the group from now on has not created it
+            self._set(lost_since_s=self._now_s, began="resumed" if self.state.has_started else self.state.began)
+            self.actions.append(do.Warn(recovery.what_happens_next(self.state)))
+        if lost:
+            lost_for_s = self._now_s - self.state.lost_since_s
+            self._set(excused_s=min(lost_for_s, recovery.NODES_WAIT_S))
+            if reason := recovery.reason_to_begin(self.state, lost_for_s):
+                self._note(recovery_reason=reason)
+                self._enter(Stage.CONFIRMING_NO_QUORUM, do.AskForQuorum())
+                return
+        self._bootstrap()
+
+    def _begin_recovery(self, reason: str) -> None:
+        """Only records the decision. The next check acts on the record, whether or not the keeper crashes before it."""
+        before = self.state.recovery
+        self._record(RecoveryRecord(number=1 if before is None else before.number + 1, reason=reason))
+        self._set(lost=(), has_run=False)
+        self._enter(Stage.FINISHING, do.Warn(f"a recovery begins, because {reason}"))
+
+    def _end_old_members(self, record: RecoveryRecord) -> None:
+        self._set(lost=(), is_pending=False, waiting_for={}, doubted={}, placement_risks=())
+        if not self.state.actors.members:
+            self._record(replace(record, has_old_members=False))
+        self._begin_again(sorted(self.state.actors.members))
+
+    def _record_loss(self, acquired: seen.ArchiveAcquired) -> None:
+        """Records what a recovery may lose before it changes any directory. If the old majority resumes, nothing is."""
+        if (record := self.state.recovery) is None:
+            return
+        if acquired.loss is not None:
+            self._record(replace(record, loss=acquired.loss, replaced_cluster=acquired.cluster))
+        elif acquired.cluster is not None and acquired.cluster == record.replaced_cluster:
+            self._record(replace(record, loss=None, replaced_cluster=None))
+
+    def _record(self, record: RecoveryRecord) -> None:
+        self._set(actors=replace(self.state.actors, recovery=record))
+        self.actions.append(do.RecordRecovery(record))
+
+    def _may_reject(self, error: RaftActorsError) -> bool:
+        """A recovery keeps trying, because nobody may be there to start again, unless another cluster has the group."""
+        return self.state.recovery is None or isinstance(error, ArchiveInUse)
+
     # -- while no configuration is known: admitting the start ---------------------------------------------------------
 
     def _search(self) -> None:
@@ -333,7 +396,9 @@ class _Transition:
     def _admit(self, candidate: seen.ArchiveReviewed) -> None:
         """Begins to check the directories to be opened, or the nodes of a group that is to be created or restored."""
         self._note(candidate=candidate)
-        if self._candidate_data:
+        if self._options.recover_after_s is not None and self._options.archive is None:
+            self._reject(admission.nothing_to_recover_from(self._options))
+        elif self._candidate_data:
             self._enter(Stage.ADMITTING, do.AskIfRestarted())
         elif self._options.must_exist and candidate.restored is None:
             self._reject(admission.nothing_to_resume(self._options, candidate.reports))
@@ -434,7 +499,8 @@ class _Transition:
         for member_id, (node, _) in sorted(found.items()):
             if member_id not in self.state.actors.complete:
                 self._create_at(member_id, self._doubt(member_id) or node)
-        if check.restored is not None and self.state.actors.members:
+        # A recovery may leave the first member on any node, so the reconciler places the others around it.
+        if check.restored is not None and self.state.actors.members and self.state.recovery is None:
             self._start_newcomers(check.restored)
         away = self.state.actors.displaced - {*found, *several}
         for member_id in away:
@@ -700,6 +766,8 @@ class _Transition:
     def _reject(self, error: RaftActorsError) -> None:
         """The state shows the rejection only after the earlier actions, because a caller that sees it kills the
         keeper."""
+        if not self._may_reject(error):
+            raise error
         self._note(rejection=error)
         self._enter(Stage.REJECTING)
 

@@ -15,13 +15,15 @@ from __future__ import annotations
 
 import importlib.util
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
 from typing import Any, Final
 
 from ray.util.metrics import Counter, Gauge, Metric
 
+from raft_actors.cluster import phases
 from raft_actors.cluster.actors import MemberAnswers, ask_members, members_with_actors
+from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.core.configuration import majority
 from raft_actors.failures import Failures
 from raft_actors.peer.capacity import Pressure
@@ -40,6 +42,8 @@ METRICS: Final = {
     "raft_archive_failing": "1 if uploads to the archive are failing, else 0.",
     "raft_archive_owner": "The owner number under which the group writes to its archive.",
     "raft_superseded": "1 if another cluster has taken over the archive, so the group serves no requests; else 0.",
+    "raft_recovering": "1 while the keeper recovers the group from the loss of a majority, else 0.",
+    "raft_recoveries": "Number of recoveries that the keeper has begun since the group was started.",
     "raft_up": "1 if the member is running, else 0.",
     "raft_is_leader": "1 if the member is the leader, else 0.",
     "raft_term": "The member's current Raft term.",
@@ -84,10 +88,17 @@ Sample = tuple[str, dict[str, str], float]
 """Name, labels without the group, and value. A counter's value is its total since the member's process started."""
 
 
-def samples(rows: list[MemberAnswers], repair_counts: Mapping[str, int]) -> Iterator[Sample]:
-    """Converts the members' answers, and the keeper's number of repairs of each kind, to samples."""
+def keeper_samples(state: KeeperState, repair_counts: Mapping[str, int]) -> Iterator[Sample]:
+    """Converts the keeper's state, and its number of repairs of each kind, to samples."""
     for kind, total in repair_counts.items():
         yield "raft_repairs_total", {"kind": kind}, total
+    if state.options.archive is not None:
+        yield "raft_recovering", {}, state.phase == phases.RECOVERING
+        yield "raft_recoveries", {}, 0 if state.recovery is None else state.recovery.number
+
+
+def samples(rows: list[MemberAnswers]) -> Iterator[Sample]:
+    """Converts the members' answers to samples."""
     running = [row.peer for row in rows if row.peer is not None and row.peer["state"] == "running"]
     knows_most = max(running, key=lambda peer: (peer.get("term", 0), peer.get("commit_index", 0)), default=None)
     voters = set() if knows_most is None else set(knows_most.get("voters", ()))
@@ -153,9 +164,9 @@ def _requests(labels: dict[str, str], times: dict[str, Any]) -> Iterator[Sample]
 class MetricsExport:
     """Periodically reports the members' metrics to Ray, until it is stopped or this process exits."""
 
-    def __init__(self, group: str, failures: Failures, repair_counts: Mapping[str, int]) -> None:
-        """`repair_counts` has a fixed set of keys. The keeper's supervision thread increments its values."""
-        self._repair_counts = repair_counts
+    def __init__(self, group: str, failures: Failures, own_samples: Callable[[], Iterable[Sample]]) -> None:
+        """`own_samples` returns the keeper's own samples (`keeper_samples`)."""
+        self._own_samples = own_samples
         self._failures = failures
         self._group = group
         self._metrics: dict[str, Metric] = {}
@@ -179,7 +190,7 @@ class MetricsExport:
         while not self._stop.wait(PERIOD_S):
             with self._failures.attempt("the keeper cannot export metrics"):
                 rows = ask_members(self._group, members_with_actors(self._group), TIMEOUT_S)
-                for sample in samples(rows, self._repair_counts):
+                for sample in (*self._own_samples(), *samples(rows)):
                     self.take(*sample)
 
     def take(self, name: str, labels: dict[str, str], value: float) -> None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeAlias
 
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
+from raft_actors.cluster.keeper.recovery_record import RecoveryRecord
 from raft_actors.cluster.nodes import ActorState, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
@@ -46,6 +47,10 @@ class ActorsListed:
     """Members that have a usable peer and a usable server."""
     misplaced: Mapping[MemberId, Sequence[ActorState]] = field(default_factory=dict)
     """Unusable actors that still hold a member's actor names, for example because their node is gone."""
+    recovery: RecoveryRecord | None = None
+    """The latest recovery. It is read after the actors, so if it has old members, all these actors are old."""
+    is_recovery_requested: bool = False
+    """Whether a start is waiting for a group that has lost its majority."""
 
     @property
     def displaced(self) -> set[MemberId]:
@@ -169,6 +174,10 @@ class ArchiveAcquired:
     """The reviewed decision is final, and the keeper owns the archive if the decision needs that."""
 
     restores: bool
+    cluster: str | None = None
+    """The id of the cluster whose data is resumed or restored, in hexadecimal."""
+    loss: str | None = None
+    """If a recovery restores the group: what it continues from, and what may be lost."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -195,6 +204,13 @@ class GenerationPolled:
     is_pending: bool
 
 
+@dataclass(frozen=True, slots=True)
+class QuorumKnown:
+    """Whether a majority has just confirmed a leader."""
+
+    has_quorum: bool
+
+
 Observation: TypeAlias = (
     ActionsDone
     | Failed
@@ -214,4 +230,5 @@ Observation: TypeAlias = (
     | ArchiveApplied
     | GenerationRecorded
     | GenerationPolled
+    | QuorumKnown
 )

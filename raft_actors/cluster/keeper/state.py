@@ -13,6 +13,7 @@ from typing import Final
 from raft_actors.cluster import phases
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper.observations import ActorsListed, ArchiveReviewed
+from raft_actors.cluster.keeper.recovery_record import RecoveryRecord
 from raft_actors.cluster.nodes import ActorState, NodeReport
 from raft_actors.cluster.options import Began, GroupOptions
 from raft_actors.cluster.placement import Held
@@ -47,6 +48,7 @@ class Stage(Enum):
     VERIFYING_MISSING = auto()
 
     CREATING = auto()
+    CONFIRMING_NO_QUORUM = auto()
     CONFIRMING_NO_DATA = auto()
     RECORDING_GENERATION = auto()
     SENDING_GENESIS = auto()
@@ -78,6 +80,7 @@ class Check:
     recipients: Sequence[MemberId] = ()
     """The members that are still to receive `record`, beginning with the current one."""
     rejection: RaftActorsError | None = None
+    recovery_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,6 +124,13 @@ class KeeperState:
     is_pending: bool = False
     """Whether the start must still wait for the archive's new generation."""
 
+    lost: Sequence[MemberId] = ()
+    """The lost voters, while the group has lost its majority and could be recovered (recovery.py)."""
+    lost_since_s: float = 0.0
+    """When this keeper first saw that loss."""
+    excused_s: float = 0.0
+    """The part of the wait for the lost nodes that does not count towards a start's timeout."""
+
     surveyed: tuple[object, float] = NEVER
     """The last survey's reason (members and nodes) and time."""
     doubted: Mapping[MemberId, float] = field(default_factory=dict)
@@ -143,6 +153,11 @@ class KeeperState:
         return self.options.archive is not None or self.options.restore_from is not None
 
     @property
+    def recovery(self) -> RecoveryRecord | None:
+        """The latest recovery, which may have been completed long ago."""
+        return self.actors.recovery
+
+    @property
     def has_started(self) -> bool:
         return self.has_run and not self.is_pending
 
@@ -151,6 +166,10 @@ class KeeperState:
         """The keeper's phase (phases.py). It is computed from the other fields, so it cannot contradict them."""
         if self.rejection is not None:
             return phases.STOPPED
+        if self.lost:
+            return phases.AWAITING_NODES
+        if self.recovery is not None and (self.recovery.has_old_members or self.is_pending or not self.actors.members):
+            return phases.RECOVERING
         if self.has_started:
             return phases.SUPERVISING
         if not self.has_archive or self.actors.members:

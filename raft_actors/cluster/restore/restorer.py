@@ -31,7 +31,16 @@ from raft_actors.archive.owners import Ownership, Waiting, has_owners, read_owne
 from raft_actors.archive.probes import on_node
 from raft_actors.archive.reading import PointReader
 from raft_actors.archive.real_bucket import open_bucket
-from raft_actors.archive.starting import Action, LocalData, Origin, Starter, StartPlan, read_other_archive
+from raft_actors.archive.starting import (
+    Action,
+    LocalData,
+    Origin,
+    RecoveryStarter,
+    Starter,
+    StartPlan,
+    Survivor,
+    read_other_archive,
+)
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.archive.times import format_time
 from raft_actors.client.discovery import RunningOptions
@@ -99,6 +108,12 @@ class Decision:
     """The number of member slots in a restored group."""
     is_new: bool = False
     """Whether the group has neither local data nor an archive of its own. It begins empty, or from `restore_from`."""
+    survivor: Survivor | None = None
+    """The directory that a recovery restores instead of the archive, if any."""
+    source_cluster_id: bytes | None = None
+    loss: str | None = None
+    """`source_cluster_id` and `loss` are set if a recovery restores the group: the cluster whose state it continues,
+    and a sentence on what may be lost."""
 
 
 def about_this_cluster() -> dict[str, str]:
@@ -109,6 +124,24 @@ def about_this_cluster() -> dict[str, str]:
 
 def _now_us() -> int:
     return min(time.time_ns() // 1000, CLOCK_US_MAX)
+
+
+def _loss(plan: StartPlan) -> str:
+    """Says what a recovery by this plan continues from, and what it may lose."""
+    found, survivor = plan.survey, plan.survivor
+    assert found is not None, "a recovery restores only after it has read the archive"
+    newest = found.newest
+    archived = newest and f"log entry {newest.last.index}, uploaded at {format_time(found.written_us(newest))}"
+    if survivor is None:
+        return (
+            f"the group is recovered from its archive at {found.uri}, which ends at {archived}: all flushed writes are "
+            "kept, and any write that was acknowledged after that entry is lost"
+        )
+    return (
+        f"the group is recovered from the data of member {survivor.member_id}, which ends at log entry "
+        f"{survivor.last.index}{f' (the archive ends at {archived})' if archived else ''}: all flushed writes are "
+        "kept, any write that only the lost members held is lost, and writes with an unknown outcome may take effect"
+    )
 
 
 class Restorer:
@@ -124,14 +157,7 @@ class Restorer:
     def __init__(self, options: GroupOptions) -> None:
         self._options = options
         self._archive = options.archive and replace(options.archive, about=about_this_cluster())
-        self._target = RestoreTarget(
-            path=member_path(options.data_dir, options.group, MemberId(0)),
-            group=options.group,
-            member_id=MemberId(0),
-            segment_bytes_max=options.config.segment_bytes,
-            allow_unsafe_data_dir=options.allow_unsafe_data_dir,
-            suffix=RESTORING_SUFFIX,
-        )
+        self._aim_at(MemberId(0), RESTORING_SUFFIX)
         self._source: Source | None = None
         """None for an archive, whose restore point is opened again for each attempt."""
         self._old: FileStorage | None = None
@@ -190,14 +216,19 @@ class Restorer:
         """Whether at least one of these other nodes can use the archive."""
         return self._archive is not None and any_passes(nodes, self._archive, self._options.group)
 
-    def preview(self, local: Sequence[LocalData], replaces: Origin | None = None) -> Decision:
-        """Returns what the start would do, without changing anything. Raises `RequestRejected` or `BucketError`."""
+    def preview(
+        self, local: Sequence[LocalData], survivors: Sequence[Survivor] | None = None, replaces: Origin | None = None
+    ) -> Decision:
+        """Returns what the start would do, without changing anything. Raises `RequestRejected` or `BucketError`.
+
+        `survivors` is None unless the keeper is recovering the group. `replaces` is a source that a caller has chosen.
+        """
         plan = None
         if self._archive is not None:
             point = None if self._has_restored(local) else self._options.own_point
             if point == NEWEST:
                 local, point = (), None
-            self._starter = starter = self._new_starter(local, point, replaces)
+            self._starter = starter = self._new_starter(local, survivors, point, replaces)
             try:
                 plan = self._repeated(lambda: complete(starter.preview()))
             except BucketError as error:
@@ -253,19 +284,33 @@ class Restorer:
 
         Raises the errors of `open_old_directory`, `member_source` and `acquire_ownership`.
         """
-        path = member_path(self._options.data_dir, self._options.group, member_id)
-        self._target = target = replace(self._target, path=path, member_id=member_id, suffix=STAGING_SUFFIX)
+        self._aim_at(member_id, STAGING_SUFFIX)
         with self._named_failures():
-            if restoring.is_ready_to_rename(target):
+            if restoring.is_ready_to_rename(self._target):
                 return
-            self._old = open_old_directory(self._options, target)
-        self._acquire_for(restoring.member_source(target, self._old))
+        self._acquire_for(self._open_old())
+
+    def _aim_at(self, member_id: MemberId, suffix: str) -> None:
+        options = self._options
+        self._target = RestoreTarget(
+            path=member_path(options.data_dir, options.group, member_id),
+            group=options.group,
+            member_id=member_id,
+            segment_bytes_max=options.config.segment_bytes,
+            allow_unsafe_data_dir=options.allow_unsafe_data_dir,
+            suffix=suffix,
+        )
+
+    def _open_old(self) -> Source:
+        with self._named_failures():
+            self._old = open_old_directory(self._options, self._target)
+        return restoring.member_source(self._target, self._old)
 
     def _acquire_for(self, source: Source) -> None:
         self._source = source
         if self._archive is not None:
             self.probe([this_node()])
-            self.preview((), Origin(source.genesis.cluster_id, source.last))
+            self.preview((), replaces=Origin(source.genesis.cluster_id, source.last))
             self.acquire_ownership()
 
     def feed(self, chunk: bytes | None) -> bool:
@@ -300,6 +345,11 @@ class Restorer:
     def stage(self) -> bytes:
         """Writes the first member's directory under a temporary name. Returns the new cluster's id."""
         plan = self._plan
+        if plan is not None and (survivor := plan.survivor) is not None:
+            self._aim_at(survivor.member_id, RESTORING_SUFFIX)
+            self._activity, self._source = f"copying the data of member {survivor.member_id}", self._open_old()
+            if (self._source.genesis.cluster_id, self._source.last) != (survivor.cluster_id, survivor.last):
+                raise RecoveryRejected(f"{self._target.path} has changed since it was compared with the archive")
         if (source := self._source) is not None:
             if plan is None or plan.survey is None:
                 return self._stage(source, None)
@@ -333,18 +383,28 @@ class Restorer:
         if (plan := self._plan) is not None:
             self._repeated(lambda: complete(plan.begin_generation(cluster_id)))
 
-    def settle(self) -> None:
-        """Gives the staged directory its name. The directory there is the source, which is quarantined, or is empty."""
-        target = self._target
+    def settle(self) -> str | None:
+        """Gives the staged directory its name. The directory there is empty, or is the source.
+
+        Quarantines the source, and returns its new path. A start never completes the keeper's interrupted rename, so
+        the keeper's source is quarantined permanently.
+        """
+        target, quarantined = self._target, None
         with self._named_failures():
             if (old := self._old) is not None:
                 with closing(old):
-                    directory_id = old.recovered.incarnation.directory_id
-                    quarantine(target.path, group=target.group, member_id=target.member_id, directory_id=directory_id)
+                    quarantined = quarantine(
+                        target.path,
+                        group=target.group,
+                        member_id=target.member_id,
+                        directory_id=old.recovered.incarnation.directory_id,
+                        permanently=target.suffix == RESTORING_SUFFIX,
+                    )
             with suppress(FileNotFoundError):
                 if not holds_anything(target.path):
                     delete_directory(target.path, group=target.group, member_id=target.member_id)
             restoring.settle(target)
+        return quarantined
 
     def release(self) -> None:
         """Releases ownership of the archive, if held, so that the next start does not have to wait."""
@@ -364,6 +424,7 @@ class Restorer:
             "phase": STARTING_KEEPER,
             "ready": (0, self._options.members),
             "began": "resumed",
+            "loss": None,
             "excused_s": 0.0,
             "warnings": [],
             "failed": [],
@@ -409,9 +470,16 @@ class Restorer:
                 if time.monotonic() >= until_s or self._ended.wait(POLL_S):
                     raise
 
-    def _new_starter(self, local: Sequence[LocalData], point: str | None, replaces: Origin | None) -> Starter:
+    def _new_starter(
+        self,
+        local: Sequence[LocalData],
+        survivors: Sequence[Survivor] | None,
+        point: str | None,
+        replaces: Origin | None,
+    ) -> Starter:
         assert self._archive is not None, "ownership requires a storage_path"
-        return Starter(
+        kind = Starter if survivors is None else partial(RecoveryStarter, survivors=survivors)
+        return kind(
             self._bucket,
             self._archive,
             clock=time.monotonic,
@@ -466,8 +534,13 @@ class Restorer:
         if action is Action.CREATE and self._options.restore_from is not None:
             action = Action.RESTORE
             members, warnings = self._read_other_archive(partial(self._judge, self._other_bucket))
+        elif own.survivor is not None:
+            members = own.survivor.members if self._options.placement is None else members
         elif action is Action.RESTORE:
             members, warnings = self._judge(self._bucket, own)
+        source_cluster_id = loss = None
+        if self._is_recovery and action is Action.RESTORE and own.survey is not None:
+            source_cluster_id, loss = (own.survivor or own.survey).cluster_id, _loss(own)
         return Decision(
             action=action,
             cluster_id=own.cluster_id,
@@ -477,7 +550,14 @@ class Restorer:
             warnings=warnings,
             members=members,
             is_new=own.action is Action.CREATE,
+            survivor=own.survivor,
+            source_cluster_id=source_cluster_id,
+            loss=loss,
         )
+
+    @property
+    def _is_recovery(self) -> bool:
+        return isinstance(self._starter, RecoveryStarter)
 
     def _judge(self, bucket: Bucket, plan: StartPlan) -> tuple[int, tuple[str, ...]]:
         """Returns the restored group's member count and the start's warnings. Raises the errors of `judge_archive`."""
@@ -493,7 +573,8 @@ class Restorer:
 
     def _has_survivors(self, found: Survey) -> bool:
         """Whether lock holders of the previous generation may still be running. They stop with their Ray cluster."""
-        if self._options.take_over or self._options.own_point is not None or found.generation is None:
+        options = self._options
+        if self._is_recovery or options.take_over or options.own_point is not None or found.generation is None:
             return True
         return (
             complete(read_owner(self._bucket, found.generation.number)).about.get(SESSION)

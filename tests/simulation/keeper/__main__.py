@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections import Counter
 
-from tests.simulation.keeper.world import World, crash_everywhere
+from tests.simulation.keeper import recoveries, world
 
 
 def main() -> None:
@@ -13,10 +13,13 @@ def main() -> None:
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--seeds", type=int, default=5000)
     parser.add_argument("--every-crash", action="store_true")
+    parser.add_argument("--recoveries", action="store_true", help="play the worlds in which a group loses nodes")
     arguments = parser.parse_args()
+    kind = recoveries.RecoveryWorld if arguments.recoveries else world.World
+    crash_everywhere = recoveries.crash_everywhere if arguments.recoveries else world.crash_everywhere
     counts: Counter[str] = Counter()
     for seed in range(arguments.first, arguments.first + arguments.seeds):
-        counts += crash_everywhere(seed) if arguments.every_crash else World(seed).run().counts
+        counts += crash_everywhere(seed) if arguments.every_crash else kind(seed).run().counts
     for name, number in sorted(counts.items()):
         print(f"{number:10} {name}")
 

@@ -173,6 +173,10 @@ class Shell:
             raise Undecided("another start has acquired the archive")
         if self._decision != "create":
             archive.owner = None
+        if self._decision == "resume" and archive.restorable is not None:
+            for there in filter(None, (cluster.machine_of(report.node) for report in self._reviewed)):
+                current = (None, archive.restorable)
+                there.disk = {m: d for m, d in there.disk.items() if (d.genesis and d.genesis.cluster_id) in current}
         if self._decision != "restore":
             return seen.ArchiveApplied(restored=None, is_pending=False)
         machines = [each for report in self._reviewed if report.answered and (each := cluster.machine_of(report.node))]

@@ -10,6 +10,7 @@ import pytest
 from raft_actors.cluster import phases
 from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper.state import Stage
+from tests.simulation.keeper.test_recoveries import ONLY_HERE
 from tests.simulation.keeper.world import World, crash_everywhere
 
 NOT_MODELLED = {"Evacuate", "Exit"}
@@ -25,7 +26,7 @@ MUST_BE_SEEN = {
 @pytest.mark.slow
 def test_the_rules_hold_under_faults_and_the_start_completes() -> None:
     counts = sum((World(seed).run().counts for seed in range(600)), Counter[str]())
-    assert MUST_BE_SEEN - counts.keys() == set()
+    assert MUST_BE_SEEN - ONLY_HERE - counts.keys() == set()
 
 
 @pytest.mark.slow

@@ -22,7 +22,9 @@ from tests.unit.cluster.options import options_of
 
 HEALED_S = 90.0
 """Seconds within which a start must complete once the faults have stopped."""
-NEEDS_THE_HEAD = do.ReviewArchive | do.AcquireArchive | do.ApplyArchive | do.RecordGeneration | do.CreateMember
+NEEDS_THE_HEAD = (
+    do.ReviewArchive | do.AcquireArchive | do.ApplyArchive | do.RecordGeneration | do.CreateMember | do.RecordRecovery
+)
 """What a replaced keeper is assumed to be unable to do in a group with an archive (ADR 49)."""
 
 

@@ -6,8 +6,12 @@ from typing import Any
 
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.keeper import metrics
-from raft_actors.cluster.keeper.metrics import samples
+from raft_actors.cluster.keeper.metrics import keeper_samples, samples
+from raft_actors.cluster.keeper.state import KeeperState
+from raft_actors.config import ArchiveOptions
 from raft_actors.core.types import MemberId
+from raft_actors.storage.wal import FileStorage
+from tests.unit.cluster.options import options_of
 
 REQUESTS = {"counts": [0, 2, *[0] * 10, 1], "seconds": 7.5, "operations": 40}
 
@@ -29,4 +33,5 @@ def labels_by_name() -> dict[str, set[str]]:
         "superseded": None,
     }
     full = answers(0, "leader", stall_ms_max=5, **disk, **archive, **dict.fromkeys(metrics._OF_PEER.values(), 7))
-    return {name: {"group", *labels} for name, labels, _ in samples([full], {"move": 1})}
+    state = KeeperState(options=options_of(1, archive=ArchiveOptions(storage_path="/a"), open_storage=FileStorage.open))
+    return {name: {"group", *labels} for name, labels, _ in (*keeper_samples(state, {"move": 1}), *samples([full]))}

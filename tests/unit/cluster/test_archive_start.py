@@ -139,9 +139,11 @@ class Site:
 class InProcess(ArchiveStart):
     """Its restorer is a plain object."""
 
-    def __init__(self, site: Site, options: GroupOptions, maker: str) -> None:
+    def __init__(self, site: Site, options: GroupOptions, maker: str, *, is_recovery: bool = False) -> None:
         super().__init__(
-            replace(options, archive=options.archive and replace(options.archive, start_id=maker)), threading.Event()
+            replace(options, archive=options.archive and replace(options.archive, start_id=maker)),
+            threading.Event(),
+            is_recovery=is_recovery,
         )
         self.site, site.keeper = site, maker
         self.waits: list[bool] = []
@@ -179,6 +181,8 @@ class InProcess(ArchiveStart):
 
     def _end_restorer(self) -> None:
         self._restorer._ended.set()
+        if self._restorer._old is not None:  # the end of its process frees the lock
+            self._restorer._old.close()
         self._restorer = None
 
     def _wait_for_nodes(self, reports: list[NodeReport], until_s: float, *, is_excused: bool) -> None:
@@ -196,7 +200,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
     monkeypatch.setattr(archive_start, "quarantine_on", site.quarantine)
     monkeypatch.setattr(archive_start, "_demand", SimpleNamespace(options=lambda **_: SimpleNamespace(remote=object)))
     monkeypatch.setattr(restorer, "about_this_cluster", lambda: {SESSION: site.session or site.keeper})
-    monkeypatch.setattr(archive_start, "about_this_cluster", dict)
+    monkeypatch.setattr(archive_start, "about_this_cluster", lambda: {SESSION: site.session or site.keeper})
     monkeypatch.setattr(restorer, "_now_us", lambda: rig.Path.now_us(site.path))
     monkeypatch.setattr(restorer, "this_node", lambda: NODES[0])
     monkeypatch.setattr(restorer, "any_passes", lambda *_: False)

@@ -14,7 +14,7 @@ from tests.support.cluster.metrics import answers, labels_by_name
 
 
 def found(*rows: MemberAnswers) -> dict[tuple[str, ...], float]:
-    return {(name, *labels.values()): value for name, labels, value in samples([*rows], {})}
+    return {(name, *labels.values()): value for name, labels, value in samples([*rows])}
 
 
 class TestSamples:
@@ -41,18 +41,14 @@ class TestSamples:
         archive = {"archive_path": "s3://b/g", "archive_owner": 3, "superseded": None}
         old = answers(0, "leader", **archive, archive_lag_s=1, archive_error=None)
         new = answers(1, "leader", **archive, archive_lag_s=70, archive_error="403", term=4)
-        values = {
-            name: value for name, _, value in samples([old, new], {}) if "archive" in name or "superseded" in name
-        }
+        values = {name: value for name, _, value in samples([old, new]) if "archive" in name or "superseded" in name}
         assert values == {
             "raft_archive_lag_seconds": 70,
             "raft_archive_failing": 1,
             "raft_archive_owner": 3,
             "raft_superseded": 0,
         }
-        assert not [
-            name for name, *_ in samples([answers(0, "leader")], {}) if "archive" in name or "superseded" in name
-        ]
+        assert not [name for name, *_ in samples([answers(0, "leader")]) if "archive" in name or "superseded" in name]
 
     def test_buckets_count_all_that_took_no_longer(self) -> None:
         said = found(answers(0, "leader"))
@@ -68,7 +64,7 @@ def test_counters_rise_by_what_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
     risen: list[float] = []
     monkeypatch.setattr(Counter, "inc", lambda self, value, tags: risen.append(value))
     monkeypatch.setattr(Gauge, "set", lambda self, value, tags: pytest.fail("a counter"))
-    export = MetricsExport("g", Failures(), {})
+    export = MetricsExport("g", Failures(), list)
     for value in (100, 105, 105, 3):  # the last one is of a process that has just begun
         export.take("raft_log_syncs_total", {"member": "0"}, value)
     assert risen == [5, 3]
@@ -85,7 +81,7 @@ def test_a_look_that_fails_is_followed_by_others(monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(metrics, "PERIOD_S", 0.001)
     monkeypatch.setattr(metrics, "members_with_actors", members_with_actors)
-    export = MetricsExport("g", Failures(), {})
+    export = MetricsExport("g", Failures(), list)
     export.start()
     export._thread.join(20.0)
     assert looks == ["g"] * 3

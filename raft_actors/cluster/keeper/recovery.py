@@ -1,0 +1,78 @@
+"""Decides when the keeper recovers a group whose majority is lost (docs/internals/adr/0051). Does no I/O.
+
+See also: the steps of a recovery (machine.py), the choice of its source (archive/starting.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from raft_actors.cluster.keeper import plan
+from raft_actors.cluster.keeper.state import KeeperState
+from raft_actors.cluster.placement import members_named
+from raft_actors.core.configuration import majority
+from raft_actors.core.types import MemberId
+
+NODES_WAIT_S: Final = 30.0
+"""Seconds that the lost nodes get to return before a start recovers the group."""
+
+
+def lost_majority(state: KeeperState, gone: Collection[MemberId]) -> list[MemberId]:
+    """Returns the voters that are lost with their nodes, if the others are no majority and the keeper may recover the
+    group. Otherwise returns an empty list.
+
+    `gone` holds the configured members whose directory is on no live node, and that have no peer on a node that they
+    have always run on. If none of them has an actor, no node has died: someone has removed the members by hand.
+    """
+    options = state.options
+    if options.archive is None or (options.placement is not None and options.recover_after_s is None):
+        return []
+    if state.is_pending and state.recovery is None:  # the first start's request may not be in the archive yet
+        return []
+    if state.configuration is None:  # no member that holds a configuration has answered this keeper
+        voters = sorted({*state.slots, *state.actors.members})
+        lost = [member_id for member_id in voters if _has_no_data_running(state, member_id)]
+    else:
+        voters = [line.member_id for line in state.configuration.voters()]
+        lost = [member_id for member_id in voters if member_id in gone]
+    has_dead_node = not state.actors.members.isdisjoint(lost)
+    return lost if has_dead_node and len(voters) - len(lost) < majority(len(voters)) else []
+
+
+def _has_no_data_running(state: KeeperState, member_id: MemberId) -> bool:
+    """Whether the member has no actor, waits for a dead node, or is empty on a node that took over a dead node's
+    address."""
+    actors, actor = state.actors, state.check.actor_states.get(member_id)
+    if member_id not in actors.peers:
+        return member_id not in actors.members or member_id in actors.displaced
+    has_moved = actor is not None and bool(actor.ran_on - {node.node_id for node in actors.nodes})
+    return has_moved and plan.is_empty(state.check.descriptions.get(member_id))
+
+
+def reason_to_begin(state: KeeperState, lost_for_s: float) -> str | None:
+    """Returns why the recovery of a group that has lost its majority must begin now, or None to keep waiting."""
+    after_s = state.options.recover_after_s
+    lost = f"the nodes of {members_named(state.lost)} have been dead for {lost_for_s:.0f} s"
+    if after_s is not None and lost_for_s >= after_s:
+        return f"{lost}, and recover_after_s={after_s:g}"
+    if is_requested(state) and lost_for_s >= NODES_WAIT_S:
+        return f"{lost}, and a start has asked for the group"
+    return None
+
+
+def is_requested(state: KeeperState) -> bool:
+    """Whether a start is waiting to recover the group. With a `placement`, a start waits for the disks instead."""
+    return state.actors.is_recovery_requested and state.options.placement is None
+
+
+def what_happens_next(state: KeeperState) -> str:
+    """Returns one sentence for a group that is waiting for its lost nodes."""
+    after_s = [state.options.recover_after_s, NODES_WAIT_S if is_requested(state) else None]
+    soonest_s = min((each for each in after_s if each is not None), default=None)
+    then = (
+        "bring those nodes back, or start the group again to recover it without its last unflushed writes"
+        if soonest_s is None
+        else f"unless those nodes return within {soonest_s:g} s of their loss, the group is recovered"
+    )
+    return f"the group has lost its majority with the nodes of {members_named(state.lost)}: {then}"

@@ -1,0 +1,34 @@
+"""Stores with an archive lose the nodes of a majority, and are recovered.
+
+The story is lost_majority.py, told once in a process of its own; here it is judged.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+
+from tests.support.cluster.world import told
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
+
+
+@pytest.fixture(scope="module")
+def saw(module_data_dir: str) -> dict[str, Any]:
+    return told("lost_majority.py", module_data_dir)
+
+
+def test_a_start_recovers_the_store_and_says_what_may_be_lost(saw: dict[str, Any]) -> None:
+    assert (saw["began"], saw["a later start"]) == ("recovered", "running")
+    assert re.search(r"recovered from its archive .* log entry \d+, uploaded at 20", "\n".join(saw["warnings"]))
+    assert saw["by-a-start"] == {"keys": ["flushed"], "versions increase": True, "members": 3}
+
+
+def test_the_keeper_recovers_by_itself_from_a_survivor_although_it_crashes(saw: dict[str, Any]) -> None:
+    assert saw["by-itself"] == {"keys": ["flushed", "unflushed"], "versions increase": True, "members": 3}
+
+
+def test_the_survivors_old_directories_are_kept(saw: dict[str, Any]) -> None:
+    assert saw["quarantined"] == 2

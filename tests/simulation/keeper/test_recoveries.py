@@ -1,0 +1,26 @@
+"""A sample of the worlds in which a group loses nodes. `python -m tests.simulation.keeper --recoveries` plays more."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from raft_actors.cluster import phases
+from tests.simulation.keeper.recoveries import RecoveryWorld, crash_everywhere
+
+ONLY_HERE = {"AskForQuorum", "RecordRecovery", "CONFIRMING_NO_QUORUM"}
+"""The actions and stages that the other worlds never reach."""
+
+
+@pytest.mark.slow
+def test_a_lost_majority_is_recovered_only_when_that_is_allowed() -> None:
+    counts = sum((RecoveryWorld(seed).run().counts for seed in range(300)), Counter[str]())
+    outcomes = {"waits for its nodes", "recovered once", "recovered twice", "resumed in a recovery"}
+    assert {*ONLY_HERE, *outcomes, phases.AWAITING_NODES, phases.RECOVERING} - counts.keys() == set()
+
+
+@pytest.mark.slow
+def test_the_keeper_may_crash_before_and_after_every_action_of_a_recovery() -> None:
+    counts = sum(map(crash_everywhere, (29, 33, 35)), Counter[str]())
+    assert counts["recovered once"] > 100

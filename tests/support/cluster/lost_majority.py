@@ -1,0 +1,81 @@
+"""A program: two stores with archives lose two of their three nodes. Prints what it saw as JSON.
+
+Run by test_lost_majority.py in a process of its own, because it connects to a Ray of its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from logging.handlers import BufferingHandler
+from pathlib import Path
+from typing import Any, Final
+
+import ray
+
+from raft_actors import kv
+from raft_actors.cluster import phases
+from raft_actors.storage.directory import write_stopped
+from tests.support.cluster.three_nodes import Nodes
+from tests.support.cluster.world import FAST, all_running, eventually, keeper_of
+
+BY_ITSELF, BY_A_START = "by-itself", "by-a-start"
+PATIENT_S: Final = 120.0
+
+
+def started(root: Path, name: str, **options: Any) -> kv.Client:
+    """Returns a client of a store whose members all hold one flushed write and one that is not in the archive."""
+    archive: dict[str, Any] = {"storage_path": root / "archive", "upload_every_s": 3600}
+    store = kv.start(name, config=kv.Config(raft=FAST), start_timeout_s=PATIENT_S, **archive, **options)
+    store.put("flushed", 1, timeout_s=PATIENT_S)
+    store.flush(timeout_s=PATIENT_S)
+    return store
+
+
+def outcome(store: kv.Client, version: int) -> dict[str, Any]:
+    """What a client from before the loss finds."""
+    return {
+        "keys": [key for key in ("flushed", "unflushed") if store.get(key, timeout_s=PATIENT_S)],
+        "versions increase": store.put("after", 1, timeout_s=PATIENT_S) > version,
+        "members": len(eventually(lambda: all_running(store.group), within_s=PATIENT_S)),
+    }
+
+
+def main(root: Path) -> dict[str, Any]:
+    """The story; what is returned is what the test judges."""
+    saw: dict[str, Any] = {}
+    addresses = {"head": "127.0.0.2", "a": "127.0.0.3", "b": "127.0.0.4"}
+    nodes = Nodes(root, tuple(addresses), forks=True, addresses=addresses)
+    logging.getLogger("raft_actors").addHandler(log := BufferingHandler(1000))
+    with ThreadPoolExecutor(2) as pool:
+        first = pool.submit(started, root, BY_ITSELF, recover_after_s=5)
+        stores = {BY_A_START: started(root, BY_A_START), BY_ITSELF: first.result()}
+        versions = {name: store.put("unflushed", 1, timeout_s=PATIENT_S) for name, store in stores.items()}
+        eventually(lambda: len({member.last_applied for member in all_running(BY_ITSELF)}) == 1)
+        (survivor,) = (root / "head" / BY_A_START).iterdir()
+        write_stopped(str(survivor), "its state differs")  # so this store has only its archive
+        for rack in ("a", "b"):
+            nodes.kill(rack)
+        start = pool.submit(kv.start, BY_A_START, start_timeout_s=PATIENT_S)
+
+        eventually(lambda: kv.status(BY_A_START).keeper_phase == phases.AWAITING_NODES, within_s=PATIENT_S)
+        eventually(lambda: kv.status(BY_ITSELF).keeper_phase == phases.RECOVERING, within_s=PATIENT_S)
+        ray.kill(keeper_of(BY_ITSELF), no_restart=False)
+        saw["began"] = start.result().began
+        saw["warnings"] = [record.getMessage() for record in log.buffer if BY_A_START in record.getMessage()]
+    eventually(lambda: kv.status(BY_ITSELF).keeper_phase == phases.SUPERVISING, within_s=PATIENT_S)
+    saw |= {name: outcome(store, versions[name]) for name, store in stores.items()}
+    saw["a later start"] = kv.start(BY_A_START).began
+    stores[BY_ITSELF].put("last", 1, timeout_s=PATIENT_S)
+    stores[BY_ITSELF].flush(timeout_s=PATIENT_S)
+    saw["quarantined"] = len([*(root / "head").glob("*/*.aside-*")])
+    with contextlib.suppress(Exception):  # what Ray says at its end is not ours
+        nodes.close()
+    return saw
+
+
+if __name__ == "__main__":
+    print("SAW " + json.dumps(main(Path(sys.argv[1]))))

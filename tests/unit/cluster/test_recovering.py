@@ -1,0 +1,195 @@
+"""The archive's part of a recovery by the keeper: the real steps on real directories and a bucket in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raft_actors.archive.bucket import complete
+from raft_actors.archive.owners import Waiting
+from raft_actors.archive.starting import Action, LocalData, RecoveryStarter, StartPlan, Survivor
+from raft_actors.cluster.keeper import machine
+from raft_actors.cluster.keeper.observations import ActorsListed, ArchiveReviewed, Failed
+from raft_actors.cluster.keeper.plan import Undecided
+from raft_actors.cluster.keeper.recovery import lost_majority, reason_to_begin
+from raft_actors.cluster.keeper.recovery_record import RecoveryRecord, options_after
+from raft_actors.cluster.keeper.state import KeeperState, Stage
+from raft_actors.cluster.restore import restorer
+from raft_actors.cluster.restore.restorer import SESSION
+from raft_actors.config import ArchiveOptions
+from raft_actors.core.effects import Append, HardState
+from raft_actors.core.entries import Genesis
+from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
+from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ConfigError, RecoveryRejected
+from raft_actors.storage.directory import write_stopped
+from raft_actors.storage.wal import FileStorage
+from tests.support.archive import rig
+from tests.unit.cluster import test_archive_start
+from tests.unit.cluster.options import options_of
+from tests.unit.cluster.test_archive_start import DEAD_S, FIRST, Died, InProcess, Site, voters
+
+site = test_archive_start.site
+HERE = {SESSION: "here"}
+RECORD = RecoveryRecord(number=1, reason="a test", has_old_members=False)
+OPTIONS = options_of(3, archive=ArchiveOptions(storage_path="/archive"), open_storage=FileStorage.open)
+
+
+class TestTheSource:
+    @pytest.fixture
+    def old(self) -> rig.Leader:
+        return rig.Path().running(about=HERE)
+
+    def starter(self, old: rig.Leader, *survivors: Survivor, local: Sequence[LocalData] = ()) -> RecoveryStarter:
+        path, minority = old.path, [LocalData(cluster_id=each.cluster_id, has_majority=False) for each in survivors]
+        others = {"wall_clock_us": path.now_us, "local": local or minority, **path.environment}
+        return RecoveryStarter(path.bucket, path.options(about=HERE), survivors=survivors, **others)
+
+    def survivor(self, old: rig.Leader, entries: int, terms: int = 0) -> Survivor:
+        end = old.history.committed()
+        last = EntryId(Term(end.term + terms), LogIndex(end.index + entries))
+        starts = {old.options.start_id: last}
+        return Survivor(member_id=FIRST, position=0, members=3, cluster_id=old.cluster_id, last=last, starts=starts)
+
+    def plan(self, old: rig.Leader, starter: RecoveryStarter) -> StartPlan:
+        while isinstance(plan := complete(starter.poll()), Waiting):
+            old.path.now_s += 1
+        return plan
+
+    @pytest.mark.parametrize(
+        ("entries", "terms", "is_chosen"), [(1, 0, True), (1, 1, True), (0, 0, False), (-1, 0, False), (5, -1, False)]
+    )
+    def test_is_the_survivor_only_if_it_holds_more(
+        self, old: rig.Leader, entries: int, terms: int, is_chosen: bool
+    ) -> None:
+        plan = self.plan(old, self.starter(old, self.survivor(old, entries, terms)))
+        assert (plan.action, plan.survivor is not None, plan.point is None) == (Action.RESTORE, is_chosen, is_chosen)
+        assert plan.needs_flush == is_chosen
+
+    def test_is_the_best_survivor(self, old: rig.Leader) -> None:
+        survivors = [self.survivor(old, entries) for entries in (1, 3, 2)]
+        assert self.plan(old, self.starter(old, *survivors)).survivor == survivors[1]
+
+    def test_is_not_a_survivor_of_another_history(self, old: rig.Leader) -> None:
+        survivor = self.survivor(old, 100, 100)
+        old.path.now_s += DEAD_S
+        assert old.resume().flush(1)  # on clones of the disks, because the survivor does not know that start
+        assert self.plan(old, self.starter(old, survivor)).survivor is None
+        old.path.running(take_over=True)
+        assert self.plan(old, self.starter(old, survivor)).survivor is None
+
+    def test_holds_what_the_lost_members_flush_while_the_recovery_waits(self, old: rig.Leader) -> None:
+        starter = self.starter(old, self.survivor(old, 1))
+        assert isinstance(complete(starter.poll()), Waiting), "the owner ran in this Ray cluster, and may be alive"
+        assert old.flush(2)
+        plan = self.plan(old, starter)
+        assert (plan.survivor, plan.restored()[1].last) == (None, old.history.committed())
+
+    def test_is_not_needed_if_the_majority_has_returned(self, old: rig.Leader) -> None:
+        old.history.write(2)
+        assert self.plan(old, self.starter(old, self.survivor(old, 0), local=old.local)).action is Action.RESUME
+
+    def test_is_verified_before_the_lost_members_are_superseded(self, old: rig.Leader) -> None:
+        name = old.path.names("log-")[-1]
+        old.path.bucket.objects[name] += b"damage"
+        with pytest.raises(ArchiveDamaged, match=name):
+            self.plan(old, self.starter(old))
+        assert old.flush(1)
+
+    def test_is_never_an_empty_store_if_the_archive_has_vanished(self, old: rig.Leader) -> None:
+        old.path.bucket.objects.clear()
+        for survivors in ([], [self.survivor(old, 1)]):
+            with pytest.raises(RecoveryRejected, match="holds no state of this group"):
+                self.plan(old, self.starter(old, *survivors))
+
+
+class TestTheSteps:
+    def add_survivor(self, site: Site) -> int:
+        """Gives the first node one of three directories, with two entries more than the archive. Returns its end."""
+        history, path = site.old.history, str(site.root / "g" / "0")
+        history.write(2)
+        storage = FileStorage.open(path, group="g", member_id=FIRST, segment_bytes_max=4096, allow_unsafe_data_dir=True)
+        storage.write_genesis(Genesis(cluster_id=site.old.cluster_id, group="g", configuration=voters(3), settings=b""))
+        storage.write([HardState(term=history.term, voted_for=None), Append(entries=tuple(history.entries))])
+        storage.close()
+        return len(history.entries)
+
+    def recover(self, site: Site) -> InProcess:
+        start = InProcess(site, site.options(), "recovery", is_recovery=True)
+        start.prepare(site.reports(), lambda: True)
+        return start
+
+    @pytest.mark.parametrize("steps", [*range(6), -2])
+    def test_keep_the_survivors_log_wherever_the_keeper_dies(self, site: Site, steps: int) -> None:
+        end, before = self.add_survivor(site), site.holds()
+        if steps >= 0:
+            site.steps_left = steps
+            with pytest.raises(Died):
+                self.recover(site)
+        site.steps_left = -2
+        start = self.recover(site)
+        assert start.decision is not None
+        assert f"member 0, which ends at log entry {end} (the archive ends at log entry {end - 2}," in str(
+            start.decision.loss
+        )
+        assert (site.holds().last.index, start.waits, len(site.aside())) == (end + 1, [], 1)
+        assert site.holds().cluster != before.cluster
+        assert site.owner_of_the_directory() == site.path.survey().listing.highest_owner
+        assert all(each and each.has_survivors for each in site.successions)
+
+    def test_skip_a_survivor_that_has_stopped_after_a_failure(self, site: Site) -> None:
+        end = self.add_survivor(site)
+        write_stopped(str(site.root / "g" / "0"), "its state differs")
+        self.recover(site)
+        assert site.holds().last.index == end - 1
+
+    @pytest.mark.parametrize(("session", "error"), [("old", Undecided), ("another", ArchiveInUse)])
+    def test_wait_for_lost_members_but_not_for_another_cluster(
+        self, site: Site, monkeypatch: pytest.MonkeyPatch, session: str, error: Any
+    ) -> None:
+        site.session, wait = session, restorer.Restorer._repeated
+
+        def while_the_owner_runs(self: restorer.Restorer, step: Any) -> Any:
+            site.old.run(8)
+            return wait(self, step)
+
+        monkeypatch.setattr(restorer, "POLL_S", 0.0)
+        monkeypatch.setattr(restorer.Restorer, "_repeated", while_the_owner_runs)
+        with pytest.raises(error):
+            self.recover(site)
+        assert site.old.flush(1)
+
+
+def test_a_recovery_is_a_new_start_that_repeats_no_request_of_the_first() -> None:
+    first = replace(OPTIONS, take_over=True, restore_point="1-1-abcdef", expected={"members": 3})
+    one, again, two = (options_after(replace(RECORD, number=number), first) for number in (1, 1, 2))
+    assert (one.take_over, one.restore_point, one.expected) == (False, None, {})
+    ids = [each.archive and each.archive.start_id for each in (first, one, again, two)]
+    assert (ids[1] == ids[2], len(set(ids))) == (True, 3)
+
+
+@pytest.mark.parametrize(("recover_after_s", "is_lost"), [(None, False), (60, True)])
+def test_a_group_with_a_placement_waits_for_its_disks_unless_told_otherwise(
+    recover_after_s: Any, is_lost: bool
+) -> None:
+    options = replace(OPTIONS, placement=({},) * 3, recover_after_s=recover_after_s)
+    gone = frozenset(map(MemberId, (1, 2)))
+    state = KeeperState(options=options, configuration=voters(3), actors=ActorsListed(members=gone))
+    assert bool(lost_majority(state, gone)) == is_lost
+    requested = replace(state, actors=replace(state.actors, is_recovery_requested=True), lost=sorted(gone))
+    assert reason_to_begin(requested, 59) is None
+
+
+def test_a_recovery_gives_up_only_if_another_cluster_owns_the_archive() -> None:
+    state = KeeperState(options=OPTIONS, stage=Stage.ACQUIRING_ARCHIVE, actors=ActorsListed(recovery=RECORD))
+    stages = [machine.step(state, Failed(each), 0.0)[0].stage for each in (ArchiveInUse("x"), ArchiveDamaged("x"))]
+    assert stages == [Stage.REJECTING, Stage.IDLE]
+
+
+def test_recover_after_s_needs_an_archive_and_some_seconds() -> None:
+    state = KeeperState(options=options_of(3, recover_after_s=60), stage=Stage.REVIEWING_ARCHIVE)
+    assert "give a storage_path" in str(machine.step(state, ArchiveReviewed([]), 0.0)[0].check.rejection)
+    with pytest.raises(ConfigError, match="at least 5 seconds"):
+        replace(OPTIONS, recover_after_s=1)
