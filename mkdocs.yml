@@ -69,6 +69,7 @@ nav:
       - guide/analysing-a-run.md
   - Operations:
       - operations/deploying.md
+      - operations/autoscaling.md
       - operations/kubernetes.md
       - operations/membership.md
       - operations/backup.md

@@ -8,7 +8,7 @@ spec:
   backoffLimit: 3 # each retry is a new cluster
   shutdownAfterJobFinishes: true
   entrypoint: >-
-    sh -c 'raft-kv --name jobs start --storage-path s3://bucket/run-7 --replace-after 60
+    sh -c 'raft-kv --name jobs start --storage-path s3://bucket/run-7
     && python job.py && raft-kv --name jobs shutdown'
   rayClusterSpec:
     rayVersion: "2.61.0"

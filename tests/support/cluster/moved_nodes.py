@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import shutil
 import sys
 import time
@@ -62,7 +63,11 @@ def main(root: Path) -> dict[str, Any]:
     addresses = {"head": address(9)} | {disk: address(number) for number, disk in enumerate(DISKS, start=2)}
     nodes = Nodes(root, tuple(addresses), forks=True, addresses=addresses)
     began_s = time.monotonic()
-    with kv.start(NAME, config=kv.Config(raft=FAST)) as store:
+    # The head has no usable disk, so no member can move there.
+    kv.start(NAME, config=kv.Config(raft=FAST), placement=[{"rack": disk} for disk in DISKS]).close()
+    kv.shutdown(NAME)
+    (root / "head").touch()
+    with kv.start(NAME, config=kv.Config(raft=FAST), replace_after_s=math.inf) as store:
         store.put("kept", 1, timeout_s=PATIENT_S)
         saw["at first"] = where(eventually(lambda: all_running(NAME)))
         saw["seconds to start"] = time.monotonic() - began_s

@@ -51,7 +51,6 @@ DEAD_AFTER: Final = {"RAY_health_check_period_ms": "500"}
 10 s each time."""
 FORKED_AGENTS: Final = {"RAFT_ACTORS_TEST_FORK_AGENTS": "1", "RAY_enable_pipe_based_agent_to_parent_health_check": "1"}
 """Makes a node's two agents forks, too. They must watch the raylet by a pipe, because it is not their parent."""
-DRAIN_MS: Final = 30_000
 # A Ray that is started here is nobody else's: it does not become the machine's "current" one.
 ray._private.utils.write_ray_address = lambda *_, **__: None
 ray._common.utils.reset_ray_address = lambda *_, **__: None
@@ -80,8 +79,8 @@ class Nodes:
         """For other drivers."""
         return str(self._cluster.address)
 
-    def add(self, rack: str, address: str | None = None) -> None:
-        """A node with this label, its own data root, and our packages."""
+    def add(self, rack: str, address: str | None = None, labels: Mapping[str, str] | None = None) -> None:
+        """A node with the label `rack` and any other `labels`, its own data root, and our packages."""
         data = str(self._root / rack)
         environment = {
             "NODE_DATA": data,
@@ -93,7 +92,7 @@ class Nodes:
         node = self._cluster.add_node(
             num_cpus=1,
             node_ip_address=address,
-            labels={"rack": rack},
+            labels={"rack": rack, **(labels or {})},
             env_vars=environment,
             include_dashboard=False,
             include_log_monitor=False,
@@ -122,10 +121,10 @@ class Nodes:
         (server,) = self._cluster.head_node.all_processes[PROCESS_TYPE_GCS_SERVER]
         return psutil.Process(server.process.pid)
 
-    def drain(self, rack: str) -> None:
+    def drain(self, rack: str, notice_s: float = 30.0) -> None:
         """What a node does itself at SIGTERM (Ray 2.60): it takes nothing new, and ends when nothing runs there."""
         node = self._nodes.pop(rack)
-        deadline_ms = int(time.time() * 1000) + DRAIN_MS
+        deadline_ms = int((time.time() + notice_s) * 1000)
         reason = DrainNodeReason.DRAIN_NODE_REASON_PREEMPTION
         accepted, why = ray._private.worker.global_worker.gcs_client.drain_node(
             node.node_id, reason, "test", deadline_ms
