@@ -35,12 +35,11 @@ def options_of(words: list[str]) -> dict[str, Any]:
     return cli.get_command(context, words[2]).make_context(words[2], words[3:], parent=context).params
 
 
-def test_the_job_keeps_an_archive_replaces_members_and_flushes_at_its_end() -> None:
+def test_the_job_keeps_an_archive_needs_no_other_option_and_flushes_at_its_end() -> None:
     job = yaml.safe_load(EXAMPLE.with_name("rayjob.yaml").read_text())["spec"]
     start, _, end = (shlex.split(each)[1:] for each in shlex.split(job["entrypoint"])[-1].split("&&"))
-    assert {"s3://bucket/run-7", 60} <= {
-        value for value in options_of(start).values() if isinstance(value, str | float)
-    }
+    assert start == ["--name", "jobs", "start", "--storage-path", "s3://bucket/run-7"]
+    assert "s3://bucket/run-7" in options_of(start).values()
     assert end == [*start[:2], "shutdown"]
     assert "volumes" not in str(job)
 

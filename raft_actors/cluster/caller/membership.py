@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import inspect
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from functools import partial, wraps
@@ -45,6 +45,7 @@ from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_t
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, keeper_name, peer_name
 from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.peer.status import PeerRow
 from raft_actors.protocol.application_messages import NotLeader
 
 P = ParamSpec("P")
@@ -257,17 +258,18 @@ class Members:
                 lost with their containers. Or `timeout_s` has passed; the keeper then continues.
         """
         deadline_s, change_s = self._deadlines(limit_s(timeout_s))
-        taken, free = self._machines(change_s)
-        spread = min(self._view(deadline_s).size, len(taken | free))
-        if spread <= len(taken):
-            return len(taken)
-        self._annotate(lambda annotations: replace(annotations, target_spread=spread), deadline_s)
+        peers = self._voting_peers(self._view(change_s))
+        machines = len({peer["node"] for peer in peers})
+        spread = min(len(peers), machines + len(self._free_machines(peers, change_s)))
+        if spread == machines:
+            return machines
+        self._annotate(lambda old: replace(old, target_spread=max(old.target_spread, spread)), deadline_s)
         ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
         reported = ""
         while True:
             with _unknown_if(True):
                 view = self._view(deadline_s)
-            if not Annotations.decode(view.annotations).target_spread:
+            if not view.moves and len({peer["node"] for peer in self._voting_peers(view)}) >= spread:
                 return spread
             joining = next((line for line in view.lines if not line.voter), None)
             keeper = find_actor(keeper_name(self._group))
@@ -443,8 +445,8 @@ class Members:
                 f"no live node matches {node!r}: give a node's address, a node id from `ray list nodes`, or LABEL=VALUE"
             )
 
-    def _machines(self, deadline_s: float) -> tuple[set[str], set[str]]:
-        """Returns the addresses of the members' machines, and of the machines that a member could move to."""
+    def _free_machines(self, peers: Sequence[PeerRow], deadline_s: float) -> set[str]:
+        """Returns the addresses of the machines without a member that one of these members could move to."""
         options = group_options(self._group, max(0.0, deadline_s - time.monotonic()))
         if not options or options["placement"] is not None:
             why = "has a placement, which decides where its members run" if options else "has no keeper that answers"
@@ -452,8 +454,6 @@ class Members:
                 f"cannot rebalance group {self._group!r}, because it {why}: move a single member with `raft-kv member "
                 "replace ID --node NODE`"
             )
-        rows = ask_members(self._group, [line.member_id for line in self._view(deadline_s).lines], ASK_TIMEOUT_S)
-        peers = [row.peer for row in rows if row.peer is not None]
         taken = {peer["node"] for peer in peers}
         free = [node for node in live_nodes() if node.address not in taken and not node.draining]
         needs_disk = options["storage_path"] is None and any(peer["goes_with"] is None for peer in peers)
@@ -466,7 +466,12 @@ class Members:
             raise MembershipError(
                 f"no member of group {self._group!r} can move to a free machine: {min(unfit.values())}"
             )
-        return taken, usable
+        return usable
+
+    def _voting_peers(self, view: Membership) -> Sequence[PeerRow]:
+        """Returns the status of each voter that answers."""
+        rows = ask_members(self._group, [line.member_id for line in view.lines if line.voter], ASK_TIMEOUT_S)
+        return [row.peer for row in rows if row.peer is not None]
 
     def _annotate(self, update: Callable[[Annotations], Annotations], deadline_s: float) -> None:
         """Commits the annotations that `update` returns for the current annotations."""

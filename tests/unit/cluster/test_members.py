@@ -4,14 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
+from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.caller import membership
 from raft_actors.cluster.caller.membership import Members
+from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.core.effects import Answer, ChangeRejected, ChangeRejection, ChangeStarted, TransferEnd, TransferEnded
 from raft_actors.core.entries import Configuration
-from raft_actors.core.events import AddMember, Change, ChangeRequested, Question, RemoveMember, TransferRequested
+from raft_actors.core.events import (
+    AddMember,
+    BeginMove,
+    Change,
+    ChangeRequested,
+    Question,
+    RemoveMember,
+    TransferRequested,
+)
 from raft_actors.core.membership import after_change
 from raft_actors.core.types import LogIndex, MemberId, Term
 from raft_actors.errors import MembershipError, NoLeader, TransferFailed, UnknownGroup
@@ -63,6 +74,8 @@ class Leader(Members):
             committed=True,
             commit_index=LogIndex(self.index),
             lines=lines,
+            moves=self.members.moves,
+            annotations=self.members.annotations,
         )
 
     def _ask_leader(self, view: Membership, question: Callable[..., Question]) -> Answer | NotLeader | None:
@@ -332,3 +345,74 @@ class TestAMajorityThatIsLost:
     def test_after_leadership_has_moved(self) -> None:
         leader = Moving(0, 1)
         assert self.outcome(leader, lambda: leader.transfers, leader.move_leader) == "unknown"
+
+
+@pytest.mark.parametrize("member_id", [2, 3])
+@pytest.mark.parametrize("call", ["remove", "replace"])
+def test_a_slot_of_a_move_cannot_be_removed_or_replaced(call: str, member_id: int) -> None:
+    """The keeper would complete the move, and the caller's removal would not make the group smaller."""
+    leader = three()
+    for change in (BeginMove(source=MemberId(2), target=MemberId(3)), add(3), promote(3)):
+        leader.make(change)
+    with pytest.raises(MembershipError, match="member 2 of group 'g' is moving to another machine as member 3"):
+        getattr(leader, call)(member_id)
+    assert leader.asked == []
+
+
+class Crowded(Leader):
+    """Three members on the head. Once the log has a target spread, the keeper has reached it."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *workers: str | None, **options: Any) -> None:
+        """`workers`: for each free machine, what its disk is lost with."""
+        super().__init__(configuration(range(3)))
+        nodes = [RayNode(node_id=f"w{at}", address=f"w{at}", labels={}) for at in range(len(workers))]
+        reports = [
+            NodeReport(node=node, found=(), problem=None, group_path="/data", goes_with=disk)
+            for node, disk in zip(nodes, workers, strict=True)
+        ]
+        running = {"placement": None, "storage_path": None, "data_dir": None, **options}
+        monkeypatch.setattr(membership, "group_options", lambda *_: running)
+        monkeypatch.setattr(membership, "live_nodes", lambda: nodes)
+        monkeypatch.setattr(membership, "survey", lambda *_: reports)
+        monkeypatch.setattr(membership, "ask", lambda *_, **__: None)
+
+    @property
+    def target_spread(self) -> int:
+        return Annotations.decode(self.members.annotations).target_spread
+
+    def _voting_peers(self, view: Membership) -> Any:
+        return [{"node": f"w{at}" if 0 < at < self.target_spread else "head", "goes_with": None} for at in range(3)]
+
+
+class TestRebalance:
+    @pytest.mark.parametrize(("workers", "spread"), [(1, 2), (2, 3), (5, 3)])
+    def test_uses_at_most_one_machine_for_each_member(
+        self, monkeypatch: pytest.MonkeyPatch, workers: int, spread: int
+    ) -> None:
+        group = Crowded(monkeypatch, *[None] * workers)
+        assert (group.rebalance(), group.target_spread) == (spread, spread)
+
+    def test_changes_nothing_without_a_free_machine(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        group = Crowded(monkeypatch)
+        assert (group.rebalance(), group.asked) == (1, [])
+
+    def test_leaves_a_persistent_disk_only_if_the_group_has_an_archive(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        with pytest.raises(MembershipError, match="w0:/data is lost when its container stops"):
+            Crowded(monkeypatch, "container").rebalance()
+        assert Crowded(monkeypatch, "container", None).rebalance() == 2
+        assert Crowded(monkeypatch, "container", None, storage_path="s3://b").rebalance() == 3
+
+    def test_is_rejected_for_a_group_with_a_placement(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        with pytest.raises(MembershipError, match="has a placement"):
+            Crowded(monkeypatch, None, placement=[{}] * 3).rebalance()
+
+
+class TestAnnotations:
+    def test_are_decoded_as_they_were_stored(self) -> None:
+        stored = Annotations(settings={"replace_after_s": float("inf")}, target_spread=3)
+        assert Annotations.decode(stored.as_change().annotations) == stored
+        assert Annotations().as_change().annotations == b""
+
+    @pytest.mark.parametrize("data", [b"", b"[]", b"3", b"{}", b'{"target_spread": "x"}', b"\xff"])
+    def test_that_are_malformed_count_as_none(self, data: bytes) -> None:
+        assert Annotations.decode(data) == Annotations()
