@@ -50,6 +50,7 @@ Related cases
   A2 before it reports any segment that it finds in the bucket as flushed.
 - A acquires a higher number itself, for example after its generation record was lost. The higher marker carries A's
   start id, so it does not supersede A. A performs B1 and B2 for that number, like any other new owner.
+  A generation of the same start that belongs to another cluster does supersede A: the keeper has restored again.
 - A deletes old objects. It deletes only what the newest restore point does not need (retention.py).
 - The user tells B to start from an older restore point or a backup, or passes `take_over=True` with another store's
   data. B then discards flushed writes on purpose. The promise of a flush does not cover that.
@@ -163,6 +164,12 @@ async def check_owner(bucket: Bucket, record: RecordName) -> int | None:
             point=None,
         )
     return None
+
+
+async def cluster_of(bucket: Bucket, generation: Generation) -> bytes | None:
+    """Returns the cluster that the generation's record names; None if there is no record yet. Raises `BucketError`."""
+    listing = Listing(await bucket.list(OWNERS, start_after=str(OwnerMarkerName(generation.number))))
+    return next((name.cluster_id for name in listing.records if name.generation == generation), None)
 
 
 async def find_generation(bucket: Bucket, cluster_id: bytes, options: ArchiveOptions) -> RecordName | None:

@@ -539,11 +539,14 @@ class LeaderStarter(Starter):
         (local,), owner = self._local, found.owner
         _reject_a_deletion(found)
         is_highest_owner = owner is not None and owner.generation == found.generation
-        if self._owner.start_id in (found.own.start_id, owner.start_id if owner and is_highest_owner else None):
+        number = _number_of(found, local.cluster_id)
+        # A start that restores the archive again keeps its id, so an outdated cluster may run under that id.
+        is_replaced = number > 0 and found.cluster_id not in (None, local.cluster_id)
+        own_ids = found.own.start_id, owner.start_id if owner and is_highest_owner else None
+        if self._owner.start_id in own_ids and not (is_replaced and number < found.own.generation.number):
             # This start uploaded that generation, and its record is lost. A generation cannot continue itself.
             continues = found.newest is not None and not is_highest_owner
             return StartPlan(action=Action.RESUME, survey=found, cluster_id=local.cluster_id, continues=continues)
-        number = _number_of(found, local.cluster_id)
         if found.generation is not None and number > 0 and _outdated(found, found.generation, local, number):
             if found.cluster_id is None:  # that generation may be this start's own
                 raise found.damaged(*found.flaws[:1])

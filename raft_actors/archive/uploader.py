@@ -53,7 +53,7 @@ from raft_actors.archive.layout import (
     random_id,
 )
 from raft_actors.archive.limits import LIMITS, ArchiveLimits
-from raft_actors.archive.owners import Waiting, check_owner, find_generation, read_owner
+from raft_actors.archive.owners import Waiting, check_owner, cluster_of, find_generation, read_owner
 from raft_actors.archive.points import Flaw
 from raft_actors.archive.retention import garbage, horizon_after
 from raft_actors.archive.source import OpenSnapshot, Source, joins
@@ -487,12 +487,13 @@ class Uploader:
         """Handles an ownership marker with a higher number: the group is superseded, unless the marker is its own.
 
         The keeper or another leader of this same start may have acquired ownership again. The uploader then switches to
-        that generation.
+        that generation, unless the keeper has restored the archive again, which creates another cluster.
         """
         successor = Owner(generation=Generation(number, ""))
         with suppress(ArchiveTooNew):
             successor = await read_owner(self._bucket, number)
-        if successor.start_id == self._options.start_id:
+        is_own_start = successor.start_id == self._options.start_id
+        if is_own_start and await cluster_of(self._bucket, successor.generation) in (None, self._genesis.cluster_id):
             self._forget_generation()
         else:
             self.close()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
@@ -34,6 +35,12 @@ def directories_with_data(reports: Sequence[NodeReport]) -> list[Held]:
     """Returns each non-empty data directory once, although all Ray nodes on one machine report the same directories."""
     held = ((report.node, found) for report in reports for found in report.found if not found.empty)
     return list({found.inode or found.path: (node, found) for node, found in held}.values())
+
+
+def without(reports: Sequence[NodeReport], held: Sequence[Held]) -> list[NodeReport]:
+    """Returns the reports as they would be if these directories did not exist."""
+    gone = {found for _, found in held}
+    return [replace(report, found=tuple(each for each in report.found if each not in gone)) for report in reports]
 
 
 def find_directory(directory_id: DirectoryId, member_id: MemberId, reports: Sequence[NodeReport]) -> list[Held]:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from raft_actors.cluster.descriptions import Descriptions
-from raft_actors.cluster.keeper.recovery_record import RecoveryRecord
+from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
@@ -168,6 +168,13 @@ class RecordGeneration:
 
 
 @dataclass(frozen=True, slots=True)
+class RecordCluster:
+    """Store with Ray's head which cluster this start has resumed or restored. Every later `ActorsListed` names it."""
+
+    cluster: str | None
+
+
+@dataclass(frozen=True, slots=True)
 class PollGeneration:
     """Ask the members whether the new generation is complete: `GenerationPolled`."""
 
@@ -245,6 +252,7 @@ Action: TypeAlias = (
     | ApplyArchive
     | ReleaseArchive
     | RecordGeneration
+    | RecordCluster
     | PollGeneration
     | UpdateArchiveOptions
     | AskForQuorum

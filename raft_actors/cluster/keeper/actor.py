@@ -1,9 +1,9 @@
 """The keeper is the actor that supervises a group. It bootstraps a new group exactly once, creates each member on the
 node that has the member's data, and recreates members whose actors are gone.
 
-Never:  durable state of its own, except the record of a recovery. The members' logs are the source of truth, so the
-        keeper may crash and restart at any time. Nor a decision: this file executes the actions of the keeper's state
-        machine (machine.py), and reports their results back to it.
+Never:  durable state of its own, except its two records (records.py). The members' logs are the source of truth, so
+        the keeper may crash and restart at any time. Nor a decision: this file executes the actions of the keeper's
+        state machine (machine.py), and reports their results back to it.
 
 The keeper also serves as the mutex for starting a group. If several processes call `start` at once, each tries to
 create the keeper as a named actor, and Ray gives the name to only one actor. That actor's arguments become the group's
@@ -35,11 +35,10 @@ from raft_actors.cluster.actors import (
 )
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper import machine, plan, recovery
+from raft_actors.cluster.keeper import machine, plan, records, recovery
 from raft_actors.cluster.keeper import observations as seen
 from raft_actors.cluster.keeper.metrics import MetricsExport, keeper_samples
 from raft_actors.cluster.keeper.reconciler import Reconciler, make_leave
-from raft_actors.cluster.keeper.recovery_record import RecoveryRecord, options_after, read_record, write_record
 from raft_actors.cluster.keeper.relays import Relays
 from raft_actors.cluster.keeper.state import KeeperState, Stage
 from raft_actors.cluster.nodes import (
@@ -248,7 +247,9 @@ class Keeper:
         """Executes one action, and returns its result if it has one. A stopped keeper starts and moves no member."""
         options, group = self._options, self._options.group
         match action:
-            case do.CreateMember() | do.Evacuate() | do.RecordRecovery() if self._stop.is_set():
+            case do.CreateMember() if self._stop.is_set():
+                raise plan.Undecided("the group is being shut down")
+            case do.Evacuate() | do.RecordRecovery() if self._stop.is_set():
                 pass
             case do.Reconcile() if self._stop.is_set():
                 return seen.Reconciled(frozenset())
@@ -300,7 +301,9 @@ class Keeper:
                 archive = self._archive_start
                 archive.apply()
                 self._actors.archive = archive.for_peers()
-                return seen.ArchiveApplied(restored=archive.restored, is_pending=archive.is_pending)
+                return seen.ArchiveApplied(
+                    restored=archive.restored, is_pending=archive.is_pending, cluster=archive.cluster
+                )
             case do.ReleaseArchive():
                 self._archive_start.release()
             case do.RecordGeneration(cluster_id):
@@ -314,7 +317,9 @@ class Keeper:
             case do.AskForQuorum():
                 return seen.QuorumKnown(ask_membership(self._actors.peers) is not None)
             case do.RecordRecovery(record):
-                write_record(options, record)
+                records.write_recovery(options, record)
+            case do.RecordCluster(cluster):
+                records.write_cluster(options, cluster)
             case do.Warn(text):
                 LOG.warning("group=%s %s", group, text)
             case do.FinishCheck(failure):
@@ -351,14 +356,17 @@ class Keeper:
             complete=frozenset(filter(actors.are_complete, actors.members)),
             misplaced=actors.misplaced,
             recovery=self._read_recovery(),
+            cluster=records.read_cluster(self._options),
             is_recovery_requested=time.monotonic() < self._requested_until_s,
         )
 
-    def _read_recovery(self) -> RecoveryRecord | None:
-        record = read_record(self._options)
+    def _read_recovery(self) -> records.RecoveryRecord | None:
+        record = records.read_recovery(self._options)
         if record is not None and record.number != self._recovery_number:
             self._archive_start.release()
-            self._begin_start(keeper.ArchiveStart(options_after(record, self._options), self._stop, is_recovery=True))
+            self._begin_start(
+                keeper.ArchiveStart(records.options_after(record, self._options), self._stop, is_recovery=True)
+            )
             self._recovery_number = record.number
         return record
 

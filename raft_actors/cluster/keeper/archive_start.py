@@ -208,6 +208,8 @@ class ArchiveStart:
         self._findings: ReviewFindings | None = None
         """None if the members start without a decision about the archive."""
         self.decision: Decision | None = None
+        self.cluster: str | None = None
+        """The id of the cluster that `apply` has made the archive's newest generation, in hexadecimal."""
         self.warnings: list[str] = []
         self.is_pending = False
         """Whether the start must still wait for the new generation. `why_pending` lists the reasons."""
@@ -240,7 +242,7 @@ class ArchiveStart:
     def review(self, reports: Sequence[NodeReport]) -> ArchiveReviewed:
         """Compares the local data with the archive, and changes neither."""
         self.abandon()
-        self.decision, self.is_pending, self._findings = None, False, None
+        self.decision, self.cluster, self.is_pending, self._findings = None, None, False, None
         self.progress = self._waited_for or f"reading {self._uri}"
         self._waited_for = None
         with self._released_on_failure():
@@ -286,7 +288,7 @@ class ArchiveStart:
             raise admission.nothing_to_resume(options, reports)
         outdated = outdated_directories(local, preview)
         self._findings = ReviewFindings(reports, held, local, outdated, preview)
-        return ArchiveReviewed(_without(reports, outdated), restored)
+        return ArchiveReviewed(placement.without(reports, outdated), restored)
 
     def acquire(self) -> ArchiveAcquired:
         """Acquires ownership of the archive, which makes the decision final."""
@@ -340,6 +342,7 @@ class ArchiveStart:
 
     def _carry_out(self, decision: Decision, held: Sequence[Held], outdated: Sequence[Held]) -> None:
         """Applies the decision. Writes the generation's record before any rename (hazards.md#archive-ahead)."""
+        cluster_id = decision.cluster_id
         if decision.action is Action.RESTORE:
             self.progress = f"downloading {self._uri}"
             cluster_id = self._call("stage")
@@ -361,6 +364,7 @@ class ArchiveStart:
         if decision.action is not Action.CREATE:
             self._end_restorer()
         self.decision = decision
+        self.cluster = None if cluster_id is None or decision.generation is None else cluster_id.hex()
         self.is_pending = decision.needs_flush or decision.action is Action.RESTORE
         self.excuses.begin()
 
@@ -592,11 +596,6 @@ def outdated_directories(local: LocalState, decision: Decision) -> list[Held]:
 def _outline(decision: Decision) -> tuple[object, ...]:
     """Returns the parts of a decision that the keeper's review depends on."""
     return decision.action, decision.cluster_id, decision.is_new, decision.survivor
-
-
-def _without(reports: Sequence[NodeReport], held: Sequence[Held]) -> list[NodeReport]:
-    gone = {found for _, found in held}
-    return [replace(report, found=tuple(each for each in report.found if each not in gone)) for report in reports]
 
 
 def _node_ids(reports: Sequence[NodeReport]) -> set[str]:

@@ -38,7 +38,7 @@ from raft_actors.cluster.descriptions import SILENT
 from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper import admission, plan, recovery
 from raft_actors.cluster.keeper import observations as seen
-from raft_actors.cluster.keeper.recovery_record import RecoveryRecord
+from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.keeper.state import NEVER, Check, Health, KeeperState, Stage
 from raft_actors.cluster.nodes import NodeReport, RayNode, pin_in_words
 from raft_actors.cluster.options import GroupOptions
@@ -116,6 +116,8 @@ class _Transition:
 
             case Stage.SEARCHING, seen.Surveyed(reports):
                 self._begin(reports)
+            case Stage.IDENTIFYING_DIRECTORIES, seen.ContentsRead(contents):
+                self._skip_other_clusters(contents)
             case Stage.REVIEWING_ARCHIVE, seen.ArchiveReviewed() as candidate:
                 self._admit(candidate)
             case Stage.ADMITTING, seen.RestartKnown(was_restarted) if was_restarted or self.state.recovery:
@@ -132,7 +134,10 @@ class _Transition:
                 self._set(is_restoring=acquired.restores)
                 self._record_loss(acquired)
                 self._enter(Stage.APPLYING_ARCHIVE, do.ApplyArchive())
-            case Stage.APPLYING_ARCHIVE, seen.ArchiveApplied(restored=restored, is_pending=is_pending):
+            case Stage.APPLYING_ARCHIVE, seen.ArchiveApplied(restored=restored, is_pending=is_pending, cluster=cluster):
+                if self._options.archive is not None:
+                    self._set(actors=replace(self.state.actors, cluster=cluster))
+                    self.actions.append(do.RecordCluster(cluster))
                 self._set(is_pending=is_pending, began=self.state.began if restored is None else "restored")
                 self._note(restored=restored)
                 self._enter(Stage.SEARCHING_AGAIN, do.SurveyNodes())  # directories may have been created or moved
@@ -157,6 +162,8 @@ class _Transition:
                 self._recreate_missing(others)
 
             case Stage.CREATING, seen.ActionsDone():
+                for member_id, pin in self.state.check.created.items():  # only now have the actions been executed
+                    self._wait_for(member_id, plan.NOT_STARTED.format(pin_in_words(pin)))
                 self._watch_majority()
             case Stage.CONFIRMING_NO_QUORUM, seen.QuorumKnown(True):
                 self._set(lost=())  # the keeper's configuration is outdated
@@ -208,7 +215,7 @@ class _Transition:
     # -- the beginning and the end of every check ---------------------------------------------------------------------
 
     def _update_view(self, described: seen.Described) -> None:
-        descriptions = plan.of_the_present_cluster(described.descriptions)
+        descriptions = plan.of_the_present_cluster(described.descriptions, self.state.actors.cluster)
         self._note(descriptions=descriptions, actor_states=described.states)
         self._set(configuration=plan.newest_configuration(descriptions) or self.state.configuration)
         if self.state.configuration is not None:
@@ -271,10 +278,15 @@ class _Transition:
         return is_voter and may_move and member_id not in self.state.leaving
 
     def _find_missing_members(self) -> None:
+        outdated = [member_id for member_id, each in self.state.check.descriptions.items() if plan.is_superseded(each)]
         if has_lost_restored_member(self.state) and self.state.recovery is not None:
             self._begin_recovery("the recovered group has lost its only voter before the other members had joined")
         elif has_lost_restored_member(self.state):
             self._begin_again(sorted(self.state.actors.members))
+        elif self.state.configuration is None and self.state.actors.cluster is not None and outdated:
+            self._end(outdated)  # Ray has restarted them on old directories, and no reconciler runs yet to end them
+            self._set(surveyed=NEVER)
+            self._enter(Stage.FINISHING)
         elif self.state.configuration is None:
             self._search()
         else:
@@ -319,7 +331,7 @@ class _Transition:
 
         The keeper consults the archive only in a check that finds no members.
         """
-        self._set(configuration=None, settings=None, has_run=False, surveyed=NEVER)
+        self._set(configuration=None, settings=None, has_run=False, surveyed=NEVER, created_empty=frozenset())
         self._end(members)
         self._enter(Stage.FINISHING, do.AwaitNoMembers())
 
@@ -386,7 +398,7 @@ class _Transition:
         plan.require_enough_answers(reports)
         self._note(reports=reports)
         if self.state.actors.members:
-            self._choose_directories()
+            self._identify_directories()
         elif self.state.has_archive:
             self._set(is_pending=False, is_restoring=False)
             self._enter(Stage.REVIEWING_ARCHIVE, do.ReviewArchive(reports))
@@ -463,6 +475,27 @@ class _Transition:
 
     # -- while no configuration is known: creating the first members --------------------------------------------------
 
+    def _identify_directories(self) -> None:
+        """Reads the directories that may be opened. Their nodes may have joined after the archive was reviewed."""
+        if self.state.actors.cluster is not None and self._unopened_data:
+            self._enter(Stage.IDENTIFYING_DIRECTORIES, do.ReadContents(self._unopened_data))
+        else:
+            self._choose_directories()
+
+    def _skip_other_clusters(self, contents: Sequence[Holds | str]) -> None:
+        present = None, self.state.actors.cluster
+        read = zip(self._unopened_data, contents, strict=True)
+        outdated = [held for held, holds in read if isinstance(holds, Holds) and holds.cluster not in present]
+        for _, found in outdated:
+            self._wait_for(found.member_id, plan.DIRECTORY_AWAY)
+        self._note(reports=placement.without(self.state.check.reports, outdated), has_outdated_data=bool(outdated))
+        self._choose_directories()
+
+    @property
+    def _unopened_data(self) -> list[Held]:
+        held = placement.directories_with_data(self.state.check.reports)
+        return [each for each in held if each[1].member_id not in self.state.actors.peers]
+
     def _choose_directories(self) -> None:
         """Reads the directories of each member that has several, and then creates the members."""
         for member_id, held in self._undecided_directories().items():
@@ -496,21 +529,30 @@ class _Transition:
         check = self.state.check
         one, several = placement.directories_by_member(check.reports)
         found = {**one, **check.newest}
-        for member_id, (node, _) in sorted(found.items()):
+        for member_id, (node, directory) in sorted(found.items()):
             if member_id not in self.state.actors.complete:
+                self._note_creation(member_id, is_empty=directory.empty)
                 self._create_at(member_id, self._doubt(member_id) or node)
         # A recovery may leave the first member on any node, so the reconciler places the others around it.
         if check.restored is not None and self.state.actors.members and self.state.recovery is None:
             self._start_newcomers(check.restored)
-        away = self.state.actors.displaced - {*found, *several}
+        away = self.state.actors.displaced - {*found, *several} - self.state.created_empty
         for member_id in away:
             self._wait_for(member_id, plan.DIRECTORY_AWAY)
         # A directory that is away, or that no peer has reported as empty, may contain the genesis.
-        if not away and {*found, *several} <= self._empty_members:
+        if not away and not check.has_outdated_data and {*found, *several} <= self._empty_members:
             for member_id in self.state.slots:
                 if member_id not in self.state.actors.complete:
+                    self._note_creation(member_id, is_empty=True)
                     self._create(member_id, placement.first_pin(member_id, self._options.placement, check.reports))
         self._enter(Stage.CREATING)
+
+    def _note_creation(self, member_id: MemberId, *, is_empty: bool) -> None:
+        """Remembers a new member without data, so that the start does not wait for its node if that node dies."""
+        if not is_empty:
+            self._set(created_empty=self.state.created_empty - {member_id})
+        elif member_id not in self.state.actors.peers:
+            self._set(created_empty=self.state.created_empty | {member_id})
 
     def _start_newcomers(self, restored: GroupOptions) -> None:
         """Creates the actors for a restored group's empty slots now, so that they start in parallel with the first
@@ -686,6 +728,7 @@ class _Transition:
             command = shell_command(self._options.group, f"member replace {member_id}")
             self._wait_for(member_id, plan.NOT_NAMED.format(command))
         self._set(has_run=not named and self._does_majority_run(self.state.configuration))
+        self._set(created_empty=frozenset())
         self._note(record=record)
         self._send_to(named)
 
@@ -750,11 +793,7 @@ class _Transition:
             self._wait_for(member_id, home)
 
     def _create(self, member_id: MemberId, pin: Mapping[str, Any]) -> None:
-        self._wait_for(
-            member_id,
-            "Ray has not started the member yet: if this lasts, check with `ray status` that a live node matches "
-            f"{pin_in_words(pin)}",
-        )
+        self._note(created={**self.state.check.created, member_id: pin})
         self._set(actors=self.state.actors.after_creating(member_id, pin))
         self.actions.append(do.CreateMember(member_id, pin))
 
@@ -775,7 +814,7 @@ class _Transition:
         waiting_for = self.state.waiting_for
         if why is None:
             self._set(waiting_for={each: reason for each, reason in waiting_for.items() if each != member_id})
-        elif why not in (SILENT, plan.NOT_CREATED) or member_id not in waiting_for:
+        elif why not in (SILENT, plan.NOT_CREATED) or waiting_for.get(member_id) in (None, plan.NOT_CREATED):
             self._set(waiting_for={**waiting_for, member_id: why})  # otherwise the existing reason is more specific
 
     def _enter(self, stage: Stage, *actions: do.Action) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeAlias
 
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
-from raft_actors.cluster.keeper.recovery_record import RecoveryRecord
+from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.nodes import ActorState, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
@@ -49,6 +49,8 @@ class ActorsListed:
     """Unusable actors that still hold a member's actor names, for example because their node is gone."""
     recovery: RecoveryRecord | None = None
     """The latest recovery. It is read after the actors, so if it has old members, all these actors are old."""
+    cluster: str | None = None
+    """The id that `RecordCluster` has stored last."""
     is_recovery_requested: bool = False
     """Whether a start is waiting for a group that has lost its majority."""
 
@@ -188,6 +190,8 @@ class ArchiveApplied:
     """The options of the group, if it has been restored."""
     is_pending: bool
     """Whether the start must still wait for the new generation."""
+    cluster: str | None = None
+    """The id of the cluster that the new generation belongs to, in hexadecimal; None if there is none yet."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,6 +43,10 @@ STALLED: Final = (
     "overloaded or cut off from the network"
 )
 NOT_CREATED: Final = "the keeper has not created the member's actors yet"
+NOT_STARTED: Final = (
+    "Ray has not started the member yet: if this lasts, check with `ray status` that a live node matches {}"
+)
+"""`{}` stands for the member's pin."""
 DIRECTORY_AWAY: Final = "the member's data directory is on no live node: bring back the node or the disk that holds it"
 LOST: Final = (
     "the member ran before, but its data directory is on no live node: bring back the node or the disk that holds it; "
@@ -74,11 +78,13 @@ class Undecided(RuntimeError):
 # -- a new group -----------------------------------------------------------------------------------------------------
 
 
-def of_the_present_cluster(descriptions: Descriptions) -> Descriptions:
+def of_the_present_cluster(descriptions: Descriptions, cluster: str | None = None) -> Descriptions:
     """Returns the descriptions with the genesis and configuration of superseded clusters removed (ADR 14).
 
     Members can hold data of different Raft clusters. A node with a directory from before a restore may return at any
     time. So may a node that was away while its group was deleted and created again under the same name.
+
+    If the id of the present `cluster` is known, all other clusters are superseded.
 
     If the clusters are unrelated, the cluster that runs in a majority of all slots is kept. If no cluster does, this
     function raises `RuntimeError`, or `Undecided` while some members are still to answer.
@@ -89,7 +95,8 @@ def of_the_present_cluster(descriptions: Descriptions) -> Descriptions:
     over = {
         record
         for record, genesis in records.items()
-        if any(supersedes(other, genesis) for other in records.values() if other is not genesis)
+        if cluster not in (None, genesis.cluster_id.hex())
+        or (cluster is None and any(supersedes(other, genesis) for other in records.values() if other is not genesis))
     }
     left = records.keys() - over
     if len(left) > 1:

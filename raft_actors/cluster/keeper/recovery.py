@@ -33,6 +33,9 @@ def lost_majority(state: KeeperState, gone: Collection[MemberId]) -> list[Member
     if state.configuration is None:  # no member that holds a configuration has answered this keeper
         voters = sorted({*state.slots, *state.actors.members})
         lost = [member_id for member_id in voters if _has_no_data_running(state, member_id)]
+        empty = {member_id for member_id, each in state.check.descriptions.items() if plan.is_empty(each)}
+        if state.actors.cluster is not None and state.actors.peers <= empty:  # the newcomers of a lost restored member
+            lost = voters
     else:
         voters = [line.member_id for line in state.configuration.voters()]
         lost = [member_id for member_id in voters if member_id in gone]

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Final
+from typing import Any, Final
 
 from raft_actors.cluster import phases
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper.observations import ActorsListed, ArchiveReviewed
-from raft_actors.cluster.keeper.recovery_record import RecoveryRecord
+from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.nodes import ActorState, NodeReport
 from raft_actors.cluster.options import Began, GroupOptions
 from raft_actors.cluster.placement import Held
@@ -34,6 +34,7 @@ class Stage(Enum):
 
     # No member has reported a configuration.
     SEARCHING = auto()
+    IDENTIFYING_DIRECTORIES = auto()
     REVIEWING_ARCHIVE = auto()
     ADMITTING = auto()
     ACQUIRING_ARCHIVE = auto()
@@ -81,6 +82,10 @@ class Check:
     """The members that are still to receive `record`, beginning with the current one."""
     rejection: RaftActorsError | None = None
     recovery_reason: str = ""
+    has_outdated_data: bool = False
+    """Whether directories of another cluster than the recorded one were removed from `reports`."""
+    created: Mapping[MemberId, Mapping[str, Any]] = field(default_factory=dict)
+    """The pin of each member that this check has asked to be created."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,6 +128,9 @@ class KeeperState:
     """Whether the last decision about the archive was to restore it."""
     is_pending: bool = False
     """Whether the start must still wait for the archive's new generation."""
+
+    created_empty: frozenset[MemberId] = frozenset()
+    """The members that this keeper has created without data, until it sends a genesis. They have nothing to lose."""
 
     lost: Sequence[MemberId] = ()
     """The lost voters, while the group has lost its majority and could be recovered (recovery.py)."""

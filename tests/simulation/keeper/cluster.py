@@ -81,6 +81,8 @@ class Cluster:
         self.machines: list[Machine] = []
         self.actors: dict[MemberId, Actor] = {}
         self.archive = Archive()
+        self.recorded_cluster: str | None = None
+        """What the keepers of one start have stored with Ray's head."""
         self._numbers = count(1)
 
     # -- machines and disks -------------------------------------------------------------------------------------------

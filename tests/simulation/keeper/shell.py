@@ -18,6 +18,7 @@ from raft_actors.cluster.options import GroupOptions
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import EMPTY_SLOT, EntryId, LogIndex, MemberId, Term
 from raft_actors.protocol.entries import decode_genesis, encode_genesis, successor_cluster_id
+from raft_actors.storage.inspection import Holds
 from tests.simulation.keeper.cluster import Actor, Cluster, Directory
 
 
@@ -69,7 +70,9 @@ class Shell:
             case do.ReadSettings():
                 return seen.SettingsRead([])
             case do.ReadContents(held):
-                return seen.ContentsRead(["the model has no logs"] * len(held))
+                if self.state.stage is Stage.ADMITTING:
+                    return seen.ContentsRead(["the model has no logs"] * len(held))
+                return seen.ContentsRead([_holds(self._read(*each)) for each in held])
             case do.ReadLastEntries(held):
                 return seen.LastEntriesRead([_last(self._read(*each)) for each in held])
             case do.CheckNodes():
@@ -102,6 +105,8 @@ class Shell:
                     cluster.archive.owner = None
                     cluster.archive.generations.append(cluster_id)
                 return seen.GenerationRecorded(is_owner)
+            case do.RecordCluster(recorded):
+                cluster.recorded_cluster = recorded
             case do.PollGeneration():
                 return seen.GenerationPolled(cluster.archive.restorable != cluster.archive.generations[-1])
             case _:
@@ -120,6 +125,7 @@ class Shell:
             peers=peers,
             complete=frozenset(each for each in peers if actors[each].has_server),
             misplaced=misplaced,
+            cluster=self.cluster.recorded_cluster,
         )
 
     def _reaches(self, member_id: MemberId) -> bool:
@@ -178,7 +184,9 @@ class Shell:
                 current = (None, archive.restorable)
                 there.disk = {m: d for m, d in there.disk.items() if (d.genesis and d.genesis.cluster_id) in current}
         if self._decision != "restore":
-            return seen.ArchiveApplied(restored=None, is_pending=False)
+            return seen.ArchiveApplied(
+                restored=None, is_pending=False, cluster=archive.restorable and archive.restorable.hex()
+            )
         machines = [each for report in self._reviewed if report.answered and (each := cluster.machine_of(report.node))]
         if len(machines) < len(self._reviewed):
             raise Undecided("a node does not answer")
@@ -189,12 +197,19 @@ class Shell:
         lines = (Member(member_id=first.member_id, directory_id=first.directory_id, voter=True), *empty)
         cluster_id = successor_cluster_id(archive.restorable or b"", "g", lines, b"")
         archive.generations.append(cluster_id)
-        first.last_index = 100 * len(archive.generations)  # the model's restore loses no entry
+        first.last_index = 7  # the old directories may hold entries that the archive lacks
         configuration = Configuration(members=lines)
         first.adopt(
             encode_genesis(Genesis(cluster_id=cluster_id, group="g", configuration=configuration, settings=b""))
         )
-        return seen.ArchiveApplied(restored=self.options, is_pending=True)
+        return seen.ArchiveApplied(restored=self.options, is_pending=True, cluster=cluster_id.hex())
+
+
+def _holds(directory: Directory | None) -> Holds | str:
+    if directory is None or (last := _last(directory)) is None:
+        return "the directory was not read in time"
+    cluster = directory.genesis and directory.genesis.cluster_id.hex()
+    return Holds(cluster=cluster, last=last, snapshot_index=LogIndex(0), stopped=None)
 
 
 def _last(directory: Directory | None) -> EntryId | None:

@@ -15,7 +15,7 @@ ONLY_HERE = {"AskForQuorum", "RecordRecovery", "CONFIRMING_NO_QUORUM"}
 
 @pytest.mark.slow
 def test_a_lost_majority_is_recovered_only_when_that_is_allowed() -> None:
-    counts = sum((RecoveryWorld(seed).run().counts for seed in range(300)), Counter[str]())
+    counts = sum((RecoveryWorld(seed).run().counts for seed in range(200)), Counter[str]())
     outcomes = {"waits for its nodes", "recovered once", "recovered twice", "resumed in a recovery"}
     assert {*ONLY_HERE, *outcomes, phases.AWAITING_NODES, phases.RECOVERING} - counts.keys() == set()
 

@@ -23,7 +23,13 @@ from tests.unit.cluster.options import options_of
 HEALED_S = 90.0
 """Seconds within which a start must complete once the faults have stopped."""
 NEEDS_THE_HEAD = (
-    do.ReviewArchive | do.AcquireArchive | do.ApplyArchive | do.RecordGeneration | do.CreateMember | do.RecordRecovery
+    do.ReviewArchive
+    | do.AcquireArchive
+    | do.ApplyArchive
+    | do.RecordGeneration
+    | do.CreateMember
+    | do.RecordRecovery
+    | do.RecordCluster
 )
 """What a replaced keeper is assumed to be unable to do in a group with an archive (ADR 49)."""
 
@@ -110,6 +116,7 @@ class World:
                 self._log("an operator shuts the group down and starts it again")
                 self.counts["started again by an operator"] += 1
                 self.cluster.actors.clear()
+                self.cluster.recorded_cluster = None
                 self.keeper = Process(self, was_restarted=False)
                 self._completes()
             outcome = self._outcome()
@@ -234,7 +241,8 @@ class World:
         state = self.keeper.shell.state
         if state.rejection is not None:
             return "rejected"
-        if state.phase == phases.SUPERVISING and self.cluster.serving() is not None:
+        if state.phase == phases.SUPERVISING and (serving := self.cluster.serving()) is not None:
+            require(self.cluster.archive.restorable in (None, serving.cluster_id), "a superseded cluster is started")
             return state.began
         clusters = {each.genesis for _, each in self.cluster.data() if each.genesis}
         if sum(not any(supersedes(other, each) for other in clusters - {each}) for each in clusters) > 1:
@@ -244,14 +252,16 @@ class World:
     def _waits_for_what_does_not_exist(self) -> bool:
         """Whether the keeper waits for a directory that no machine has.
 
-        For example, a node went down after Ray had started a member there, but before the member had a directory. The
-        keeper cannot tell that from a disk that is away, so it rightly waits for an operator.
+        For example, a node went down after Ray had started a member there, but before the member had a directory. A
+        keeper that did not create the member cannot tell that from a disk that is away, so it waits for an operator.
         """
         state = self.keeper.shell.state
         for member_id, why in state.waiting_for.items():
             line = None if state.configuration is None else state.configuration.find(member_id)
             held = [each.disk[member_id] for each in self.cluster.machines if member_id in each.disk]
             exists = any(line is None or each.directory_id == line.directory_id for each in held)
+            if why == plan.DIRECTORY_AWAY and not self.keeper.shell.was_restarted and not any(self.cluster.data()):
+                exists = True
             if why == plan.LOST:
                 exists = any(self.cluster.data())
             if ("on no live node" in why or "bring the old directory back" in why) and not exists:

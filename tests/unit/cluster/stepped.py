@@ -16,9 +16,6 @@ class SteppedKeeper(Keeper):
     def _run(self) -> None:
         """No checks of its own."""
 
-    def _read_recovery(self) -> None:
-        """Ray's head stores none."""
-
     def _watch_other_actors(self) -> None:
         """There are none."""
 

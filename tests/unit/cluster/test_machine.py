@@ -10,12 +10,22 @@ import pytest
 from raft_actors.cluster import phases
 from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper.machine import step
-from raft_actors.cluster.keeper.observations import DONE, ActorsListed, ArchiveAcquired, Described, Failed, Surveyed
+from raft_actors.cluster.keeper.observations import (
+    DONE,
+    ActorsListed,
+    ArchiveAcquired,
+    ContentsRead,
+    Described,
+    Failed,
+    Surveyed,
+)
+from raft_actors.cluster.keeper.plan import NOT_CREATED
 from raft_actors.cluster.keeper.state import Check, KeeperState, Stage
-from raft_actors.cluster.nodes import NodeReport, RayNode
+from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.config import ArchiveOptions
-from raft_actors.core.types import MemberId
+from raft_actors.core.types import GENESIS_ID, LogIndex, MemberId
 from raft_actors.errors import ConfigError, NotFound
+from raft_actors.storage.inspection import Holds
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
@@ -74,3 +84,25 @@ def test_the_phase_follows_the_start() -> None:
     assert state.phase == phases.RESTORING
     state = replace(state, actors=state.actors.after_creating(FIRST, {}), has_run=True, is_pending=True)
     assert (state.phase, replace(state, is_pending=False).phase) == (phases.STARTING_MEMBERS, phases.SUPERVISING)
+
+
+def test_a_member_is_said_to_wait_for_ray_only_once_it_has_been_created() -> None:
+    survey = Surveyed([NodeReport(node=NODE, found=(), problem=None)])
+    state = replace(PLAIN, stage=Stage.SEARCHING_AGAIN, check=Check(reports=survey.reports))
+    state, (create,) = step(replace(state, waiting_for={FIRST: NOT_CREATED}), survey, 0.0)
+    assert isinstance(create, do.CreateMember)
+    assert step(state, Failed(OSError("not created")), 0.0)[0].waiting_for == {FIRST: NOT_CREATED}
+    assert "Ray has not started the member" in step(state, DONE, 0.0)[0].waiting_for[FIRST]
+
+
+@pytest.mark.parametrize(("cluster", "is_opened"), [("restored", True), ("replaced", False)])
+def test_an_interrupted_restore_opens_no_directory_of_another_cluster(cluster: str, is_opened: bool) -> None:
+    """The restored member waits for its dead node, and another node brings a directory."""
+    waiting = ActorState(state="RESTARTING", node_id="dead", pin=pin_to_address("dead"))
+    actors = ActorsListed(members=frozenset({FIRST}), misplaced={FIRST: [waiting]}, cluster="restored")
+    found = FoundDirectory(member_id=FIRST, directory_id=directory_id(0), empty=False, path="/data")
+    state = replace(ARCHIVED, stage=Stage.SEARCHING, actors=actors)
+    state, actions = step(state, Surveyed([NodeReport(node=NODE, found=(found,), problem=None)]), 0.0)
+    assert actions == [do.ReadContents([(NODE, found)])]
+    holds = Holds(cluster=cluster, last=GENESIS_ID, snapshot_index=LogIndex(0), stopped=None)
+    assert bool(step(state, ContentsRead([holds]), 0.0)[1]) == is_opened

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,17 +15,18 @@ from raft_actors.archive.starting import Action, LocalData, RecoveryStarter, Sta
 from raft_actors.cluster.keeper import machine
 from raft_actors.cluster.keeper.observations import ActorsListed, ArchiveReviewed, Failed
 from raft_actors.cluster.keeper.plan import Undecided
+from raft_actors.cluster.keeper.records import RecoveryRecord, options_after
 from raft_actors.cluster.keeper.recovery import lost_majority, reason_to_begin
-from raft_actors.cluster.keeper.recovery_record import RecoveryRecord, options_after
 from raft_actors.cluster.keeper.state import KeeperState, Stage
 from raft_actors.cluster.restore import restorer
 from raft_actors.cluster.restore.restorer import SESSION
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.effects import Append, HardState
 from raft_actors.core.entries import Genesis
-from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
+from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ConfigError, RecoveryRejected
 from raft_actors.storage.directory import write_stopped
+from raft_actors.storage.starts import record_start
 from raft_actors.storage.wal import FileStorage
 from tests.support.archive import rig
 from tests.unit.cluster import test_archive_start
@@ -114,6 +116,7 @@ class TestTheSteps:
         storage.write_genesis(Genesis(cluster_id=site.old.cluster_id, group="g", configuration=voters(3), settings=b""))
         storage.write([HardState(term=history.term, voted_for=None), Append(entries=tuple(history.entries))])
         storage.close()
+        record_start(path, site.old.options.start_id, GENESIS_ID, {})
         return len(history.entries)
 
     def recover(self, site: Site) -> InProcess:
@@ -156,10 +159,22 @@ class TestTheSteps:
             return wait(self, step)
 
         monkeypatch.setattr(restorer, "POLL_S", 0.0)
+        monkeypatch.setattr(restorer, "time", SimpleNamespace(monotonic=lambda: site.path.now_s))
         monkeypatch.setattr(restorer.Restorer, "_repeated", while_the_owner_runs)
         with pytest.raises(error):
             self.recover(site)
         assert site.old.flush(1)
+
+
+def test_a_cluster_that_its_own_start_has_replaced_never_takes_the_archive_back() -> None:
+    path = rig.Path()
+    old, options = path.running(), path.options()
+    plan = path.plan(options, take_over=True)
+    complete(plan.begin_generation(b"n" * 16))
+    outdated = rig.Leader(path, old.cluster_id, rig.History(old.history.entries), options)
+    for _ in range(5):
+        outdated.step()
+    assert (outdated.uploader.status.successor is not None, path.survey().listing.highest_owner) == (True, 2)
 
 
 def test_a_recovery_is_a_new_start_that_repeats_no_request_of_the_first() -> None:

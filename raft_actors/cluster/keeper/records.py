@@ -1,9 +1,10 @@
-"""The record of a group's latest recovery, which Ray's head stores for the keeper (docs/internals/adr/0051).
+"""The two records that Ray's head stores for a keeper: its latest recovery, and its cluster (docs/internals/adr/0051).
 
 See also: when a recovery begins (recovery.py).
 
-Ray restarts a keeper with its original arguments, and a recovery makes some of them wrong. The record amends those
-arguments. It is stored where Ray stores them, and its key names the keeper's start, so a later keeper never reads it.
+Ray restarts a keeper with its original arguments. The records add what a restarted keeper cannot learn from the members
+if none of them is running. They are stored where Ray stores the arguments, and their keys name the keeper's start, so a
+later keeper never reads them.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass, replace
 from hashlib import blake2b
+from typing import Any
 
 from ray.experimental import internal_kv
 
@@ -47,18 +49,37 @@ def options_after(record: RecoveryRecord, options: GroupOptions) -> GroupOptions
     return replace(options, archive=archive, take_over=False, restore_point=None, restore_from=None, expected={})
 
 
-def read_record(options: GroupOptions) -> RecoveryRecord | None:
+def read_recovery(options: GroupOptions) -> RecoveryRecord | None:
+    fields = _read(options, "recovery")
+    return None if fields is None else RecoveryRecord(**fields)
+
+
+def write_recovery(options: GroupOptions, record: RecoveryRecord) -> None:
+    _write(options, "recovery", asdict(record))
+
+
+def read_cluster(options: GroupOptions) -> str | None:
+    """Returns the id of the cluster that this start has resumed or restored, in hexadecimal."""
+    cluster: str | None = _read(options, "cluster")
+    return cluster
+
+
+def write_cluster(options: GroupOptions, cluster: str | None) -> None:
+    _write(options, "cluster", cluster)
+
+
+def _read(options: GroupOptions, name: str) -> Any:
     if options.archive is None:
         return None
-    stored = ask_head(lambda: internal_kv._internal_kv_get(_key(options), namespace=NAMESPACE))
-    return None if stored is None else RecoveryRecord(**json.loads(stored))
+    stored = ask_head(lambda: internal_kv._internal_kv_get(_key(options, name), namespace=NAMESPACE))
+    return None if stored is None else json.loads(stored)
 
 
-def write_record(options: GroupOptions, record: RecoveryRecord) -> None:
-    stored = json.dumps(asdict(record))
-    ask_head(lambda: internal_kv._internal_kv_put(_key(options), stored, namespace=NAMESPACE), once=True)
+def _write(options: GroupOptions, name: str, value: object) -> None:
+    key, stored = _key(options, name), json.dumps(value)
+    ask_head(lambda: internal_kv._internal_kv_put(key, stored, namespace=NAMESPACE), once=True)
 
 
-def _key(options: GroupOptions) -> str:
-    assert options.archive is not None, "a group without an archive has no record of a recovery"
-    return f"recovery:{options.group}:{options.archive.start_id}"
+def _key(options: GroupOptions, name: str) -> str:
+    assert options.archive is not None, "only a group with an archive has records"
+    return f"{name}:{options.group}:{options.archive.start_id}"
