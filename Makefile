@@ -34,7 +34,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help demo clean lint fix verify test test-rest test-all test-without-ray test-worlds test-on-ray \
 	test-races test-floor test-libraries test-buckets test-platforms sim sim-archives storage-campaign mutants \
 	catalogue chaos soak shutdowns replace lost-clusters archive-accidents durable-actors netns-chaos netns-head \
-	power-cuts full-disks bench bench-against bench-coordination bench-archive bench-durable-actors bench-serve \
+	churn power-cuts full-disks bench bench-against bench-coordination bench-archive bench-durable-actors bench-serve \
 	failover idle snapshot-pause snapshot-bench sim-speed docs gallery dist-check release-data
 
 $(STAMP): pyproject.toml $(CONSTRAINTS)
@@ -202,6 +202,10 @@ netns-chaos: $(STAMP) ## Partition the network between hosts that are network na
 
 netns-head: $(STAMP) ## Kill, freeze and disconnect Ray's head node, in network namespaces (about 16 minutes).
 	$(BIN)/python -m tests.campaigns.netns head
+
+churn: $(STAMP) ## Drain and kill worker nodes under Ray's autoscaler; the store must heal itself (needs iproute2). ## LOSSES=20 KINDS='drain kill drain-pair' OPTIONS=replace_after_s=5 SEED=1
+	$(BIN)/python -m tests.campaigns.churn $(addprefix --losses=,$(LOSSES)) $(addprefix --kind=,$(KINDS)) \
+		$(addprefix --option=,$(OPTIONS)) $(addprefix --seed=,$(SEED))
 
 CUTS ?= 2000
 

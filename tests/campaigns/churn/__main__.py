@@ -1,0 +1,160 @@
+"""`python -m tests.campaigns.churn`: drains and kills the worker nodes of a store under load, while Ray's autoscaler
+replaces them with empty ones. The store has to look after itself."""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import statistics
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from functools import partial
+from random import Random
+from typing import Any, Final
+
+import ray
+
+from raft_actors import kv
+from tests.campaigns.campaign import COMPLETE
+from tests.campaigns.churn.counter import STORE
+from tests.campaigns.churn.load import Load
+from tests.campaigns.churn.losses import DEFAULT_KINDS, DRAINS, KILLS, Loss, Losses, schedule
+from tests.campaigns.churn.verdict import Record, findings, longest_pause_s
+from tests.campaigns.outcome import ROOT, Finding, UnitResult
+from tests.campaigns.results import row_of, table, write_row
+from tests.campaigns.state import RunState
+from tests.support.cluster.isolated_cluster import Cluster, NodeType, run_isolated
+
+RESULTS: Final = ROOT / "docs" / "results" / "churn.csv"
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.churn", description=__doc__)
+    parser.add_argument("--losses", type=int, default=20, help="a pair of nodes is one loss (default 20)")
+    parser.add_argument("--kind", action="append", choices=(*DRAINS, *KILLS), help="only this kind; may be repeated")
+    parser.add_argument(
+        "--option",
+        action="append",
+        type=store_option,
+        default=[],
+        metavar="NAME=VALUE",
+        help="an argument of kv.start, such as replace_after_s=5; may be repeated (default: none)",
+    )
+    parser.add_argument("--nodes", type=int, default=3, help="worker nodes that the autoscaler keeps (default 3)")
+    parser.add_argument("--containers", action="store_true", help="every node's disk ends with its container")
+    parser.add_argument("--whole-within-s", type=float, default=180.0, help="the wait after each loss (default 180)")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--no-record", action="store_true", help="write nothing to docs/results")
+    options = parser.parse_args()
+    if options.losses < 1 or options.nodes < 2:
+        parser.error("a run needs at least 1 loss and 2 worker nodes")
+    options.kind = options.kind or DEFAULT_KINDS
+    return options
+
+
+def store_option(text: str) -> tuple[str, Any]:
+    """Parses NAME=VALUE. A value that is not a Python literal is a string."""
+    name, value = text.split("=", 1)
+    try:
+        return name, ast.literal_eval(value)
+    except (ValueError, SyntaxError):
+        return name, value
+
+
+def run(options: argparse.Namespace, cluster: Cluster) -> int:
+    """Returns 1 if a check has failed, otherwise 0."""
+    started, began_s = datetime.now(UTC), time.monotonic()
+
+    def report(text: str) -> None:
+        print(f"churn: {time.monotonic() - began_s:4.0f} s: {text}", file=sys.stderr, flush=True)
+
+    ray._private.worker.print_to_stdstream = lambda *_: None  # Ray's long reports of each lost node and worker
+    workers = NodeType(min_workers=options.nodes, max_workers=options.nodes, container=options.containers)
+    cluster.start_head(autoscale={"worker": workers}, container=options.containers)
+    report(f"the autoscaler has started {options.nodes} worker nodes")
+    kv.start(STORE, **dict(options.option)).close()
+    losses = Losses(cluster, Random(options.seed), options.whole_within_s)
+    report(f"the store has started: {members()}")
+    load = Load(options.seed)
+    played: list[Loss] = []
+    found: list[Finding] = []
+    try:
+        load.wait_for_progress()
+        for number, (kind, target) in enumerate(schedule(options.losses, options.kind), start=1):
+            if target == "leader":
+                losses.aim_at_leader()
+                load.wait_for_progress()  # the transfer's pause is not part of the loss
+            played.append(loss := losses.play(kind, target))
+            name = f"loss {number} of {options.losses}, {describe(loss)}"
+            if loss.problem is not None:
+                text = f"{name}: after {loss.whole_after_s:.0f} s, {loss.problem}"
+                found.append(Finding(rule="the store did not become whole by itself", text=text))
+                break
+            pause_s = longest_pause_s(load.record, loss.began, loss.ended)
+            report(f"{name}: writes paused for {pause_s:.1f} s, whole after {loss.whole_after_s:.0f} s: {members()}")
+            load.wait_for_progress()
+    except (AssertionError, kv.RaftActorsError) as failure:  # the record is still worth checking
+        found.append(Finding(rule="the run could not continue", text=f"after {len(played)} losses: {failure}"))
+    if found:
+        report(f"{found[0].rule}; stopping the load")
+    load.finish()
+    found += findings(load.record)
+    state = RunState(started=started.strftime("%Y-%m-%dT%H:%M:%SZ"), parameters=parameters(options), code="")
+    state.add(0, UnitResult(done=len(played), counters=counters(played, load.record), findings=tuple(found)))
+    state.seconds = time.monotonic() - began_s
+    print_verdict(state)
+    if not options.no_record:
+        end = COMPLETE if len(played) == options.losses else "stopped"
+        write_row(RESULTS, row_of(state, noun="losses", end=end, planned=1, workers=1))
+    return int(bool(found))
+
+
+def members() -> str:
+    status = kv.status(STORE)
+    return ", ".join(f"{each.id} on {each.node}{' (leader)' * (each.id == status.leader)}" for each in status.members)
+
+
+def describe(loss: Loss) -> str:
+    victims = f" (with the {', the '.join(loss.victims)})" if loss.victims else ""
+    return f"{loss.kind} of {' and '.join(loss.nodes)}{victims}"
+
+
+def parameters(options: argparse.Namespace) -> dict[str, Any]:
+    return {
+        **{name: getattr(options, name) for name in ("losses", "nodes", "containers", "seed")},
+        "kinds": " ".join(options.kind),
+        "options": " ".join(f"{name}={value}" for name, value in options.option),
+    }
+
+
+def counters(played: Sequence[Loss], record: Record) -> Counter[str]:
+    counted = Counter(record.amounts())
+    counted.update(f"losses: {loss.kind}" for loss in played)
+    counted.update(f"losses with the {victim}" for loss in played for victim in loss.victims)
+    counted.update(f"client errors: {name}" for name in record.errors)
+    for name, kinds in (("drains", DRAINS), ("kills", KILLS)):
+        if of_kind := [loss for loss in played if loss.kind in kinds]:
+            pause_s = max(longest_pause_s(record, loss.began, loss.ended) for loss in of_kind)
+            counted[f"{name}: longest pause of writes, ms"] = round(1000 * pause_s)
+        if times_s := [loss.whole_after_s for loss in of_kind if loss.problem is None]:
+            counted[f"{name}: longest time until whole, s"] = round(max(times_s))
+            counted[f"{name}: median time until whole, s"] = round(statistics.median(times_s))
+    return counted
+
+
+def print_verdict(state: RunState) -> None:
+    facts = [("losses", str(state.items)), ("seconds", f"{state.seconds:,.0f}")]
+    print(f"churn\n{table(facts, state.counters)}")
+    print("The aims for a pause of writes are 2,000 ms for a drain and 5,000 ms for a kill; a miss fails no run.")
+    for finding in state.findings:
+        print(f"\nFAILED: {finding['rule']}\n{finding['text']}")
+    if not state.findings:
+        print("\nPASSED: the store became whole by itself after each loss, and the load's record passes every check")
+    sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    sys.exit(run_isolated(partial(run, parse_arguments())))
