@@ -71,7 +71,7 @@ def run(options: argparse.Namespace, cluster: Cluster) -> int:
     def report(text: str) -> None:
         print(f"churn: {time.monotonic() - began_s:4.0f} s: {text}", file=sys.stderr, flush=True)
 
-    ray._private.worker.print_to_stdstream = lambda *_: None  # Ray's long reports of each lost node and worker
+    ray._private.worker.print_to_stdstream = lambda *_, **__: None  # Ray's long reports of each lost node
     workers = NodeType(min_workers=options.nodes, max_workers=options.nodes, container=options.containers)
     cluster.start_head(autoscale={"worker": workers}, container=options.containers)
     report(f"the autoscaler has started {options.nodes} worker nodes")
