@@ -60,6 +60,7 @@ ENVIRONMENT: Final = {
     # All machines share the same cores. At Ray's default of 15, a starting node would starve the other nodes' actors.
     "RAY_worker_niceness": "0",
     "RAY_worker_maximum_startup_concurrency": "4",
+    "RAY_raylet_start_wait_time_s": "120",  # on a busy computer, a node can take longer than Ray's 30 s
     "AUTOSCALER_UPDATE_INTERVAL_S": "2",
 }
 """Ray's health checks and keepalives keep their defaults, so Ray takes its usual time to notice a dead node."""
