@@ -27,6 +27,7 @@ from tests.campaigns.outcome import ROOT, Finding, UnitResult
 from tests.campaigns.results import row_of, table, write_row
 from tests.campaigns.state import RunState
 from tests.support.cluster.isolated_cluster import Cluster, NodeType, run_isolated
+from tests.support.cluster.world import PATIENCE_S
 
 RESULTS: Final = ROOT / "docs" / "results" / "churn.csv"
 
@@ -75,7 +76,7 @@ def run(options: argparse.Namespace, cluster: Cluster) -> int:
     workers = NodeType(min_workers=options.nodes, max_workers=options.nodes, container=options.containers)
     cluster.start_head(autoscale={"worker": workers}, container=options.containers)
     report(f"the autoscaler has started {options.nodes} worker nodes")
-    kv.start(STORE, **dict(options.option)).close()
+    kv.start(STORE, **{"start_timeout_s": PATIENCE_S, **dict(options.option)}).close()
     losses = Losses(cluster, Random(options.seed), options.whole_within_s)
     report(f"the store has started: {members()}")
     load = Load(options.seed)

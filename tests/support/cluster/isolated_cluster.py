@@ -20,6 +20,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -38,12 +39,13 @@ from ray.autoscaler.tags import NODE_KIND_HEAD, TAG_RAY_NODE_KIND, TAG_RAY_USER_
 from ray.core.generated.autoscaler_pb2 import DrainNodeReason
 
 from tests.support.cluster.machines import HEAD, HOME, Machines
-from tests.support.cluster.world import FOR_WORKERS, PATIENCE_S, REPOSITORY, eventually
+from tests.support.cluster.world import FOR_WORKERS, FORKED_AGENTS, PATIENCE_S, REPOSITORY, eventually
 
 ADDRESS: Final = f"{HEAD}:6379"
 ROOT_VARIABLE: Final = "RAFT_ACTORS_TEST_CLUSTER_ROOT"
 """Set only inside the namespaces."""
 OBJECT_STORE_BYTES: Final = 80 * 2**20
+FORKSERVER: Final = "/tmp/forkserver"
 ISOLATE: Final = (
     *("setpriv", "--pdeathsig=KILL"),
     *("unshare", "--net", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"),
@@ -303,8 +305,20 @@ def _start_worker(
     labels: Mapping[str, str],
     environment: Mapping[str, str],
 ) -> None:
-    # The `sitecustomize` in FOR_WORKERS skips libraries that Ray imports but no member uses, so processes start sooner.
-    environment = {**environment, "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}"}
+    """The node's agents and workers are forks of one process on that machine, which saves most of a start's CPU time.
+
+    The head cannot do the same, because `FOR_WORKERS` also hides libraries that the autoscaler needs.
+    """
+    environment = {
+        **environment,
+        **FORKED_AGENTS,
+        "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}",
+        "RAFT_ACTORS_TEST_FORKSERVERS": FORKSERVER,
+    }
+    server = shlex.join([sys.executable, str(FOR_WORKERS / "forkserver.py"), FORKSERVER])
+    with (machines.disk(address) / "forkserver.log").open("w") as log:
+        command = machines.on(address, "sh", "-c", f"sleep infinity | {server} &")  # the server ends with its input
+        subprocess.run(command, stdout=log, stderr=log, env={**os.environ, **environment}, check=True)
     _start_ray(machines, address, [f"--address={ADDRESS}"], resources, labels, environment)
 
 

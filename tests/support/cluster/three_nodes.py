@@ -30,6 +30,7 @@ from raft_actors.errors import BucketError, StartTimeout
 from tests.support.cluster.world import (
     FAST,
     FOR_WORKERS,
+    FORKED_AGENTS,
     REPOSITORY,
     actors_of,
     all_running,
@@ -49,8 +50,6 @@ OPTIONS: dict[str, Any] = {
 DEAD_AFTER: Final = {"RAY_health_check_period_ms": "500"}
 """Ray looks five times before it holds a node for dead: after 3 s, not after 15. One that does not answer is waited for
 10 s each time."""
-FORKED_AGENTS: Final = {"RAFT_ACTORS_TEST_FORK_AGENTS": "1", "RAY_enable_pipe_based_agent_to_parent_health_check": "1"}
-"""Makes a node's two agents forks, too. They must watch the raylet by a pipe, because it is not their parent."""
 DRAIN_MS: Final = 30_000
 # A Ray that is started here is nobody else's: it does not become the machine's "current" one.
 ray._private.utils.write_ray_address = lambda *_, **__: None
