@@ -26,7 +26,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -42,6 +42,7 @@ from tests.support.cluster.machines import HEAD, HOME, Machines
 from tests.support.cluster.world import FOR_WORKERS, FORKED_AGENTS, PATIENCE_S, REPOSITORY, eventually
 
 ADDRESS: Final = f"{HEAD}:6379"
+JOIN: Final = (f"--address={ADDRESS}",)
 ROOT_VARIABLE: Final = "RAFT_ACTORS_TEST_CLUSTER_ROOT"
 """Set only inside the namespaces."""
 OBJECT_STORE_BYTES: Final = 80 * 2**20
@@ -153,7 +154,7 @@ class Cluster:
     ) -> str:
         """Adds a worker node, by default with one CPU, and returns its address once it has joined."""
         address = self.machines.create(container=container)
-        _start_worker(self.machines, address, {"CPU": 1, **(resources or {})}, labels or {}, {})
+        _start_ray(self.machines, address, JOIN, {"CPU": 1, **(resources or {})}, labels or {}, {})
         eventually(lambda: address in self.live_nodes())
         return address
 
@@ -242,7 +243,7 @@ class Provider(NodeProvider):
             self._tags[address] = dict(tags)
             variables = _instance_variables(address, tags[TAG_RAY_USER_NODE_TYPE])
             try:
-                _start_worker(self._machines, address, resources, labels, variables)
+                _start_ray(self._machines, address, JOIN, resources, labels, variables)
             except Exception:
                 self._machines.end(address)  # otherwise the autoscaler would wait for this node, and start no other
                 raise
@@ -298,39 +299,31 @@ def _instance_variables(address: str, node_type: str) -> dict[str, str]:
     return {"RAY_CLOUD_INSTANCE_ID": address, "RAY_NODE_TYPE_NAME": node_type}
 
 
-def _start_worker(
-    machines: Machines,
-    address: str,
-    resources: Mapping[str, float],
-    labels: Mapping[str, str],
-    environment: Mapping[str, str],
-) -> None:
-    """The node's agents and workers are forks of one process on that machine, which saves most of a start's CPU time.
-
-    The head cannot do the same, because `FOR_WORKERS` also hides libraries that the autoscaler needs.
-    """
-    environment = {
-        **environment,
-        **FORKED_AGENTS,
-        "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}",
-        "RAFT_ACTORS_TEST_FORKSERVERS": FORKSERVER,
-    }
+def _start_forkserver(machines: Machines, address: str, environment: Mapping[str, str]) -> None:
+    """A node's agents and workers are forks of this process, which saves most of the CPU time of their starts."""
     server = shlex.join([sys.executable, str(FOR_WORKERS / "forkserver.py"), FORKSERVER])
+    command = machines.on(address, "sh", "-c", f"sleep infinity | {server} &")  # the server ends with its input
     with (machines.disk(address) / "forkserver.log").open("w") as log:
-        command = machines.on(address, "sh", "-c", f"sleep infinity | {server} &")  # the server ends with its input
-        subprocess.run(command, stdout=log, stderr=log, env={**os.environ, **environment}, check=True)
-    _start_ray(machines, address, [f"--address={ADDRESS}"], resources, labels, environment)
+        subprocess.run(command, stdout=log, stderr=log, env=environment, check=True)
 
 
 def _start_ray(
     machines: Machines,
     address: str,
-    options: list[str],
+    options: Sequence[str],
     resources: Mapping[str, float],
     labels: Mapping[str, str],
     environment: Mapping[str, str],
 ) -> None:
     """Runs `ray start` on the machine, and waits until that command has ended."""
+    environment = {
+        **os.environ,
+        **environment,
+        **FORKED_AGENTS,
+        "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}",
+        "RAFT_ACTORS_TEST_FORKSERVERS": FORKSERVER,
+    }
+    _start_forkserver(machines, address, environment)
     custom = dict(resources)
     command = [
         *(str(Path(sys.executable).with_name("ray")), "start", *options),
@@ -349,7 +342,7 @@ def _start_ray(
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
-            env={**os.environ, **environment},
+            env=environment,
             timeout=PATIENCE_S,
             check=False,
         )

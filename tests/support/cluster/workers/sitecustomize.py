@@ -16,5 +16,6 @@ if addresses and sys.argv[0].endswith(forked):
 
 # Ray loads these, in case that somebody needs them. No member does; who did would get an error, and a test fail.
 sys.modules["pyarrow"] = None  # type: ignore[assignment]  # as if it were not installed
-sys.modules["requests"] = ModuleType("requests")
-sys.modules["jsonschema"] = ModuleType("jsonschema")
+if not sys.argv[0].endswith("/autoscaler/v2/monitor.py"):  # the autoscaler checks its configuration with them
+    sys.modules["requests"] = ModuleType("requests")
+    sys.modules["jsonschema"] = ModuleType("jsonschema")
