@@ -20,7 +20,7 @@ from raft_actors import kv
 from raft_actors.cluster import phases
 from raft_actors.storage.directory import write_stopped
 from tests.support.cluster.three_nodes import Nodes
-from tests.support.cluster.world import FAST, all_running, eventually, keeper_of
+from tests.support.cluster.world import all_running, eventually, keeper_of
 
 BY_ITSELF, BY_A_START = "by-itself", "by-a-start"
 PATIENT_S: Final = 120.0
@@ -29,7 +29,7 @@ PATIENT_S: Final = 120.0
 def started(root: Path, name: str, **options: Any) -> kv.Client:
     """Returns a client of a store whose members all hold one flushed write and one that is not in the archive."""
     archive: dict[str, Any] = {"storage_path": root / "archive", "upload_every_s": 3600}
-    store = kv.start(name, config=kv.Config(raft=FAST), start_timeout_s=PATIENT_S, **archive, **options)
+    store = kv.start(name, start_timeout_s=PATIENT_S, **archive, **options)
     store.put("flushed", 1, timeout_s=PATIENT_S)
     store.flush(timeout_s=PATIENT_S)
     return store
