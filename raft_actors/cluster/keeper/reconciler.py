@@ -17,19 +17,20 @@ See also: which steps are due (plan.py), which members move and where they go (r
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final, TypeAlias, get_args
+from typing import Any, Final, TypeAlias, get_args
 
 from ray.exceptions import RayError
 
-from raft_actors.cluster.actors import Actors, ask_membership
+from raft_actors.cluster.actors import Actors, ask_membership, node_of
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper import plan, repairs
-from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode, quarantine_on, survey
+from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode, live_nodes, quarantine_on, survey
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import is_draining, names, pin_of, takes
 from raft_actors.core.effects import ChangeRejected, ChangeStarted, TransferEnded
@@ -52,14 +53,13 @@ ON_THE_WAY_S: Final = 1.0
 NODE_REQUEST_TTL_S: Final = 10.0
 """Seconds after which a request for a node expires unless it is repeated."""
 CHANGE_TIMEOUT_S: Final = 2.0
-REPAIR_ATTEMPTS_MAX: Final = 20
-"""How often one check asks the leader for the membership, in order to make the next repair."""
+CHANGES_MAX: Final = 20
+"""How often one check asks the leader for the membership, in order to make the next change."""
 CHANGING: Final = "the keeper cannot change the members"
-SURVEY_TTL_S: Final = 5.0
-"""Seconds for which a survey is used to choose nodes, unless a node joins, leaves or begins to drain."""
-IDLE_SURVEY_TTL_S: Final = 600.0
-"""The same while all members run, and only wait for a suitable machine to spread to. Frequent surveys would keep the
-unsuitable machines from being scaled down."""
+REPORT_TTL_S: Final = 5.0
+"""Seconds for which a node's report is used to choose nodes."""
+FREE_REPORT_TTL_S: Final = 600.0
+"""The same for a healthy node without a member. Frequent probes would keep that node from being scaled down."""
 
 WhyUnfit: TypeAlias = Callable[[RayNode, Sequence[RayNode]], str | None]
 """Returns why no member may join on a node, given the nodes of the other members. May raise `Undecided`."""
@@ -73,6 +73,32 @@ def make_leave(actors: Actors, going: Collection[MemberId], successors: Sequence
         actors.restart_application(member_id)
 
 
+class Ports:
+    """The reconciler's clock and its calls to Ray, apart from those in `Actors`. The simulation replaces them."""
+
+    def __init__(self, options: GroupOptions) -> None:
+        self._group, self._data_dir = options.group, options.data_dir
+
+    def now_s(self) -> float:
+        return time.monotonic()
+
+    def live_nodes(self) -> Sequence[RayNode]:
+        return live_nodes()
+
+    def survey(self, nodes: Sequence[RayNode]) -> Sequence[NodeReport]:
+        return survey(nodes, self._data_dir, self._group)
+
+    def quarantine(self, node: RayNode, found: FoundDirectory) -> str | None:
+        return quarantine_on(node, self._group, found)
+
+    def membership(self, peers: Mapping[MemberId, Any]) -> Membership | None:
+        return ask_membership(peers)
+
+    def ask(self, peer: Any, question: Callable[..., Question]) -> object:
+        """Returns the peer's answer, or None if the peer does not answer in time."""
+        return answer_of(begin(peer, "ask", question, CHANGE_TIMEOUT_S), CHANGE_TIMEOUT_S)
+
+
 class Reconciler:
     """Makes the running members of one group match its log.
 
@@ -80,28 +106,36 @@ class Reconciler:
     """
 
     def __init__(
-        self, options: GroupOptions, actors: Actors, failures: Failures, why_unfit: WhyUnfit | None = None
+        self,
+        options: GroupOptions,
+        actors: Actors,
+        failures: Failures,
+        why_unfit: WhyUnfit | None = None,
+        ports: Ports | None = None,
     ) -> None:
         self._why_unfit = why_unfit
         self._failures = failures
         self._options = options
         self._actors = actors
+        self._ports = ports or Ports(options)
+        self._nodes: Sequence[RayNode] = ()
         self._node_requests: dict[MemberId, tuple[str | None, float]] = {}
         self._states: dict[MemberId, tuple[PeerState | None, float]] = {}
         """The state of each peer at the last check, and when that state was first seen (monotonic seconds)."""
         self._answered: set[MemberId] = set()
-        self._last_descriptions: dict[MemberId, PeerDescription] = {}
-        """The last description that each slot's member gave. It tells, for example, the node of a silent peer."""
+        self._is_persistent: dict[MemberId, bool] = {}
+        """By slot: whether the disk of its last member that answered outlives its container."""
         self._where: dict[MemberId, str] = {}
         """Id of the node last tried for each slot that has no voter yet."""
         self._rejected: Counter[str] = Counter()
         self._liveness = plan.LivenessTracker()
         self._lost: frozenset[DirectoryId] = frozenset()
-        self._surveyed: tuple[Sequence[RayNode], float, Sequence[NodeReport]] = (), 0.0, ()
-        """The nodes, the time and the result of the last survey."""
+        self._reports: dict[str, tuple[NodeReport, float]] = {}
+        """By node id: the node's last report, and when the report arrived."""
         self.repair_counts: dict[str, int] = dict.fromkeys(get_args(repairs.RepairKind), 0)
         """How many repairs of each kind a leader has accepted from this keeper."""
-        self._before: Sequence[plan.Step] = ()
+        self._before: tuple[int, Sequence[plan.Step]] | None = None
+        """The configuration's index and the steps at the end of the last check."""
         self.pause_s = PAUSE_S[1]
         """How long the keeper may wait before its next check."""
         self.held: dict[DirectoryId, int] = {}
@@ -114,7 +148,7 @@ class Reconciler:
 
     def request_node(self, member_id: MemberId, node: str | None) -> None:
         """Notes that a user waits for this empty slot to be filled on `node`; None: on any node."""
-        self._node_requests[member_id] = node, time.monotonic()
+        self._node_requests[member_id] = node, self._ports.now_s()
 
     def expect(self, member_id: MemberId, node: RayNode) -> None:
         """Notes that the actors for an empty slot are being created on this node."""
@@ -129,100 +163,54 @@ class Reconciler:
         they predate the membership that is fetched here. `gone` holds the members whose node is dead.
         """
         self._options = options
-        self._last_descriptions |= {member_id: each for member_id, each in descriptions.items() if each is not None}
+        self._nodes = self._ports.live_nodes()  # the check began seconds ago, and a drain's deadline is nearer now
         sites = {member_id: self._site(member_id, descriptions) for member_id in self._actors.members}
         seen = {
             member_id: self._seen(member_id, descriptions.get(member_id), site) for member_id, site in sites.items()
         }
         is_urgent = any(site.is_draining and descriptions.get(member_id) for member_id, site in sites.items())
-        if (repaired := self._make_repairs(descriptions, sites, seen, gone)) is None:
-            self.pause_s = PAUSE_S[0] if is_urgent else self.pause_s
-            return frozenset()
-        view, decision = repaired
-        for line in view.lines:
-            if line.voter:  # the node that was tried has worked
-                self._where.pop(line.member_id, None)
-        steps = plan.next_steps(
-            view, seen, promotion_lag_max=options.config.core().promotion_lag_max, lost_before=self._lost
-        )
-        self._lost = decision.lost.union(plan.lost_learners(view))
-        self.notes = {
-            line.member_id: self._why_empty(line.member_id, descriptions.get(line.member_id))
-            for line in view.lines
-            if line.directory_id is None
-        }
-        self._take_all(steps, view, decision, descriptions)
-        self._pace(steps, is_settled=view.committed and all(line.voter for line in view.lines), is_urgent=is_urgent)
-        return decision.leaving
-
-    def _make_repairs(
-        self,
-        descriptions: Descriptions,
-        sites: Mapping[MemberId, repairs.Site],
-        seen: Mapping[MemberId, plan.Seen],
-        gone: Collection[MemberId],
-    ) -> tuple[Membership, repairs.Decision] | None:
-        """Makes all repairs that are due, and returns the last membership and decision; None if there is no leader.
-
-        Repairs do not wait for the next check, because a check can take seconds while a new member starts.
-        """
-        result = None
-        for _ in range(REPAIR_ATTEMPTS_MAX):
+        lag_max = options.config.core().promotion_lag_max
+        # One change follows the other at once, because a check takes seconds while a new member starts.
+        for _ in range(CHANGES_MAX):
             if (view := self.learn(descriptions)) is None:
-                return None
-            view = self._liveness.across_leaders(view, int(time.monotonic() * 1000))
+                self.pause_s = PAUSE_S[0] if is_urgent else self.pause_s
+                return frozenset()
+            view = self._liveness.across_leaders(view, int(self._ports.now_s() * 1000))
+            self._note_disks(view, descriptions)
             by_slot = {line.member_id: self._site_of_line(line, sites, seen, gone) for line in view.lines}
             decision = self._decide(view, {**sites, **by_slot})
-            result = view, decision
-            if not self._repair(decision, view):
+            steps = plan.next_steps(view, seen, promotion_lag_max=lag_max, lost_before=self._lost)
+            if not self._change_next(decision, steps, view):
                 break
-        return result
+        assert view is not None, "the loop runs at least once"
+        self._lost = decision.lost.union(plan.lost_learners(view))
+        self._start_and_stop_actors(steps, view, decision, descriptions)
+        self._pace(steps, view, is_urgent=is_urgent)
+        return decision.leaving
 
     def _decide(self, view: Membership, sites: Mapping[MemberId, repairs.Site]) -> repairs.Decision:
-        now_s = time.monotonic()
-        requests = {**self._node_requests}  # other threads add requests
         situation = repairs.Situation(
             options=self._options,
             view=view,
             sites=sites,
-            nodes=self._actors.nodes,
+            nodes=self._nodes,
             failures=self._rejected,
-            requests={each: node for each, (node, at_s) in requests.items() if now_s - at_s < NODE_REQUEST_TTL_S},
+            requests=self._requests(),
             lost_before=self._lost,
         )
         if repairs.needs_survey(situation):
-            is_idle = (
-                all(line.voter and not sites[line.member_id].is_draining for line in view.lines) and not self._lost
-            )
-            situation = replace(situation, reports=self._survey(is_idle=is_idle))
+            situation = replace(situation, reports=self._usable_nodes({site.address for site in sites.values()}))
         return repairs.decide(situation)
 
-    def _take_all(
-        self, steps: Sequence[plan.Step], view: Membership, decision: repairs.Decision, descriptions: Descriptions
-    ) -> None:
-        has_failed = False
-        for step in steps:
-            try:
-                self._take(step, view, decision, descriptions)
-            except plan.Undecided as wait:
-                assert isinstance(step, plan.Fill), "only a newcomer's node is waited for"
-                self.notes[step.member_id] = str(wait)
-            except (RayError, OSError) as failure:  # the other steps are independent of this one
-                has_failed = True
-                self._failures.record(CHANGING, failure)
-                if isinstance(step, plan.Fill):
-                    self.notes[step.member_id] = f"{type(failure).__name__}: {failure}"
-        if not has_failed:
-            self._failures.clear(CHANGING)
-
-    def _pace(self, steps: Sequence[plan.Step], *, is_settled: bool, is_urgent: bool) -> None:
-        if is_urgent or (steps and steps != self._before):
+    def _pace(self, steps: Sequence[plan.Step], view: Membership, *, is_urgent: bool) -> None:
+        is_settled = view.committed and all(line.voter for line in view.lines) and not view.moves
+        if is_urgent or (not is_settled and (view.index, steps) != self._before):
             self.pause_s = PAUSE_S[0]
         elif steps:
             self.pause_s = min(2 * self.pause_s, PAUSE_S[1])
         else:
             self.pause_s = PAUSE_S[1] if is_settled and not self._lost else ON_THE_WAY_S
-        self._before = steps
+        self._before = view.index, steps
 
     def learn(self, descriptions: Descriptions) -> Membership | None:
         """Returns the leader's current view of the membership and updates `held`. Skips peers that have just failed to
@@ -230,7 +218,7 @@ class Reconciler:
         able = {
             member_id for member_id, each in descriptions.items() if each is not None and not plan.is_superseded(each)
         }
-        view = ask_membership({member_id: peer for member_id, peer in self._actors.peers.items() if member_id in able})
+        view = self._ports.membership({each: peer for each, peer in self._actors.peers.items() if each in able})
         if view is not None:
             self.leader = view.leader
             self.held = {
@@ -244,16 +232,27 @@ class Reconciler:
 
     def _site(self, member_id: MemberId, descriptions: Descriptions) -> repairs.Site:
         """Returns where the member's peer runs, or where Ray is trying to start it."""
-        nodes = self._actors.nodes
+        node, address = None, None
         if (description := descriptions.get(member_id)) is not None:
-            node = next((each for each in nodes if each.node_id == description["node_id"]), None)
-        elif (actor := self._actors.state(member_id)) is not None:
-            matching = [each for each in nodes if takes(each, actor.pin)]
+            node = next((each for each in self._nodes if each.node_id == description["node_id"]), None)
+            address = description["node"]
+        elif actor := self._actors.state(member_id) or next(iter(self._actors.misplaced.get(member_id, ())), None):
+            matching = [each for each in self._nodes if takes(each, actor.pin)]
             node = min(matching, key=lambda each: (each.node_id != actor.node_id, each.draining), default=None)
-        else:
-            node = None
-        address = None if node is None else node.address
-        return repairs.Site(address=address, node=node, is_draining=is_draining(address, nodes))
+            address = node_of(actor, {})
+        address = address if node is None else node.address
+        return repairs.Site(address=address, node=node, is_draining=is_draining(address, self._nodes))
+
+    def _note_disks(self, view: Membership, descriptions: Descriptions) -> None:
+        """Remembers each member's kind of disk for the time when the member is dead. The target of a move inherits the
+        kind from the source. A slot that is no longer listed is forgotten, because its id is reused."""
+        known = self._is_persistent
+        known = {**{target: known[source] for source, target in view.moves if source in known}, **known}
+        for line in view.lines:
+            description = descriptions.get(line.member_id)
+            if description is not None and line.directory_id and description["directory_id"] == line.directory_id:
+                known[line.member_id] = description["goes_with"] is None
+        self._is_persistent = {line.member_id: known[line.member_id] for line in view.lines if line.member_id in known}
 
     def _site_of_line(
         self,
@@ -263,19 +262,21 @@ class Reconciler:
         gone: Collection[MemberId],
     ) -> repairs.Site:
         """Adds to the site of a slot's peer what the keeper knows about the slot's member."""
-        site, last = sites.get(line.member_id, repairs.Site()), self._last_descriptions.get(line.member_id)
-        is_persistent = None if last is None else last["goes_with"] is None
+        site, peer = sites.get(line.member_id, repairs.Site()), seen.get(line.member_id)
+        is_persistent = self._is_persistent.get(line.member_id)
         if line.directory_id is None:
-            is_new = line.member_id in seen and seen[line.member_id].state not in (
-                PeerState.RUNNING,
-                PeerState.RECOVERING,
-            )
+            is_new = peer and not peer.in_the_way and peer.state not in (PeerState.RUNNING, PeerState.RECOVERING)
             return replace(site if is_new else repairs.Site(), is_persistent=is_persistent)
-        address = site.address or (None if last is None else last["node"])
-        return replace(site, address=address, is_gone=line.member_id in gone, is_persistent=is_persistent)
+        is_there = peer is not None and peer.directory_id == line.directory_id
+        return replace(
+            site,
+            is_running=is_there and peer is not None and peer.state is PeerState.RUNNING,
+            is_gone=line.member_id in gone and not is_there,
+            is_persistent=is_persistent,
+        )
 
     def _seen(self, member_id: MemberId, description: PeerDescription | None, site: repairs.Site) -> plan.Seen:
-        now_s = time.monotonic()
+        now_s = self._ports.now_s()
         state = None if description is None else PeerState(description["state"])
         before, since_s = self._states.get(member_id, (state, now_s))
         if before is not state:
@@ -294,18 +295,45 @@ class Reconciler:
         )
 
     def _is_in_the_way(self, member_id: MemberId, description: PeerDescription | None) -> bool:
-        requested_node = self._requested_node(member_id)
-        if requested_node is None:
+        """Whether this peer, if its slot is empty, is on another node than the user or the keeper has chosen."""
+        requests = self._requests()
+        if member_id not in requests:
+            return plan.is_empty(description) and self._has_outlived_its_node(member_id)
+        if (requested_node := requests[member_id]) is None:
             return False
         if description is None:
             return member_id in self._answered
-        return not any(
-            names(requested_node, node) for node in self._actors.nodes if node.node_id == description["node_id"]
-        )
+        return not any(names(requested_node, node) for node in self._nodes if node.node_id == description["node_id"])
 
-    def _requested_node(self, member_id: MemberId) -> str | None:
-        node, at_s = self._node_requests.get(member_id, (None, float("-inf")))
-        return node if time.monotonic() - at_s < NODE_REQUEST_TTL_S else None
+    def _has_outlived_its_node(self, member_id: MemberId) -> bool:
+        """Whether Ray has moved the peer to a node that took over a dead node's address. Nobody has chosen that node:
+        it may have another member, or the wrong kind of disk."""
+        actor = self._actors.state(member_id)
+        earlier = {self._where.get(member_id), *(() if actor is None else actor.ran_on)}
+        return not earlier <= {None, *(node.node_id for node in self._nodes)}
+
+    def _requests(self) -> dict[MemberId, str | None]:
+        now_s, requests = self._ports.now_s(), {**self._node_requests}  # other threads add requests
+        return {each: node for each, (node, at_s) in requests.items() if now_s - at_s < NODE_REQUEST_TTL_S}
+
+    def _usable_nodes(self, occupied: Collection[str | None]) -> list[NodeReport]:
+        """Returns the nodes that can run a member. `occupied` holds the addresses of the members' machines."""
+        nodes = [node for node in self._nodes if not node.draining]
+        self._reports = {node.node_id: self._reports[node.node_id] for node in nodes if node.node_id in self._reports}
+
+        def is_known(node: RayNode) -> bool:
+            report, at_s = self._reports.get(node.node_id, (None, -math.inf))
+            is_free = report is not None and report.problem is None and node.address not in occupied
+            return self._ports.now_s() < at_s + (FREE_REPORT_TTL_S if is_free else REPORT_TTL_S)
+
+        if unknown := [node for node in nodes if not is_known(node)]:
+            self._survey(unknown)
+        return [report for report, _ in self._reports.values() if report.problem is None]
+
+    def _survey(self, nodes: Sequence[RayNode]) -> Sequence[NodeReport]:
+        reports = self._ports.survey(nodes)
+        self._reports |= {report.node.node_id: (report, self._ports.now_s()) for report in reports}
+        return reports
 
     def _why_empty(self, member_id: MemberId, description: PeerDescription | None) -> str:
         if member_id not in self._actors.members:
@@ -319,79 +347,90 @@ class Reconciler:
 
     # -- steps ----------------------------------------------------------------------------------------------------
 
-    def _take(self, step: plan.Step, view: Membership, decision: repairs.Decision, descriptions: Descriptions) -> None:
-        match step:
-            case plan.Fill(member_id=member_id) if member_id in decision.homes:
-                self._fill(member_id, decision.homes[member_id], descriptions)
-            case plan.Fill(member_id=member_id):
-                self.notes[member_id] = self._why_homeless(member_id)
-            case plan.End(member_id=member_id, why=why):
-                LOG.warning(
-                    "group=%s member=%s the keeper stops the member's actors: %s", self._options.group, member_id, why
-                )
-                self._forget(member_id)
-                self._actors.end(member_id)
-            case change:
-                self._change(change, view)
+    def _change_next(self, decision: repairs.Decision, steps: Sequence[plan.Step], view: Membership) -> bool:
+        """Asks the leader for the most urgent change or transfer, if any. Returns whether to decide again at once."""
+        if (to := decision.next_leader) is not None:
+            answer = self._ask_leader(view, partial(TransferRequested, to=to.directory_id))
+            if isinstance(answer, TransferEnded) and answer.done:
+                self._report("transfer", f"member {to.member_id} leads, because member {view.leader} is to leave")
+                return True
+        if (repair := decision.repair) is not None:
+            answer = self._change(repair.change, view)
+            if isinstance(answer, ChangeStarted):
+                self._report(repair.kind, repair.reason)
+            return answer is not None  # a new leader rejects changes for a moment
+        change = next((step for step in steps if not isinstance(step, plan.Fill | plan.End)), None)
+        return not view.committed if change is None else isinstance(self._change(change, view), ChangeStarted)
 
-    def _repair(self, decision: repairs.Decision, view: Membership) -> bool:
-        """Executes the repair and the transfer of leadership, if any. Returns whether to decide again at once."""
-        if (repair := decision.repair) is not None and self._change(repair.change, view):
-            self._report(repair.kind, repair.reason)
-        if (to := decision.next_leader) is None:
-            return repair is not None or not view.committed
-        answer = self._ask_leader(view, partial(TransferRequested, to=to.directory_id))
-        is_done = isinstance(answer, TransferEnded) and answer.done
-        if is_done:
-            self._report("transfer", f"member {to.member_id} is the leader, because member {view.leader} is to leave")
-        return is_done
+    def _start_and_stop_actors(
+        self, steps: Sequence[plan.Step], view: Membership, decision: repairs.Decision, descriptions: Descriptions
+    ) -> None:
+        for line in view.lines:
+            if line.voter:  # the node that was tried has worked
+                self._where.pop(line.member_id, None)
+        empty = (line.member_id for line in view.lines if line.directory_id is None)
+        self.notes = {member_id: self._why_empty(member_id, descriptions.get(member_id)) for member_id in empty}
+        has_failed = False
+        # Stopping a silent member takes seconds, so new members are started first.
+        for step in sorted(steps, key=lambda step: isinstance(step, plan.End)):
+            try:
+                if isinstance(step, plan.Fill):
+                    self._fill(step.member_id, decision.homes.get(step.member_id), descriptions)
+                elif isinstance(step, plan.End):
+                    self._end(step.member_id, step.why)
+            except plan.Undecided as wait:
+                assert isinstance(step, plan.Fill), "only a newcomer's node is waited for"
+                self.notes[step.member_id] = str(wait)
+            except (RayError, OSError) as failure:  # the other steps are independent of this one
+                has_failed = True
+                self._failures.record(CHANGING, failure)
+                if isinstance(step, plan.Fill):
+                    self.notes[step.member_id] = f"{type(failure).__name__}: {failure}"
+        if not has_failed:
+            self._failures.clear(CHANGING)
 
     def _report(self, kind: repairs.RepairKind, reason: str) -> None:
         self.repair_counts[kind] += 1
         level = logging.INFO if kind == "record" else logging.WARNING
         LOG.log(level, "group=%s repair=%s %s", self._options.group, kind, reason)
 
-    def _change(self, change: Change, view: Membership) -> bool:
-        """Asks the leader for a change of the configuration in `view`. Returns whether the leader has appended it."""
+    def _change(self, change: Change, view: Membership) -> object:
+        """Asks the leader for a change of the configuration in `view`, and returns the answer, if any."""
         LOG.info("group=%s asks member %s to %s", self._options.group, view.leader, plan.in_words(change))
         answer = self._ask_leader(view, partial(ChangeRequested, made_for=view.index, change=change))
         if isinstance(answer, ChangeRejected):
             LOG.info("group=%s the leader rejected the change: %s", self._options.group, answer.reason.value)
-        return isinstance(answer, ChangeStarted)
+        return answer
 
     def _ask_leader(self, view: Membership, question: Callable[..., Question]) -> object:
         leader = self._actors.peers.get(view.leader)
-        return answer_of(None if leader is None else begin(leader, "ask", question, CHANGE_TIMEOUT_S), CHANGE_TIMEOUT_S)
+        return None if leader is None else self._ports.ask(leader, question)
 
-    def _forget(self, member_id: MemberId) -> None:
+    def _end(self, member_id: MemberId, why: str) -> None:
+        LOG.warning("group=%s member=%s the keeper stops the member's actors: %s", self._options.group, member_id, why)
         state, _ = self._states.pop(member_id, (None, 0.0))
         self._answered.discard(member_id)
         node_id = self._where.pop(member_id, None)
         if node_id is not None and state is not PeerState.UNINITIALISED:
             self._rejected[node_id] += 1
-
-    def _survey(self, *, is_idle: bool) -> list[NodeReport]:
-        """Returns the nodes that can run a member; data on the other nodes does not matter here."""
-        nodes, at_s, reports = self._surveyed
-        ttl_s = IDLE_SURVEY_TTL_S if is_idle and all(each.answered for each in reports) else SURVEY_TTL_S
-        if nodes != self._actors.nodes or time.monotonic() > at_s + ttl_s:
-            reports = survey(self._actors.nodes, self._options.data_dir, self._options.group)
-            self._surveyed = self._actors.nodes, time.monotonic(), reports
-        return [report for report in reports if report.problem is None]
+        self._actors.end(member_id)
 
     def _why_homeless(self, member_id: MemberId) -> str:
-        if (requested_node := self._requested_node(member_id)) is not None:
+        if (requested_node := self._requests().get(member_id)) is not None:
             return f"no live node matches {requested_node}: check the nodes with `ray status`, or add a node"
         return "no live node can run a member, or none is free: check the nodes with `ray status`, or add a node"
 
-    def _fill(self, member_id: MemberId, node: RayNode, descriptions: Descriptions) -> None:
+    def _fill(self, member_id: MemberId, node: RayNode | None, descriptions: Descriptions) -> None:
         """Creates the actors for an empty slot, on an empty directory on this node."""
+        if node is None:
+            self.notes[member_id] = self._why_homeless(member_id)
+            return
         taken = {each["node_id"] for other, each in descriptions.items() if each is not None and other != member_id}
-        members_nodes = [each for each in self._actors.nodes if each.node_id in taken and not each.draining]
+        members_nodes = [each for each in self._nodes if each.node_id in taken and not each.draining]
         why = self._why_unfit(node, members_nodes) if self._why_unfit else None
         found: Sequence[FoundDirectory] = ()
         if why is None:
-            (report,) = survey([node], self._options.data_dir, self._options.group)
+            (report,) = self._survey([node])
             why, found = report.problem, report.found
         if why is not None:
             self._rejected[node.node_id] += 1
@@ -405,7 +444,7 @@ class Reconciler:
             raise
         if is_free:
             self.expect(member_id, node)
-            self._actors.create(member_id, pin_of(member_id, node, self._options.placement, self._actors.nodes))
+            self._actors.create(member_id, pin_of(member_id, node, self._options.placement, self._nodes))
 
     def _quarantine(self, node: RayNode, found: FoundDirectory, descriptions: Descriptions) -> bool:
         """Quarantines `found` if the leader confirms, after the survey, that its slot is empty. Returns True on
@@ -414,7 +453,7 @@ class Reconciler:
         line = None if view is None or not view.committed else view.line(found.member_id)
         if line is None or line.directory_id is not None:
             return False
-        new_path = quarantine_on(node, self._options.group, found)
+        new_path = self._ports.quarantine(node, found)
         LOG.warning(
             "group=%s member=%s the member's old data directory is quarantined at %s: delete it if you do not need it",
             self._options.group,

@@ -60,6 +60,8 @@ class Site:
     """The address of the machine; None if it is unknown."""
     node: RayNode | None = None
     """None unless the node is known and alive."""
+    is_running: bool = False
+    """Whether the member has answered the keeper in this check."""
     is_draining: bool = False
     """Whether Ray is draining every node of the machine."""
     is_gone: bool = False
@@ -137,12 +139,15 @@ class _Planner:
         """The target of each move in progress, by source."""
         self._may_move = self._options.placement is None
         self._draining = [line for line in self._voters if self._site(line.member_id).is_draining]
-        self._staying = [line for line in self._voters if _answers(line) and not self._is_doomed(line.member_id)]
+        self._answering = [line for line in self._voters if self._answers(line)]
+        self._staying = [line for line in self._answering if not self._is_doomed(line.member_id)]
         self._lost = self._find_lost()
         self._homes: dict[MemberId, RayNode] = {}
         """The nodes chosen so far: for empty slots, and for the successors of voters whose move has not begun."""
 
     def needs_nodes(self) -> bool:
+        if next(self._shrink(), None) is not None:  # a survey may take longer than the drain
+            return False
         is_crowded = self._spread() < self._target_spread() and self._has_free_machine()
         return bool(self._unfilled() or self._lost or self._unmoved() or is_crowded)
 
@@ -163,8 +168,9 @@ class _Planner:
     # -- the repairs, most urgent first -------------------------------------------------------------------------------
 
     def _repairs(self) -> Iterator[Repair]:
-        for repair in chain(self._end_moves(), self._shrink(), self._move_off_draining_nodes(), self._replace()):
-            if self._annotations.target_spread == 0 and repair.kind not in ("finish_move", "cancel_move"):
+        yield from self._finish_moves()
+        for repair in chain(self._shrink(), self._cancel_moves(), self._move_off_draining_nodes(), self._replace()):
+            if self._annotations.target_spread == 0:
                 yield self._record(f"the members are spread over {self._spread()} machines", self._spread())
             yield repair
         yield from self._restore_spread()
@@ -174,27 +180,38 @@ class _Planner:
             change = replace(self._annotations, settings=settings).as_change()
             yield Repair("record", change, f"the log records the start's {' and '.join(sorted(missing))}")
 
-    def _end_moves(self) -> Iterator[Repair]:
+    def _finish_moves(self) -> Iterator[Repair]:
+        """Removes one of a move's two members once the target votes, or the source has stopped."""
         for move in self._view.moves:
             source, target = self._lines[move.source], self._lines[move.target]
-            if target.voter and _answers(source) and self._is_lost_early(target):
-                yield from self._removal("cancel_move", target, f"it was to succeed member {move.source}, and is lost")
-            elif target.voter or self._is_lost_early(source):
-                yield from self._removal("finish_move", source, f"member {move.target} succeeds it")
-            elif not self._is_still_wanted(move):
-                reason = f"member {move.source} no longer has to move, or has nowhere to go"
+            is_source_better = source in self._staying or (source in self._answering and self._has_stopped(target))
+            if target.voter and self._is_doomed(move.target) and is_source_better:
+                reason = f"it was to succeed member {move.source}, and its node is draining or gone"
                 yield from self._removal("cancel_move", target, reason)
+            elif target.voter or self._has_stopped(source):
+                yield from self._removal("finish_move", source, f"member {move.target} succeeds it")
+
+    def _cancel_moves(self) -> Iterator[Repair]:
+        for move in self._view.moves:
+            if not self._lines[move.target].voter and not self._is_still_wanted(move):
+                reason = f"member {move.source} no longer has to move, or has nowhere to go"
+                yield from self._removal("cancel_move", self._lines[move.target], reason)
 
     def _shrink(self) -> Iterator[Repair]:
         """Removes voters whose nodes are about to stop, until the other voters are a majority."""
-        if not self._staying or self._has_staying_majority() or not any(map(self._is_urgent, self._draining)):
+        if self._has_staying_majority() or not any(map(self._is_urgent, self._draining)):
             return
+        # A silent voter goes first, or the others could not commit their own removal.
+        for line in sorted(self._expendable(), key=lambda each: (each in self._answering, not self._is_urgent(each))):
+            reason = "a drain is about to take the majority of the voters"
+            yield from self._removal("shrink", line, reason, keep_slot=line.member_id not in self._targets)
+
+    def _expendable(self) -> list[MemberLine]:
+        """Returns the voters that `_shrink` may remove; none if the staying voters would still be no majority."""
         keeps_a_disk = any(self._site(line.member_id).is_persistent for line in self._staying)
-        for line in sorted(self._voters, key=_answers):  # a silent voter first, or the others could not commit
-            is_movable = self._has_successor(line.member_id) and (keeps_a_disk or not self._needs_disk(line.member_id))
-            if (line in self._draining and is_movable) or (self._may_move and self._is_lost_early(line)):
-                reason = "a drain is about to take the majority of the voters"
-                yield from self._removal("shrink", line, reason, keep_slot=line.member_id not in self._targets)
+        doomed = (line for line in self._voters if self._may_move and self._is_doomed(line.member_id))
+        lines = [line for line in doomed if keeps_a_disk or not self._needs_disk(line.member_id)]
+        return lines if 2 * len(self._staying) > len(self._voters) - len(lines) else []
 
     def _move_off_draining_nodes(self) -> Iterator[Repair]:
         for source in self._unmoved():
@@ -206,7 +223,7 @@ class _Planner:
             member_id, site = line.member_id, self._site(line.member_id)
             if line.directory_id is None:
                 continue
-            if not line.voter and self._is_doomed(member_id):
+            if not line.voter and self._may_move and self._is_doomed(member_id):
                 yield from self._removal("replace", line, "its node is draining or gone", keep_slot=True)
             elif line in self._lost and line.directory_id in self._situation.lost_before and self._can_replace(line):
                 why = "its node is gone, and " if site.is_gone else ""
@@ -236,7 +253,7 @@ class _Planner:
         reason = f"member {line.member_id} is removed, because {reason}"
         if line.directory_id is None:
             yield Repair(kind, RemoveSlot(member_id=line.member_id), reason)
-        elif others and sum(map(_answers, others)) >= majority(len(others)):
+        elif others and sum(voter in self._answering for voter in others) >= majority(len(others)):
             yield Repair(kind, RemoveMember(directory_id=line.directory_id, keep_slot=keep_slot), reason)
 
     def _record(self, reason: str, target_spread: int) -> Repair:
@@ -250,7 +267,7 @@ class _Planner:
         is_draining = self._may_move and leader in self._draining
         if not is_draining and (repair is None or not self._removes_leader(repair)):
             return None
-        others = [line for line in self._voters if line is not leader and _answers(line)]
+        others = [line for line in self._answering if line is not leader]
         candidates = [line for line in others if line in self._staying]
         if not candidates and repair is not None and self._removes_leader(repair):
             candidates = others
@@ -268,7 +285,7 @@ class _Planner:
         if is_late and not self._staying:  # no voter would remain, so use the time to flush the archive
             return True
         # The group needs this vote to commit the moves and removals of all members on draining nodes.
-        return not any(self._has_successor(line.member_id) for line in self._draining)
+        return not self._expendable() and not any(self._has_successor(line.member_id) for line in self._draining)
 
     # -- choosing nodes -----------------------------------------------------------------------------------------------
 
@@ -318,10 +335,15 @@ class _Planner:
         return [each for each in self._situation.reports if each.goes_with is None or not self._needs_disk(member_id)]
 
     def _needs_disk(self, member_id: MemberId) -> bool:
-        """Whether the member's data must stay on a persistent disk. An unknown disk is taken to be like the others."""
+        """Whether the member's data must stay on a persistent disk.
+
+        An unknown disk is taken to be like those of the other members on workers. The head often has another kind.
+        """
         is_persistent = self._site(member_id).is_persistent
         if is_persistent is None:
-            is_persistent = any(self._site(line.member_id).is_persistent for line in self._voters)
+            known = [site for each in self._lines if (site := self._site(each)).is_persistent is not None]
+            workers = [site for site in known if site.node is None or not site.node.is_head]
+            is_persistent = any(site.is_persistent for site in workers or known)
         return is_persistent and self._options.archive is None
 
     def _best_node(
@@ -355,9 +377,15 @@ class _Planner:
     def _is_doomed(self, member_id: MemberId) -> bool:
         return self._site(member_id).is_draining or self._site(member_id).is_gone
 
-    def _is_lost_early(self, line: MemberLine) -> bool:
+    def _answers(self, line: MemberLine) -> bool:
+        """A new leader counts silence from its election, so at first even a dead member has hardly been silent."""
+        is_recent = line.silent_ms is not None and line.silent_ms < plan.ANSWERING_MS_MAX
+        return is_recent and (line.has_answered or self._site(line.member_id).is_running)
+
+    def _has_stopped(self, line: MemberLine) -> bool:
         """Whether the member is certain not to return soon, although its grace time may not be over."""
-        return not _answers(line) and (line.directory_id is None or self._is_doomed(line.member_id))
+        is_silent = not self._answers(line) and not self._site(line.member_id).is_running
+        return line.directory_id is None or (is_silent and self._is_doomed(line.member_id))
 
     def _find_lost(self) -> list[MemberLine]:
         """Returns the voters that have been silent for too long, if they and the unfilled slots are a minority."""
@@ -375,7 +403,7 @@ class _Planner:
     def _unmoved(self) -> list[MemberId]:
         """Returns the running voters on draining nodes whose move has not begun."""
         moving = set(chain.from_iterable(self._view.moves))
-        draining = (line.member_id for line in self._draining if self._may_move and _answers(line))
+        draining = (line.member_id for line in self._draining if self._may_move and line in self._answering)
         return [member_id for member_id in draining if member_id not in moving]
 
     def _is_placed(self, member_id: MemberId) -> bool:
@@ -406,7 +434,7 @@ class _Planner:
                 outcomes.append(line in self._staying or self._has_successor(member_id))
             elif self._is_placed(member_id):
                 outcomes.append(True)
-        return bool(self._draining and outcomes) and sum(outcomes) < majority(len(outcomes))
+        return any(line in self._answering for line in self._draining) and sum(outcomes) < majority(len(outcomes))
 
     def _stops_in_s(self, member_id: MemberId) -> float:
         node = self._site(member_id).node
@@ -428,7 +456,3 @@ class _Planner:
 
     def _target_spread(self) -> int:
         return min(self._annotations.target_spread, self._view.size)
-
-
-def _answers(line: MemberLine) -> bool:
-    return line.silent_ms is not None and line.silent_ms < plan.ANSWERING_MS_MAX

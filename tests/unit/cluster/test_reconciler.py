@@ -9,10 +9,9 @@ from typing import Any
 import pytest
 
 from raft_actors.cluster.actors import Actors
-from raft_actors.cluster.keeper import reconciler
-from raft_actors.cluster.keeper.reconciler import Reconciler
+from raft_actors.cluster.keeper.reconciler import Ports, Reconciler
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
-from raft_actors.core.events import AddMember, Annotate, ChangeRequested, Promote, RemoveMember
+from raft_actors.core.events import AddMember, Annotate, Promote, RemoveMember
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.failures import Failures
 from raft_actors.peer.membership import MemberLine, Membership
@@ -28,7 +27,7 @@ def machine(letter: str) -> RayNode:
     return RayNode(node_id=f"node-{letter}", address=f"machine-{letter}", labels={})
 
 
-class Played(Actors):
+class Played(Actors, Ports):
     """A group whose leader does at once what it is asked, on nodes whose disks keep what was written."""
 
     def __init__(self, nodes: Sequence[RayNode]) -> None:
@@ -45,7 +44,7 @@ class Played(Actors):
         self.fresh = 0
         self.annotations = b""
         self.options = options_of(len(nodes), replace_after_s=REPLACE_AFTER_S)
-        self.reconciler = Reconciler(self.options, self, Failures())
+        self.reconciler = Reconciler(self.options, self, Failures(), ports=self)
 
     @staticmethod
     def voter(number: int, directory: DirectoryId) -> MemberLine:
@@ -63,6 +62,13 @@ class Played(Actors):
     def peers(self) -> dict[MemberId, Any]:
         return dict.fromkeys(self.where, "a peer")
 
+    @property
+    def misplaced(self) -> dict[MemberId, Any]:
+        return {}
+
+    def live_nodes(self) -> list[RayNode]:
+        return list(self.nodes)
+
     def state(self, member_id: MemberId) -> ActorState:
         node = self.where[member_id]
         return ActorState(state="ALIVE", node_id=node.node_id, pin=pin_to_address(node.address))
@@ -76,11 +82,11 @@ class Played(Actors):
         self.fresh += 1
         self.disks[self.where[member_id].node_id, member_id] = directory_id(member_id, self.fresh)
 
-    def quarantine(self, node: RayNode, group: str, found: FoundDirectory) -> str:
+    def quarantine(self, node: RayNode, found: FoundDirectory) -> str:
         del self.disks[node.node_id, found.member_id]
         return "aside"
 
-    def survey(self, nodes: Sequence[RayNode], *_: object) -> list[NodeReport]:
+    def survey(self, nodes: Sequence[RayNode]) -> list[NodeReport]:
         def lies_there(node: RayNode) -> tuple[FoundDirectory, ...]:
             return tuple(
                 FoundDirectory(member_id=member, directory_id=directory, empty=False, path="/data")
@@ -108,8 +114,7 @@ class Played(Actors):
             annotations=self.annotations,
         )
 
-    def change(self, leader: object, method: str, question: Callable[..., ChangeRequested], timeout_s: float) -> None:
-        assert method == "ask"
+    def ask(self, peer: object, question: Callable[..., Any]) -> None:
         match question(question_id=1, now_ms=0).change:
             case AddMember(member=member):
                 self.joined.add(member.directory_id)
@@ -163,18 +168,9 @@ A, B, C, D = map(machine, "abcd")
 
 
 @pytest.fixture
-def play(monkeypatch: pytest.MonkeyPatch) -> Any:
+def play() -> Any:
     """A group with a member on each of these nodes."""
-
-    def begin(*nodes: RayNode) -> Played:
-        played = Played(nodes)
-        monkeypatch.setattr(reconciler, "survey", played.survey)
-        monkeypatch.setattr(reconciler, "quarantine_on", played.quarantine)
-        monkeypatch.setattr(reconciler, "ask_membership", played.membership)
-        monkeypatch.setattr(reconciler, "begin", played.change)
-        return played
-
-    return begin
+    return lambda *nodes: Played(nodes)
 
 
 def test_a_replaced_member_stays_where_it_was_however_often(play: Any) -> None:
