@@ -1,0 +1,185 @@
+"""The rules for moving and replacing members, judged by the true state of the world and without the planner.
+
+A keeper cannot know what has happened since its check began. So a fact excuses a step if the fact held at any time
+during the check.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from raft_actors.cluster import placement
+from raft_actors.cluster.nodes import RayNode
+from raft_actors.core.entries import Configuration, Member
+from raft_actors.core.events import AddMember, BeginMove, Change, Promote, RemoveMember
+from raft_actors.core.membership import after_change
+from raft_actors.core.types import MemberId
+from tests.simulation.keeper.checks import require
+from tests.simulation.repairs.cluster import Actor, Directory, Machine
+
+if TYPE_CHECKING:
+    from tests.simulation.repairs.world import World
+
+GRACE_S, LEARNER_S, NEAR_S = 30.0, 60.0, 10.0
+"""The documented times: for a dead node's member, for a silent learner, and before a drain's deadline."""
+PROBES_MAX = 6
+
+
+class Checks:
+    """Watches one keeper process."""
+
+    def __init__(self, world: World) -> None:
+        self._world, self._cluster, self._group = world, world.cluster, world.group
+        self.began_s = self.listed_s = 0.0
+        """When the current check began, and when it last listed the nodes."""
+        self.log = world.group.in_force
+        """The configuration that the keeper has last been given."""
+        self.described: set[Directory] = set()
+        self._probes: Counter[str] = Counter()
+
+    # -- changes of the membership ------------------------------------------------------------------------------------
+
+    def before_change(self, made_for: int, change: Change) -> None:
+        require(made_for == self.log.at, "a change is not conditional on the configuration that it was decided for")
+        before = self.log.configuration
+        after = after_change(before, change)
+        require(isinstance(after, Configuration), f"the keeper asks for the impossible change {change}")
+        assert isinstance(after, Configuration)
+        require(len(after.slots()) == len(before.slots()), f"{change} changes the size of the group")
+        match change:
+            case BeginMove(source=source):
+                require(self._world.options.placement is None, "a member with a placement moves")
+                directory = self._directory(before.find(source))
+                shares = sum(self._directory(line).machine is directory.machine for line in before.voters()) > 1
+                require(self._is_doomed(directory) or shares, f"member {source} moves without a reason")
+            case AddMember(member=member):
+                self._before_adding(self._directory(member))
+            case Promote(directory_id=directory_id):
+                is_replaced = directory_id in self._world.former_voters and self.log is self._group.committed
+                require(not is_replaced, "a replaced directory votes again")
+            case RemoveMember(directory_id=directory_id):
+                line = before.find_directory(directory_id)
+                assert line is not None
+                if line.voter:
+                    self._before_removing_voter(self._directory(line), before, after)
+                else:
+                    self._before_removing_learner(self._directory(line), before)
+            case _:
+                pass
+
+    def _before_adding(self, directory: Directory) -> None:
+        actor, node = self._cluster.actors.get(directory.member_id), directory.machine.node
+        is_current = self.log is self._group.in_force and actor is not None and actor.directory is directory
+        if is_current and actor and actor.chosen and node and actor.chosen.node_id != node.node_id:
+            self._require_suitable(directory.member_id, directory.machine)  # Ray has chosen this node
+
+    def _before_removing_learner(self, directory: Directory, before: Configuration) -> None:
+        is_target = any(move.target == directory.member_id for move in before.moves)
+        is_silent = directory.log is None or self._silent_s(directory) >= LEARNER_S
+        require(is_target or is_silent or self._is_doomed(directory), "a healthy learner is removed")
+
+    def _before_removing_voter(self, directory: Directory, before: Configuration, after: Configuration) -> None:
+        options, name = self._world.options, f"member {directory.member_id}"
+        after_s = self._world.options.replace_after_s
+        move = next((move for move in before.moves if directory.member_id in move), None)
+        if move is not None and all((line := before.find(each)) and line.voter for each in move):
+            require(
+                directory.member_id == move.source or self._is_doomed(directory), f"{name}, a successor, is removed"
+            )
+            return
+        if after_s is not None and self._silent_s(directory) >= after_s:
+            return
+        require(options.placement is None, f"{name} has a placement, and is removed")
+        require(self._is_doomed(directory), f"{name} is removed, although its node is neither draining nor dead")
+        if self._silent_s(directory) >= (0.0 if move else GRACE_S if after_s is None else math.inf):
+            return
+        # The only reason left is a drain that is about to take the majority.
+        voters = [self._directory(line) for line in before.voters()]
+        deadline_s = min(self._world.deadlines_s.get(each, math.inf) for each in voters)
+        require(deadline_s - self._cluster.now_s < NEAR_S, f"{name} is removed early, and has no successor that votes")
+        require(2 * sum(map(self._stays, voters)) <= len(voters), f"{name} is removed, although a majority stays")
+        if options.archive is None and directory.machine.is_persistent and directory in self.described:
+            disks = (self._directory(line).machine for line in after.voters())
+            keeps_a_disk = any(each.is_persistent and each.drain_s[0] >= self.listed_s for each in disks)
+            require(keeps_a_disk, f"{name} is removed, and no persistent disk stays")
+
+    # -- where new members go -----------------------------------------------------------------------------------------
+
+    def before_filling(self, member_id: MemberId, pin: Mapping[str, Any]) -> None:
+        machines = [each for each in self._cluster.listed if each.node and placement.takes(each.node, pin)]
+        for machine in machines[:1]:
+            assert machine.node is not None
+            self._probes.pop(machine.node.node_id, None)
+            require(machine.drain_s[0] >= self.listed_s, f"member {member_id} is created on a draining node")
+            if self._world.joined_s[machine.node.node_id] <= self.listed_s:
+                self._require_suitable(member_id, machine)
+
+    def _require_suitable(self, member_id: MemberId, machine: Machine) -> None:
+        world, configuration = self._world, self.log.configuration
+        if world.has_user_changes:
+            return
+        origin = world.origins.get(member_id)
+        if world.options.archive is None and origin in self.described and origin and origin.machine.is_persistent:
+            require(machine.is_persistent, f"member {member_id} moves from a persistent disk to a container's disk")
+        others = [self._directory(line) for line in configuration.served()]
+        machines = [each.machine for each in others if not self._is_doomed(each)]
+        newcomers = [
+            self._cluster.actors.get(e.member_id)
+            for e in configuration.members
+            if e.is_empty and e.member_id != member_id
+        ]
+        starting = [
+            a.machine for a in newcomers if a and a.machine and a.directory is None and not a.machine.is_draining
+        ]
+        if machine not in machines + starting:
+            return
+        everywhere = {each.machine for each in others} | {a.machine for a in newcomers if a}
+        is_move = any(move.target == member_id for move in configuration.moves)
+        if not is_move:
+            require(
+                len(everywhere - {None}) >= world.spread, f"member {member_id} shares a machine to replace a member"
+            )
+            return
+        voters = [self._directory(line) for line in configuration.voters()]
+        is_drained = any(each.machine.drain_s[0] < math.inf or self._is_doomed(each) for each in voters)
+        is_needed = is_drained and 2 * sum(map(self._stays, voters)) <= len(configuration.slots())
+        require(is_needed, f"member {member_id} shares a machine, although no drain would take the majority")
+
+    # -- other steps --------------------------------------------------------------------------------------------------
+
+    def before_ending(self, actor: Actor) -> None:
+        is_voter = actor.directory and self._group.in_force.configuration.is_voter(actor.directory.directory_id)
+        require(not is_voter, "the keeper stops a voter")
+
+    def before_quarantine(self, directory: Directory) -> None:
+        self._world.counts["quarantine"] += 1
+        for log in (self._group.committed, self._group.in_force):
+            require(not log.configuration.is_voter(directory.directory_id), "a voter's directory is quarantined")
+
+    def before_probing(self, nodes: Sequence[RayNode]) -> None:
+        used = {actor.machine for actor in self._cluster.actors.values()}
+        for node in nodes:
+            machine = self._cluster.machine_of(node)
+            if machine and machine.is_up and not machine.is_draining and machine not in used and not machine.disk:
+                self._probes[node.node_id] += 1
+                require(self._probes[node.node_id] <= PROBES_MAX, f"probes keep the free node {node.address} busy")
+
+    # -- facts --------------------------------------------------------------------------------------------------------
+
+    def _directory(self, line: Member | None) -> Directory:
+        assert line is not None
+        return self._group.directories[line.directory_id]
+
+    def _is_doomed(self, directory: Directory) -> bool:
+        return directory.doomed_until_s >= self.began_s
+
+    def _silent_s(self, directory: Directory) -> float:
+        """The length of the member's last outage, or -1 if the member has been running during the whole check."""
+        begin_s, end_s = directory.outage_s
+        return -1.0 if end_s < self.began_s - 3.0 else min(end_s + 3.0, self._cluster.now_s) - begin_s
+
+    def _stays(self, directory: Directory) -> bool:
+        return not self._is_doomed(directory) and self._silent_s(directory) < 0
