@@ -316,7 +316,8 @@ class LivenessTracker:
         since_ms = now_ms - line.silent_ms
         if not line.has_answered:
             since_ms = min(since_ms, before.get(line.directory_id, since_ms))
-        self._since_ms[line.directory_id] = since_ms
+        if not line.has_answered or line.silent_ms >= OWN_COUNT_MS_MIN:  # else it may answer long after this check
+            self._since_ms[line.directory_id] = since_ms
         return line if line.silent_ms < OWN_COUNT_MS_MIN else replace(line, silent_ms=now_ms - since_ms)
 
 

@@ -411,13 +411,14 @@ class _Planner:
         return member_id in self._homes or (self._site(member_id).node is not None and not self._is_doomed(member_id))
 
     def _has_successor(self, member_id: MemberId) -> bool:
-        target = self._targets.get(member_id)
-        return member_id in self._homes if target is None else self._is_placed(target)
+        """Whether a successor exists or has a node. A learner that loses its node is replaced, so it still counts."""
+        if (target := self._targets.get(member_id)) is None:
+            return member_id in self._homes
+        return self._lines[target].directory_id is not None or self._is_placed(target)
 
     def _is_still_wanted(self, move: Move) -> bool:
         is_needed = self._is_doomed(move.source) or self._shares_its_machine(move.source)
-        is_replaced = self._is_doomed(move.target) and self._lines[move.target].directory_id is not None
-        return is_needed and (self._is_placed(move.target) or is_replaced)
+        return is_needed and self._has_successor(move.source)
 
     def _has_staying_majority(self) -> bool:
         return len(self._staying) >= majority(len(self._voters))

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from raft_actors.core.entries import Genesis
+from raft_actors.core.entries import Genesis, Move
 from raft_actors.core.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -65,6 +65,7 @@ from tests.support.storage.logs import CONFIGURATION, GENESIS, command, entry, m
 
 _AT: Final = EntryId(Term(4), LogIndex(9))
 _SPEAKER: Final = Incarnation(directory_id=DirectoryId(bytes(range(16))), start_count=3)
+_MOVING: Final = replace(CONFIGURATION, moves=(Move(MemberId(1), MemberId(3)),), annotations=b'{"target_spread": 3}')
 
 
 # -- between peers, and in the log ------------------------------------------------------------------------------------
@@ -168,13 +169,13 @@ _PEERS: Final = (
         "configuration",
         codec.decode_configuration,
         codec.encode_configuration,
-        codec.encode_configuration(CONFIGURATION),
+        *map(codec.encode_configuration, (CONFIGURATION, _MOVING)),
     ),
     _peer_decoder(
         "entry",
         codec.decode_entry,
         codec.encode_entry,
-        *map(codec.encode_entry, (command(1, 2), entry(1, 1), entry(3, 4, CONFIGURATION))),
+        *map(codec.encode_entry, (command(1, 2), entry(1, 1), entry(3, 4, CONFIGURATION), entry(3, 5, _MOVING))),
     ),
     _peer_decoder(
         "entry among others",

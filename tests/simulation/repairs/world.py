@@ -11,10 +11,14 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from functools import lru_cache
 from random import Random
+from typing import Any
+from unittest.mock import patch
 
 from raft_actors.cluster import placement
 from raft_actors.cluster.annotations import Annotations
+from raft_actors.cluster.keeper import plan
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.effects import ChangeStarted
 from raft_actors.core.entries import Member
@@ -46,6 +50,10 @@ MOMENTS = (
 )
 """The points in a check at which a keeper may crash or stall."""
 ARCHIVE = {"archive": ArchiveOptions(storage_path="/archive"), "open_storage": FileStorage.open}
+CACHED_DECODERS: dict[str, Any] = {
+    name: lru_cache(maxsize=64)(getattr(plan, name)) for name in ("decode_genesis", "decode_configuration")
+}
+"""Decoding the same records in every check would take a fifth of the time."""
 
 
 class Crash(BaseException):
@@ -108,6 +116,7 @@ class World:
             cluster.log(f"member {member_id} is on {machine.address}")
         return directories
 
+    @patch.multiple(plan, **CACHED_DECODERS)
     def run(self) -> World:
         """Raises `Violation`, with the seed and the last events."""
         logging.disable()

@@ -17,7 +17,7 @@ from raft_actors.cluster.keeper.plan import End, Fill, LivenessTracker, Seen, lo
 from raft_actors.core.effects import ChangeRejection, TransferEnded
 from raft_actors.core.entries import Configuration
 from raft_actors.core.entries import Member as Line
-from raft_actors.core.events import AddMember, Change, Promote, RemoveMember, RemoveSlot
+from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Promote, RemoveMember, RemoveSlot
 from raft_actors.core.membership import after_change
 from raft_actors.core.types import EMPTY_SLOT, DirectoryId, LogIndex, MemberId, Role
 from raft_actors.peer.membership import membership_of
@@ -184,12 +184,13 @@ class Administrator:
             for keep in (False, True)
         ]
         for member in self._world.everybody():
-            wanted += [_place(member.number)] * 2
+            source = configuration.members[member.number % len(configuration.members)].member_id
+            wanted += [_place(member.number), BeginMove(source=source, target=member.number)]
             wanted += [RemoveSlot(member_id=member.number)]
             if member.directory_id is not None:
                 wanted += _seat(member) * 3
                 wanted += [Promote(directory_id=member.directory_id)] * 3
-        return wanted
+        return [*wanted, Annotate(annotations=b"" if configuration.annotations else b"notes")]
 
     # -- how it is asked for ------------------------------------------------------------------------------------------
 
@@ -242,6 +243,10 @@ class Administrator:
                     count("place kept empty")
             case RemoveSlot():
                 count("place removed")
+            case BeginMove():
+                count("move begun")
+            case Annotate():
+                count("annotations changed")
 
     def rejected(self, reason: ChangeRejection) -> None:
         """A peer rejected a change."""

@@ -95,6 +95,8 @@ MUST_BE_SEEN: Final = (
     "leader removed itself",
     "place kept empty",
     "place removed",
+    "move begun",
+    "annotations changed",
     "change rolled back",
     "directory set aside",
     "machine replaced that lives on",

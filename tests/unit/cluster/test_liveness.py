@@ -39,6 +39,13 @@ def test_an_answer_to_this_leader_ends_it() -> None:
     assert counted(liveness, 18_000, line(2_000, has_answered=False)) == [4_200], "counted from that answer on"
 
 
+def test_the_time_since_a_check_that_saw_it_answer_is_no_silence() -> None:
+    """Otherwise a leader that pauses for two seconds would be replaced after a `replace_after_s` of five."""
+    liveness = LivenessTracker()
+    counted(liveness, 10_000, line(0, has_answered=True))
+    assert counted(liveness, 15_000, line(1_200, has_answered=False)) == [1_200]
+
+
 def test_a_leader_of_a_moment_says_nothing_of_who_works() -> None:
     """It may have answered leaders that nobody looked at."""
     liveness = LivenessTracker()

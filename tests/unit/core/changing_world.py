@@ -22,6 +22,8 @@ from raft_actors.core.entries import Configuration, Entry, SnapshotMeta
 from raft_actors.core.entries import Member as Line
 from raft_actors.core.events import (
     AddMember,
+    Annotate,
+    BeginMove,
     Change,
     ChangeRequested,
     Promote,
@@ -149,9 +151,11 @@ class ChangingWorld(CoreWorld):
         for member in self.members:
             wanted += [AddMember(member=Line(member_id=member.id, directory_id=EMPTY_SLOT, voter=False))]
             wanted += [RemoveSlot(member_id=member.id)]
+            wanted += [BeginMove(source=self.members[member.id - 1].id, target=member.id)]
             mine = member.state.directory_id
             wanted += [AddMember(member=Line(member_id=member.id, directory_id=mine, voter=False))]
             wanted += [Promote(directory_id=mine)] * 3
+        wanted += [Annotate(annotations=b"" if configuration.annotations else b"notes")]
         after = [(change, after_change(configuration, change)) for change in wanted]
         return [change for change, then in after if isinstance(then, ChangeRejection) or self.has_disks(then)]
 

@@ -34,7 +34,7 @@ def test_two_hundred_worlds_whose_members_come_and_go() -> None:
     rare = {what: count for what, count in happened.items() if count < 5}
     assert not rare, f"too little happened for the test to mean anything: {happened}"
     assert set(happened) >= {
-        *("AddMember", "Promote", "RemoveMember", "RemoveSlot", "place kept"),
+        *("AddMember", "Promote", "RemoveMember", "RemoveSlot", "BeginMove", "Annotate", "place kept"),
         *("removal of the leader itself", "change rolled back"),
         *("disk of a member lost", "installation", "snapshot of another configuration", "truncation"),
         *(f"rejected: {reason.value}" for reason in ChangeRejection),

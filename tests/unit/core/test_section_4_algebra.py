@@ -10,10 +10,10 @@ import pytest
 
 from raft_actors.core.configuration import majority
 from raft_actors.core.effects import ChangeRejection
-from raft_actors.core.entries import Configuration, Member
-from raft_actors.core.events import AddMember, Change, Promote, RemoveMember
+from raft_actors.core.entries import ANNOTATIONS_BYTES_MAX, Configuration, Member, Move
+from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Promote, RemoveMember
 from raft_actors.core.membership import after_change
-from raft_actors.core.types import EMPTY_SLOT, DirectoryId
+from raft_actors.core.types import EMPTY_SLOT, DirectoryId, MemberId
 from tests.support.core.builders import configuration, directory
 from tests.support.core.several import add, add_empty_slot, promote, remove, remove_slot
 
@@ -108,6 +108,70 @@ class TestTheAlgebra:
             )
 
 
+def move(source: int, target: int) -> BeginMove:
+    return BeginMove(source=MemberId(source), target=MemberId(target))
+
+
+def after(*wanted: Change) -> Configuration:
+    """Returns the configuration that these changes make of three voters."""
+    result = configuration((0, 1, 2))
+    for change in wanted:
+        following = after_change(result, change)
+        assert isinstance(following, Configuration), following
+        result = following
+    return result
+
+
+class TestMovesAndAnnotations:
+    """What the keeper records in a configuration (ADR 50)."""
+
+    def test_a_move_adds_an_empty_slot_and_no_voter(self) -> None:
+        assert after(move(1, 3)) == replace(after(add_empty_slot(3)), moves=(Move(1, 3),))
+        assert after(move(2, 3), move(1, 4)).moves == ((1, 4), (2, 3))
+
+    @pytest.mark.parametrize(
+        ("wanted", "expected"),
+        [
+            (move(5, 4), ChangeRejection.NOT_MEMBER),
+            (move(0, 2), ChangeRejection.ALREADY_MEMBER),
+            (move(0, 0), ChangeRejection.ALREADY_MEMBER),
+            (move(0, 3), ChangeRejection.ALREADY_MEMBER),
+            (move(1, 4), ChangeRejection.ALREADY_MEMBER),
+            (move(3, 4), ChangeRejection.ALREADY_MEMBER),
+        ],
+    )
+    def test_a_move_needs_a_source_that_is_in_no_move_and_a_new_target(self, wanted: Change, expected: object) -> None:
+        assert after_change(after(move(1, 3)), wanted) is expected
+
+    @pytest.mark.parametrize(
+        ("wanted", "lasts"),
+        [
+            ((add(3), promote(3)), True),
+            ((add(3), remove(3, keep_slot=True)), True),
+            ((remove(1, keep_slot=True),), True),
+            ((remove(2), Annotate(annotations=b"x")), True),
+            ((remove(1),), False),
+            ((remove_slot(3),), False),
+            ((add(3), remove(3)), False),
+        ],
+    )
+    def test_a_move_ends_when_either_slot_is_removed(self, wanted: tuple[Change, ...], lasts: bool) -> None:
+        assert after(move(1, 3), *wanted).moves == (((1, 3),) if lasts else ())
+
+    @pytest.mark.parametrize(("preferred", "slots"), [(None, [0, 1, 2]), (1, [0, 1, 2]), (3, [0, 2, 3])])
+    def test_the_two_slots_of_a_move_count_as_one(self, preferred: MemberId | None, slots: list[int]) -> None:
+        assert after(move(1, 3), move(2, 4)).slots(preferred) == slots
+
+    def test_annotations_change_nothing_else_and_outlast_other_changes(self) -> None:
+        note, others = Annotate(annotations=b"note"), (move(1, 3), add(3), promote(3), remove(1))
+        assert after(note, *others) == replace(after(*others), annotations=b"note")
+        assert after(note, Annotate(annotations=b"")) == after()
+
+    def test_annotations_are_bounded(self) -> None:
+        with pytest.raises(ValueError, match="at most"):
+            Annotate(annotations=bytes(ANNOTATIONS_BYTES_MAX + 1))
+
+
 def changes(members: Configuration, strangers: range) -> Iterator[Change]:
     """Every change that a configuration may meet, sensible or not."""
     for line in members.members:
@@ -117,6 +181,7 @@ def changes(members: Configuration, strangers: range) -> Iterator[Change]:
     for member in strangers:
         yield add(member)
         yield add_empty_slot(member)
+        yield BeginMove(source=members.members[0].member_id, target=MemberId(member))
         yield promote(member)
         yield remove(member)
 

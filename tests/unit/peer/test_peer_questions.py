@@ -10,7 +10,7 @@ import pytest
 
 from raft_actors.core.effects import TransferEnd, TransferEnded
 from raft_actors.core.entries import Genesis
-from raft_actors.core.events import ChangeRequested, ReadAbandoned, RemoveSlot, TransferRequested
+from raft_actors.core.events import BeginMove, ChangeRequested, ReadAbandoned, RemoveSlot, TransferRequested
 from raft_actors.core.types import MemberId, WriteClass
 from raft_actors.errors import ConfigError, StorageError
 from raft_actors.protocol import application_messages
@@ -109,6 +109,7 @@ class TestQuestions:
             partial(TransferRequested, to=b"short"),
             partial(ChangeRequested, made_for=-1, change=RemoveSlot(member_id=ONE)),
             partial(ChangeRequested, made_for=1, change=RemoveSlot(member_id=MemberId(10_000))),
+            partial(ChangeRequested, made_for=1, change=BeginMove(source=ONE, target=MemberId(10_000))),
             partial(ChangeRequested, made_for=1, change="all of them"),
             partial(ChangeRequested, made_for=2**64, change=RemoveSlot(member_id=ONE)),
             lambda question_id, now_ms: ReadAbandoned(now_ms=now_ms, read_id=question_id),

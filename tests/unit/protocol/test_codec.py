@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Noop, SnapshotMeta
+from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Move, Noop, SnapshotMeta
 from raft_actors.core.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -35,8 +35,10 @@ from raft_actors.protocol.entries import (
     CODEC_VERSION,
     CodecError,
     cluster_id_of,
+    decode_configuration,
     decode_entry,
     decode_genesis,
+    encode_configuration,
     encode_entry,
     encode_genesis,
     entry_parts,
@@ -66,10 +68,15 @@ entry_ids = st.builds(EntryId, u64, u64)
 members = st.lists(
     st.tuples(u32, ids, st.booleans()), max_size=5, unique_by=(lambda each: each[0], lambda each: each[1])
 )
-configurations = members.map(
-    lambda lines: Configuration(
-        members=tuple(Member(member_id=a, directory_id=b, voter=c) for a, b, c in sorted(lines, key=lambda x: x[0]))
-    )
+configurations = st.builds(
+    lambda lines, moves, annotations: Configuration(
+        members=tuple(Member(member_id=a, directory_id=b, voter=c) for a, b, c in sorted(lines, key=lambda x: x[0])),
+        moves=tuple(sorted(Move(a[0], b[0]) for a, b in zip(lines[: 2 * moves : 2], lines[1::2], strict=False))),
+        annotations=annotations,
+    ),
+    members,
+    st.integers(0, 2),
+    st.binary(max_size=5),
 )
 payloads = st.one_of(st.builds(Command, data=st.binary(max_size=50)), st.just(Noop()), configurations)
 i64 = st.integers(-(2**63), 2**63 - 1)
@@ -289,6 +296,39 @@ class TestGoldenBytes:
         lines = [Member(member_id=number, directory_id=bytes([number]) * 16, voter=True) for number in (1, 2, 3)]
         assert cluster_id_of("prod", lines, b"limits").hex() == "fce53131c46420f0d3fd2b0956345fde"
         assert successor_cluster_id(b"A" * 16, "prod", lines, b"limits").hex() == "90ca13812cd918b41fb482fcb7454090"
+
+
+class TestAConfigurationWithMovesAndAnnotations:
+    MEMBERS = "0280" + "01000000" + "44" * 16 + "01" + "03000000" + "00" * 16 + "00"
+    MOVE = "08000000" + "01000000" + "03000000"
+    NOTHING = "00000000"
+
+    def test_golden_bytes(self):
+        lines = (
+            Member(member_id=1, directory_id=b"D" * 16, voter=True),
+            Member(member_id=3, directory_id=EMPTY_SLOT, voter=False),
+        )
+        configuration = Configuration(members=lines, moves=(Move(1, 3),), annotations=b"{}")
+        golden = self.MEMBERS + self.MOVE + "02000000" + b"{}".hex()
+        assert encode_configuration(configuration).hex() == golden
+        assert decode_configuration(bytes.fromhex(golden)) == configuration
+
+    @pytest.mark.parametrize(
+        "tail",
+        [
+            pytest.param("", id="only the flag"),
+            pytest.param(NOTHING + NOTHING, id="a second encoding of a plain configuration"),
+            pytest.param(MOVE, id="no length of the annotations"),
+            pytest.param(MOVE + "02000000" + "7b", id="annotations cut off"),
+            pytest.param("04000000" + "01000000" + NOTHING, id="half a move"),
+            pytest.param("08000000" + "01000000" + "02000000" + NOTHING, id="an unlisted slot"),
+            pytest.param("08000000" + "01000000" + "01000000" + NOTHING, id="a move to itself"),
+            pytest.param(NOTHING + "00000100" + "00" * 2**16, id="too many bytes of annotations"),
+        ],
+    )
+    def test_malformed_bytes_are_rejected(self, tail):
+        with pytest.raises(CodecError):
+            decode_configuration(bytes.fromhex(self.MEMBERS + tail))
 
 
 class TestAnEntryOwnsItsBytes:

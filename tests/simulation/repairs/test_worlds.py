@@ -1,0 +1,31 @@
+"""A sample of the worlds of repairs. `make sim-repairs` plays more."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import get_args
+
+import pytest
+
+from raft_actors.cluster.keeper.repairs import RepairKind
+from tests.simulation.repairs.world import World
+
+MUST_BE_SEEN = {
+    *get_args(RepairKind),
+    *("drain", "kill", "pause", "user", "rebalance", "quarantine", "whole again", "the majority is lost"),
+    "the loss of a minority",
+    "a drain of the majority with a long notice",
+    "a drain of the majority with a short notice",
+}
+
+
+@pytest.mark.slow
+def test_the_rules_hold_and_the_group_becomes_whole() -> None:
+    counts = sum((World(seed).run().counts for seed in range(120)), Counter[str]())
+    assert MUST_BE_SEEN - counts.keys() == set()
+    assert {name.split()[0] for name in counts} >= {"crash", "stall"}
+
+
+def test_a_seed_is_a_world() -> None:
+    first, again, other = (World(seed).run().cluster.trace for seed in (5, 5, 6))
+    assert first == again != other
