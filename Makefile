@@ -32,7 +32,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help demo clean lint fix verify test test-rest test-all test-without-ray test-worlds test-on-ray \
-	test-races test-floor test-libraries test-buckets test-platforms sim sim-archives storage-campaign mutants \
+	test-races test-floor test-libraries test-buckets test-platforms sim sim-archives sim-repairs storage-campaign mutants \
 	catalogue chaos soak shutdowns replace lost-clusters archive-accidents durable-actors netns-chaos netns-head \
 	power-cuts full-disks bench bench-against bench-coordination bench-archive bench-durable-actors bench-serve \
 	failover idle snapshot-pause snapshot-bench sim-speed docs gallery dist-check release-data
@@ -151,6 +151,9 @@ sim: $(STAMP) ## Simulate Raft clusters under random faults. An interrupted run 
 
 sim-archives: $(STAMP) ## Simulate clusters that share an archive in a faulty bucket. ## SEEDS=2000
 	$(BIN)/python -m tests.simulation.archives run --workers $$(nproc) $(if $(SEEDS),--seeds $(SEEDS))
+
+sim-repairs: $(STAMP) ## Simulate a keeper among nodes that come, drain, die and return. ## SEEDS=5000
+	$(BIN)/python -m tests.simulation.repairs $(if $(SEEDS),--seeds $(SEEDS))
 
 # One unit of CRASHES is 2,000 disk images after a crash. One unit of DAMAGE is 1/211 of all corruptions of a 16 KiB log.
 # One unit of IO_ERRORS is one workload with I/O errors. One unit of FUZZ is 2,000 malformed inputs.

@@ -32,7 +32,7 @@ from typing import Any, Final
 from raft_actors.cluster import placement
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.compatibility import judge_version
-from raft_actors.cluster.descriptions import SILENT
+from raft_actors.cluster.descriptions import ALIVE, SILENT
 from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper import admission, plan
 from raft_actors.cluster.keeper import observations as seen
@@ -251,7 +251,9 @@ class _Transition:
         """Whether this member is a voter that keeps running on its draining node while the keeper tries to move it."""
         configuration, nodes = self.state.configuration, self.state.actors.nodes
         description = self.state.check.descriptions[member_id]
-        if configuration is None or description is None or not self._does_majority_run(configuration):
+        # A peer that has only answered late must not make the others give up the majority.
+        slow = [each for each, actor in self.state.check.actor_states.items() if actor and actor.state == ALIVE]
+        if configuration is None or description is None or not self._does_majority_run(configuration, slow):
             return False
         is_voter = any(line.directory_id == description["directory_id"] for line in configuration.voters())
         # On a machine with another live node, Ray restarts the member there, with the same disk.
@@ -630,12 +632,14 @@ class _Transition:
         else:
             self._finish()
 
-    def _does_majority_run(self, configuration: Configuration | None) -> bool:
+    def _does_majority_run(self, configuration: Configuration | None, slow: Iterable[MemberId] = ()) -> bool:
+        """Of the members in `slow`, those that have not answered are taken to run."""
         running = {
             member_id
             for member_id, each in self.state.check.descriptions.items()
             if each and each["state"] == PeerState.RUNNING.value and not plan.is_superseded(each)
         }
+        running.update(member_id for member_id in slow if self.state.check.descriptions.get(member_id) is None)
         voters = {line.member_id for line in configuration.voters()} if configuration else set()
         return bool(voters) and len(running & voters) >= majority(len(voters))
 

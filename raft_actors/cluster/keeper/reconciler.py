@@ -119,6 +119,9 @@ class Reconciler:
         self._actors = actors
         self._ports = ports or Ports(options)
         self._nodes: Sequence[RayNode] = ()
+        self._explained: set[int] = set()
+        """The indexes of the configurations that this check has observed or created. After anybody else's change, its
+        observations are outdated: if this keeper has stalled, a member's id may belong to another member by now."""
         self._node_requests: dict[MemberId, tuple[str | None, float]] = {}
         self._states: dict[MemberId, tuple[PeerState | None, float]] = {}
         """The state of each peer at the last check, and when that state was first seen (monotonic seconds)."""
@@ -170,10 +173,14 @@ class Reconciler:
         }
         is_urgent = any(site.is_draining and descriptions.get(member_id) for member_id, site in sites.items())
         lag_max = options.config.core().promotion_lag_max
+        self._explained = {each["configuration_index"] or 0 for each in descriptions.values() if each is not None}
         # One change follows the other at once, because a check takes seconds while a new member starts.
         for _ in range(CHANGES_MAX):
             if (view := self.learn(descriptions)) is None:
                 self.pause_s = PAUSE_S[0] if is_urgent else self.pause_s
+                return frozenset()
+            if view.index not in self._explained:
+                self.pause_s = PAUSE_S[0]
                 return frozenset()
             view = self._liveness.across_leaders(view, int(self._ports.now_s() * 1000))
             self._note_disks(view, descriptions)
@@ -398,7 +405,9 @@ class Reconciler:
         """Asks the leader for a change of the configuration in `view`, and returns the answer, if any."""
         LOG.info("group=%s asks member %s to %s", self._options.group, view.leader, plan.in_words(change))
         answer = self._ask_leader(view, partial(ChangeRequested, made_for=view.index, change=change))
-        if isinstance(answer, ChangeRejected):
+        if isinstance(answer, ChangeStarted):
+            self._explained.add(answer.index)
+        elif isinstance(answer, ChangeRejected):
             LOG.info("group=%s the leader rejected the change: %s", self._options.group, answer.reason.value)
         return answer
 

@@ -79,7 +79,7 @@ class World:
         cluster.add(is_persistent=random.random() < (0.2 + 0.6 * self._persistent_share), is_head=True, labels={})
         for each in labels or ():
             cluster.add(is_persistent=self._is_persistent(), labels=each)
-        for _ in range(random.choice((0, 1) if labels else (0, 1, size - 1, size - 1, size, size, size + 1))):
+        for _ in range(random.choice((0, 1) if labels else (0, 1, *[size - 1] * 4, size, size, size + 1))):
             cluster.add(is_persistent=self._is_persistent())
         self.group = Group(cluster, self._first_members())
 
@@ -104,7 +104,7 @@ class World:
 
     def _first_members(self) -> list[Directory]:
         cluster, directories = self.cluster, []
-        shuns_head = len(cluster.machines) > 1 and self.random.random() < 0.3
+        shuns_head = len(cluster.machines) > 1 and self.random.random() < max(0.25, 1 / self.options.members**2)
         reports = [cluster.report(node) for node in cluster.nodes() if not (shuns_head and node.is_head)]
         for member_id in map(MemberId, range(self.options.members)):
             pin = placement.first_pin(member_id, self.options.placement, reports)
@@ -207,7 +207,7 @@ class World:
         self.counts[kind] += 1
         if kind == "drain":
             victims = random.sample(used, min(len(used), random.choice((1, 2, 2, 9))))
-            notice_s = random.choice((3.0, 9.0, 15.0, 30.0, 30.0, math.inf))
+            notice_s = random.choice((3.0, 9.0, 9.0, 15.0, 30.0, 30.0, math.inf))
             self._expect_survival(victims, notice_s)
             for machine in victims:
                 cluster.drain(machine, notice_s)

@@ -161,6 +161,7 @@ class Played(Actors, Ports):
             "goes_with": None,
             "error": None,
             "genesis": None,
+            "configuration_index": 1,
         }
 
 
@@ -201,12 +202,31 @@ def test_no_member_joins_on_a_node_that_cannot_use_the_storage_path(play: Any) -
     assert group.look()[2] == D.address
 
 
+def test_observations_from_before_another_change_are_not_acted_on(play: Any) -> None:
+    """A keeper that has stalled gets the current membership, in which an id may belong to another member."""
+    group = play(A, B, C)
+    before = {member: group.says(member) | {"configuration_index": 0} for member in group.where}
+    group.empty_the_slot(2)
+    group.reconciler.reconcile(group.options, before, gone=())
+    assert (group.members, group.annotations) == ([0, 1, 2], b"")
+
+
 class TestUnasked:
     def test_a_lost_voter_is_replaced_on_a_machine_that_is_free(self, play: Any) -> None:
         group = play(A, B, C)
         group.nodes.append(D)
         group.lose(2)
         assert group.look() == {0: A.address, 1: B.address, 2: D.address}
+
+    def test_a_node_that_takes_over_the_address_is_not_adopted_unseen(self, play: Any) -> None:
+        """Ray restarts the peer there, on an empty directory. The node may be unfit, or have the wrong kind of disk."""
+        group, heir = play(A, B, C), replace(C, node_id="another node")
+        group.nodes, group.ill, group.where[2] = [A, B, heir, D], [heir], heir
+        group.disks[heir.node_id, 2] = directory_id(2, 99)
+        moved = ActorState(state="ALIVE", node_id=heir.node_id, pin={}, ran_on=frozenset({C.node_id}))
+        group.state = lambda member: moved if group.where[member] is heir else None
+        group.empty_the_slot(2)
+        assert group.look()[2] == D.address
 
     def test_but_not_beside_another(self, play: Any) -> None:
         """With that machine a majority would be gone, and what only the two of them acknowledged."""
