@@ -254,11 +254,11 @@ class Reconciler:
         """Remembers each member's kind of disk for the time when the member is dead. The target of a move inherits the
         kind from the source. A slot that is no longer listed is forgotten, because its id is reused."""
         known = self._is_persistent
-        known = {**{target: known[source] for source, target in view.moves if source in known}, **known}
         for line in view.lines:
             description = descriptions.get(line.member_id)
             if description is not None and line.directory_id and description["directory_id"] == line.directory_id:
                 known[line.member_id] = description["goes_with"] is None
+        known = {target: known[source] for source, target in view.moves if source in known} | known
         self._is_persistent = {line.member_id: known[line.member_id] for line in view.lines if line.member_id in known}
 
     def _site_of_line(

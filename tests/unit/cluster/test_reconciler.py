@@ -11,6 +11,7 @@ import pytest
 from raft_actors.cluster.actors import Actors
 from raft_actors.cluster.keeper.reconciler import Ports, Reconciler
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
+from raft_actors.core.entries import Move
 from raft_actors.core.events import AddMember, Annotate, Promote, RemoveMember
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.failures import Failures
@@ -209,6 +210,15 @@ def test_observations_from_before_another_change_are_not_acted_on(play: Any) -> 
     group.empty_the_slot(2)
     group.reconciler.reconcile(group.options, before, gone=())
     assert (group.members, group.annotations) == ([0, 1, 2], b"")
+
+
+def test_the_target_of_a_move_inherits_the_kind_of_disk_at_first_sight(play: Any) -> None:
+    """A new keeper may remove the source with its first change."""
+    group = play(A, B, C)
+    group.empty_the_slot(2)
+    view = replace(group.membership(), moves=(Move(MemberId(1), MemberId(2)),))
+    group.reconciler._note_disks(view, {member: group.says(member) for member in (0, 1)})
+    assert group.reconciler._is_persistent == {0: True, 1: True, 2: True}
 
 
 class TestUnasked:
