@@ -10,6 +10,8 @@ import pytest
 from raft_actors.cluster.keeper.repairs import RepairKind
 from tests.simulation.repairs.world import World
 
+SEEDS = (142, 200, 225, 420, 510, 552, *range(114))
+"""In the first six worlds, the group must survive a drain of its majority with a short notice, which is rare."""
 MUST_BE_SEEN = {
     *get_args(RepairKind),
     *("drain", "kill", "pause", "user", "rebalance", "quarantine", "whole again", "the majority is lost"),
@@ -21,7 +23,7 @@ MUST_BE_SEEN = {
 
 @pytest.mark.slow
 def test_the_rules_hold_and_the_group_becomes_whole() -> None:
-    counts = sum((World(seed).run().counts for seed in range(120)), Counter[str]())
+    counts = sum((World(seed).run().counts for seed in SEEDS), Counter[str]())
     assert MUST_BE_SEEN - counts.keys() == set()
     assert {name.split()[0] for name in counts} >= {"crash", "stall"}
 
