@@ -22,7 +22,8 @@ RETAIN_S = 24 * 3600.0
 RETAIN_S_MAX = 366 * RETAIN_S
 RETAIN_BYTES_MAX = 10 * 1024 * MIB
 UNNAMED_STARTS = ""
-"""The start id that represents all starts of a data directory for which it has no STARTS file, or has lost it."""
+"""The start id that represents all starts of a data directory for which it has no STARTS file, or has lost it. It is
+also the start id in the records of an archive of format 1."""
 
 
 def require_positive(settings: Any, *, or_zero: tuple[str, ...] = ()) -> None:
@@ -200,7 +201,7 @@ class ArchiveOptions:
     """The description of this Ray cluster that is written into the ownership marker."""
     earlier_starts: Mapping[str, EntryId] | None = field(default=None, compare=False)
     """For each earlier start of the local data, the last log entry when that start ended. None if the keeper does not
-    know these entries."""
+    know these entries. Each peer adds what its own directory has recorded."""
     generation: str | None = field(default=None, compare=False)
     """The generation that owned the archive for this group at the start; None if the start could not read the
     archive."""

@@ -33,7 +33,7 @@ from raft_actors.archive.points import Point
 from raft_actors.archive.reading import OnProgress, require_intact
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions
-from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Term
 from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ArchiveRejected, BucketError, RecoveryRejected
 
 T = TypeVar("T")
@@ -50,11 +50,11 @@ class LocalData:
     cluster_id: bytes
     has_majority: bool
     last: EntryId | None = None
-    """The last entry of the shortest log that could win an election, if known."""
+    """The last entry of the shortest log that could win an election. None if too few directories could be read."""
     starts: Mapping[str, EntryId] = field(default_factory=dict)
     """For the id of each start that ran on these directories: the last log entry when that start was over.
 
-    Empty if too few directories could be read.
+    Starts may be missing if `last` is None, and up to the end that is listed for `UNNAMED_STARTS`.
     """
 
 
@@ -163,6 +163,15 @@ def decide(
         )
     if found.generation is not None and number > 0 and (why := _outdated(found, found.generation, data, number)):
         return _restore(found, None, why)
+    if _is_last_upload_unrecorded(found, data):
+        # Resuming could replace flushed writes, and restoring could quarantine the store's own newer data.
+        raise ArchiveRejected(
+            f"the archive at {found.uri} may have been written from a clone of the members' data directories, because "
+            "no readable directory has a record of its last upload: to continue from the archive and quarantine the "
+            "local data, start with restore_point='newest'; to keep the local data, choose another storage_path, or "
+            "delete that archive first",
+            name=None,
+        )
     return StartPlan(
         action=Action.RESUME if number > 0 or not data.has_majority else Action.ADOPT,
         survey=found,
@@ -226,25 +235,30 @@ def _outdated(found: Survey, generation: Generation, data: LocalData, number: in
     writer, uploaded = found.last_upload
     if data.last is not None and (data.last < uploaded or data.last.index < found.required_index):
         return f"the local data ends at index {data.last.index}, and the archive reaches index {found.required_index}"
-    if _is_of_a_clone(found, writer, uploaded, data):
+    knows_all_starts = data.last is not None and data.starts.get(UNNAMED_STARTS, GENESIS_ID) < uploaded
+    if knows_all_starts and _is_last_upload_unrecorded(found, data):
         return f"owner {writer.number} has uploaded other writes since, from a clone of the same directories"
     return None
 
 
-def _is_of_a_clone(found: Survey, writer: Generation, uploaded: EntryId, data: LocalData) -> bool:
-    """Whether the archive's last entry was written on a clone of the local disks, which has the same cluster id.
+def _is_last_upload_unrecorded(found: Survey, data: LocalData) -> bool:
+    """Whether the archive's last entry has the local cluster id, but nothing shows that it was written on these disks.
 
-    The entries cannot be compared directly, because the local log may have compacted that index. But each start runs on
-    one set of disks. So the entry is local only if the start that uploaded it ran on these disks, and was still running
-    when the log reached that entry.
+    It may then come from a clone of the disks. The entries cannot be compared directly, because the local log may have
+    compacted that index. But each start runs on one set of disks. So the entry is local if the start that uploaded it
+    ran on these disks, and was still running when the log reached that entry. A start of format 1 has no id, and is
+    looked up as `UNNAMED_STARTS`.
     """
+    if found.cluster_id != data.cluster_id or found.last_upload is None:
+        return False
+    writer, uploaded = found.last_upload
     start_id = found.generations[writer].start_id if writer in found.generations else None
     clusters = {name.generation: name.cluster_id for name in found.listing.records} | {
         found.generation: found.cluster_id
     }
-    if start_id is None or clusters.get(writer) != data.cluster_id or not data.starts:
+    if start_id is None or clusters.get(writer) != data.cluster_id:
         return False
-    return all(end < uploaded for each, end in data.starts.items() if each in (start_id, UNNAMED_STARTS))
+    return data.starts.get(start_id, GENESIS_ID) < uploaded
 
 
 def _restore(found: Survey, name: str | None, why_not_local: str | None) -> StartPlan:
@@ -437,7 +451,7 @@ class LeaderStarter(Starter):
 
     The leader needs this if the start could not access the archive, or if the generation's record has been deleted. The
     steps are those of any start. But the members may already have served callers, so the archive must not replace their
-    data: where a start would restore, this class raises `ArchiveInUse`.
+    data: where a start would restore, or would suspect a clone, this class raises `ArchiveInUse`.
     """
 
     def __init__(
@@ -453,7 +467,7 @@ class LeaderStarter(Starter):
     ) -> None:
         # This start is still running, so it has no last entry. `joins` checks later whether this leader has everything
         # that the start uploaded.
-        starts = {**options.earlier_starts, options.start_id: _NO_END} if options.earlier_starts else {}
+        starts = {**(options.earlier_starts or {}), options.start_id: _NO_END}
         local = LocalData(cluster_id=cluster_id, has_majority=True, starts=starts)
         super().__init__(
             bucket, options, clock=clock, wall_clock_us=wall_clock_us, rng=rng, local=[local], limits=limits
@@ -475,7 +489,11 @@ class LeaderStarter(Starter):
             continues = found.newest is not None and not is_highest_owner
             return StartPlan(action=Action.RESUME, survey=found, cluster_id=local.cluster_id, continues=continues)
         number = _number_of(found, local.cluster_id)
-        if found.generation is not None and number > 0 and _outdated(found, found.generation, local, number):
+        if (
+            found.generation is not None
+            and number > 0
+            and (_outdated(found, found.generation, local, number) or _is_last_upload_unrecorded(found, local))
+        ):
             if found.cluster_id is None:  # that generation may be this start's own
                 raise found.damaged(*found.flaws[:1])
             raise path_owned(found.uri, Owner(generation=found.generation))

@@ -330,15 +330,12 @@ class _Node:
             return None
         return before if uri is None else None
 
-    def record_start(self, last: EntryId) -> None:
+    def record_start(self, last: EntryId) -> Mapping[str, EntryId]:
         archive = self._options.archive
-        if os.path.isdir(self._path):
-            record_start(
-                self._path,
-                None if archive is None else archive.start_id,
-                last,
-                (archive and archive.earlier_starts) or {},
-            )
+        earlier = (archive and archive.earlier_starts) or {}
+        if not os.path.isdir(self._path):
+            return earlier
+        return record_start(self._path, None if archive is None else archive.start_id, last, earlier)
 
     def superseded_reason(self) -> str | None:
         return settle_superseded(self._path, self._generation) if os.path.isdir(self._path) else None

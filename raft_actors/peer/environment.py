@@ -145,8 +145,9 @@ class Environment(Protocol):
         """Returns the path of the archive that the last start had, if this one has none. Call it once the storage is
         open."""
 
-    def record_start(self, last: EntryId) -> None:
-        """Write the STARTS file. Call it once the storage is open, with its last entry. Raises OSError."""
+    def record_start(self, last: EntryId) -> Mapping[str, EntryId]:
+        """Write the STARTS file, and return the end of each earlier start. Call it once the storage is open, with its
+        last entry. Raises OSError."""
 
     def superseded_reason(self) -> str | None:
         """Returns the reason in the DEPOSED file. Removes a file about another archive or an earlier generation."""

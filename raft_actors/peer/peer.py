@@ -18,7 +18,7 @@ import logging
 import random
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -104,6 +104,8 @@ class Peer:
         """The reason in the DEPOSED file when the directory was opened."""
         self._restorable_id: str | None = None
         """The id in the COUNTS file at that time."""
+        self._earlier_starts: Mapping[str, EntryId] = {}
+        """Where each earlier start ended, from the keeper and from the directory. The keeper may not know them."""
         self._dropped_archive: str | None = None
         """The path of an archive that the directory's last start had, and this one has not."""
         self._writers: tuple[Writer, ...] = ()
@@ -163,7 +165,7 @@ class Peer:
         self._restorable_id = None if self._options.archive is None else self._environment.restorable_id()
         storage = self._environment.open_storage()
         try:
-            self._environment.record_start(storage.recovered.last)
+            self._earlier_starts = self._environment.record_start(storage.recovered.last)
         except BaseException:
             storage.close()
             raise
@@ -222,6 +224,7 @@ class Peer:
         self._enter(PeerState.RUNNING)
         self.runtime.start()
         if archive is not None:
+            archive = replace(archive, earlier_starts=self._earlier_starts)
             self._uploads = lazily.UploadDaemon(
                 self.runtime, storage, archive, self._environment, was_pending=is_pending
             )

@@ -20,7 +20,16 @@ from typing import Final, TypeAlias
 
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, MemberId
 from raft_actors.errors import DirectoryLocked, DirectoryNotWritable, LogDamaged, StorageError, StorageFailed
-from raft_actors.storage.files import CREATE_NEW, OPEN_OR_CREATE, READ, Files, closed_after, read_all, write_all
+from raft_actors.storage.files import (
+    CREATE_NEW,
+    OPEN_OR_CREATE,
+    READ,
+    READ_WRITE,
+    Files,
+    closed_after,
+    read_all,
+    write_all,
+)
 from raft_actors.storage.log_state import ImpossibleRecord
 from raft_actors.storage.protection import (
     check_location,
@@ -291,6 +300,18 @@ def write_text(files: Files, path: str, name: str, text: str) -> None:
     """Replaces a small file of the directory at `path`, durably and atomically. Raises OSError."""
     with closed_after(files, files.open_directory(path)) as directory:
         _replace_file(files, directory, path, name, text.encode(errors="replace")[:_STOPPED_BYTES_MAX])
+
+
+def overwrite_text(files: Files, path: str, name: str, text: str) -> None:
+    """Overwrites an existing small file in place, which usually needs no free space. Not atomic. Raises OSError."""
+    content = text.encode(errors="replace")[:_STOPPED_BYTES_MAX]
+    with (
+        closed_after(files, files.open_directory(path)) as directory,
+        closed_after(files, open_file(files, directory, path, name, READ_WRITE)) as descriptor,
+    ):
+        write_all(files, descriptor, content, 0)
+        files.truncate(descriptor, len(content))
+        files.sync(descriptor)
 
 
 def _read_small(files: Files, directory: int, path: str, name: str, size_max: int) -> bytes | None:

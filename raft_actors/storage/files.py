@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 CREATE_NEW: Final = os.O_RDWR | os.O_CREAT | os.O_EXCL
 OPEN_OR_CREATE: Final = os.O_RDWR | os.O_CREAT
 READ: Final = os.O_RDONLY
+READ_WRITE: Final = os.O_RDWR
 
 DIRECTORY_MODE: Final = 0o700
 FILE_MODE: Final = 0o600

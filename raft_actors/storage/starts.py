@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from raft_actors.config import UNNAMED_STARTS
 from raft_actors.core.types import EntryId, LogIndex, Term
-from raft_actors.storage.directory import COPY, read_text, write_text
+from raft_actors.storage.directory import COPY, overwrite_text, read_text, write_text
 from raft_actors.storage.files import Files
 
 STARTS: Final = "STARTS"
@@ -43,26 +43,40 @@ def read_starts(path: str, last: EntryId) -> dict[str, EntryId]:
     return _read(path).ends(last)
 
 
-def record_start(path: str, start_id: str | None, last: EntryId, earlier: Mapping[str, EntryId]) -> None:
+def record_start(path: str, start_id: str | None, last: EntryId, earlier: Mapping[str, EntryId]) -> dict[str, EntryId]:
     """Durably notes that this start opens the directory. Call it before the member runs. Raises OSError.
 
     `start_id`: None without a `storage_path`. `earlier`: what the group's other directories say.
-    If the disk is full the file is removed, because an outdated file would make the directory look like a clone.
+    Returns the end of each earlier start, from this directory and from `earlier`.
     """
     content = _read(path)
     never_had_a_path = content.current == UNNAMED_STARTS and not os.path.exists(os.path.join(path, COPY))
     if content.current == start_id or (start_id is None and never_had_a_path):
-        return
-    ended = {each: [end.term, end.index] for each, end in merge_starts([content.ends(last), earlier]).items()}
+        return merge_starts([content.ended, earlier])
+    ended = merge_starts([content.ends(last), earlier])
+    _write(
+        path, json.dumps({"current": start_id, "ended": {each: [end.term, end.index] for each, end in ended.items()}})
+    )
+    return ended
+
+
+def _write(path: str, text: str) -> None:
+    """Replaces the file. A full disk must not stop the member, so the file is then overwritten in its own blocks.
+
+    If that fails too the file is removed, because an outdated file would make the directory look like a clone.
+    """
     try:
-        write_text(Files(), path, STARTS, json.dumps({"current": start_id, "ended": ended}))
+        write_text(Files(), path, STARTS, text)
     except OSError:
-        with suppress(FileNotFoundError):
-            os.unlink(os.path.join(path, STARTS))
+        try:
+            overwrite_text(Files(), path, STARTS, text)
+        except OSError:
+            with suppress(FileNotFoundError):
+                os.unlink(os.path.join(path, STARTS))
 
 
 def _read(path: str) -> _Content:
-    """Without a readable file, any start may have run up to the log's end."""
+    """Without a readable file, it is unknown which starts have run, up to the log's end."""
     with suppress(ValueError, TypeError, KeyError, AttributeError, RecursionError):
         fields = json.loads(read_text(Files(), path, STARTS) or "")
         ended = {

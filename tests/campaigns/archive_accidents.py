@@ -21,7 +21,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.cluster.caller.group import archive_loss
-from raft_actors.errors import ArchiveInUse
+from raft_actors.errors import ArchiveInUse, ArchiveRejected
 
 NAME: Final = "prod"
 KEYS: Final = 1000
@@ -89,6 +89,27 @@ def cloned_disks(root: Path) -> str:
         later,
     )
     return f"beside its original the clone got {beside}; after the original's shutdown it was {later}"
+
+
+def cloned_before_the_path(root: Path) -> str:
+    start(root, storage_path=None).put("early", 1, timeout_s=CALL_S)
+    kv.shutdown(NAME)
+    shutil.copytree(root / "data", root / "clone")
+    fill(start(root))
+    kv.shutdown(NAME)
+    for _ in range(3):  # later terms and a longer log than the archive has
+        clone = start(root, "clone", storage_path=None)
+        for at in range(30):
+            clone.put(f"other/{at}", at, timeout_s=CALL_S)
+        kv.shutdown(NAME)
+    try:
+        start(root, "clone")
+    except ArchiveRejected as error:
+        rejection = str(error)
+    else:
+        raise AssertionError("the clone has resumed its original's archive")
+    assert count(start(root, "clone", restore_point="newest")) == KEYS
+    return f"restore_point='newest' gives {KEYS} keys, after the clone's start raised: {rejection}"
 
 
 def going_back(root: Path) -> str:
@@ -165,7 +186,15 @@ def another_programs_files(root: Path) -> str:
 
 ACCIDENTS: Final[dict[str, Callable[[Path], str]]] = {
     each.__name__: each
-    for each in (cloned_disks, going_back, before_the_accident, restore_drill, vanished_objects, another_programs_files)
+    for each in (
+        cloned_disks,
+        cloned_before_the_path,
+        going_back,
+        before_the_accident,
+        restore_drill,
+        vanished_objects,
+        another_programs_files,
+    )
 }
 
 

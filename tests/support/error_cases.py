@@ -59,6 +59,7 @@ UNKNOWN_TASK = Case(errors.NotFound, "has no task")
 DUPLICATE_TASK = Case(errors.AlreadyExists, "has a task .* already")
 HAS_QUORUM = Case(errors.RecoveryRejected, "has a quorum")
 ARCHIVE_FOREIGN = Case(errors.ArchiveRejected, "holds the archive of")
+MAYBE_A_CLONE = Case(errors.ArchiveRejected, "may have been written from a clone")
 NO_SUCH_POINT = Case(errors.ArchiveRejected, "there is no archive|shows them all")
 RUN_EXISTS = Case(errors.RunError, "is not empty")
 

@@ -114,7 +114,7 @@ def _local_data(
         cluster_id=cluster_id,
         has_majority=len(voters.intersection({*logs, *unreadable})) >= needed,
         last=ends[needed - 1] if is_known else None,
-        starts=merge_starts(holds.starts for holds in logs.values()) if is_known else {},
+        starts=merge_starts(holds.starts for holds in logs.values()),
     )
 
 

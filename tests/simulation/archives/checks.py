@@ -184,6 +184,11 @@ class Checks:
         is_its_own = found.generation is None or self._writers[found.generation] is store
         require(not is_its_own, "local data wins", f"{store.name} is quarantined, and no other store has gone on")
 
+    def suspected(self, store: Store) -> None:
+        """A start has rejected this store's directories, because a clone of them may have written the archive."""
+        has_clone = any(each.cluster_id == store.cluster_id and each is not store for each in self._writers.values())
+        require(has_clone, "local data wins", f"{store.name} is rejected, and no clone of it has used the path")
+
     # -- the bucket ---------------------------------------------------------------------------------------------------
 
     def audit(self) -> History | None:

@@ -17,7 +17,7 @@ from raft_actors.archive.deleting import delete_archive
 from raft_actors.archive.owners import Ownership, Waiting
 from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import Action, LocalData, Origin, Starter, StartPlan, read_other_archive
-from raft_actors.config import ArchiveOptions
+from raft_actors.config import UNNAMED_STARTS, ArchiveOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, SnapshotMeta
 from raft_actors.core.entries import Member as Line
@@ -165,7 +165,11 @@ class Cluster:
         states = sorted((engine.state for _, engine in members.running()), key=lambda state: state.log.last)
         voters = {line.member_id for line in states[-1].configurations.in_force.voters()}
         ends = [state.log.last for state in states if state.member_id in voters]
-        ran = {members.options.start_id: states[-1].log.last} if members.has_path else {}
+        ran = {}
+        if members.has_path:
+            ran[members.options.start_id] = states[-1].log.last
+        elif local.starts.keys() <= {UNNAMED_STARTS}:  # directories that never had a path have no STARTS file
+            ran[UNNAMED_STARTS] = states[-1].log.last
         return replace(local, last=ends[majority(len(voters)) - 1], starts=merge_starts([local.starts, ran]))
 
     def clone_from(self, other: Cluster) -> None:
@@ -326,7 +330,11 @@ class Cluster:
             has_cause = point or self.world.checks.has_seen_a_deletion or self.world.checks.loss_count
             require(has_cause or not isinstance(rejection, ArchiveDamaged), "no damage without a cause", str(rejection))
             self.rejection = rejection
-            self._note(f"start rejected: {error_cases.name_of(rejection, 'ARCHIVE_FOREIGN', 'NO_SUCH_POINT')}")
+            case = error_cases.name_of(rejection, "ARCHIVE_FOREIGN", "MAYBE_A_CLONE", "NO_SUCH_POINT")
+            self._note(f"start rejected: {case}")
+            if case == "MAYBE_A_CLONE":
+                assert self._local is not None
+                self.world.checks.suspected(self._local.store)
             self._stop_members()
             if ownership is not None:
                 await ownership.release()

@@ -36,6 +36,7 @@ SEEN_IN_A_SAMPLE: Final = (
     "old time rejected",
     "time of an earlier generation restored",
     "disks cloned",
+    "start rejected: MAYBE_A_CLONE",
     "local data set aside",
     "start: path unreadable",
     "drill restored",

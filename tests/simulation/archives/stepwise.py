@@ -17,6 +17,7 @@ from tests.simulation.archives.bucket import CallEffect
 from tests.simulation.archives.checks import require
 from tests.simulation.archives.cluster import Cluster
 from tests.simulation.archives.world import Options, World
+from tests.support import error_cases
 
 Tasks: TypeAlias = list[asyncio.Task[None]]
 
@@ -187,6 +188,11 @@ async def _forked(original: Cluster, clone: Cluster) -> None:
     clone.clone_from(original)
     await _work(original)
     await original.shut_down(deletes_data=True)
+    _outgrow(clone)
+
+
+def _outgrow(clone: Cluster) -> None:
+    """Without the path, the clone gets a long, compacted log with late terms."""
     clone.start_without_path()
     assert clone.members is not None
     for _ in range(3):
@@ -205,6 +211,20 @@ async def clone_later(a: Cluster, b: Cluster) -> Tasks:
 async def clone_unchecked(a: Cluster, b: Cluster) -> Tasks:
     """That clone starts while the bucket is away, so its leader has to find out."""
     await _forked(a, b)
+    return await _start_while_away(b)
+
+
+async def clone_before_the_path(a: Cluster, b: Cluster) -> Tasks:
+    """The disks are cloned before the store has a path, so the clone's directories have no record of any start."""
+    a.start_without_path()
+    a.write()
+    b.clone_from(a)
+    a.die(keeps_disks=True)
+    await _used(a, 1)
+    await a.shut_down(deletes_data=True)
+    _outgrow(b)
+    await _start_and_work(b)
+    require(error_cases.MAYBE_A_CLONE.matches(b.rejection), "one owner", f"the clone's start gave {b.rejection!r}")
     return await _start_while_away(b)
 
 
@@ -313,6 +333,7 @@ EPISODES: Final = {
         repair,
         repair_at_the_end,
         expiry,
+        clone_before_the_path,
     )
 }
 

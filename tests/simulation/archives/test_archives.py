@@ -43,6 +43,11 @@ def test_a_clone_may_resume_an_archive_that_its_original_took_over_later() -> No
     played(RANDOM, 17)
 
 
+def test_a_clone_from_before_the_first_path_does_not_replace_flushed_writes() -> None:
+    """The clone starts while the bucket is away, so its leader has to find out."""
+    played(RANDOM, 75)
+
+
 def test_a_seed_is_a_world() -> None:
     assert played(RANDOM, 6).lines == played(RANDOM, 6).lines
 

@@ -245,6 +245,8 @@ class World:
             and cluster.has_foreign_data
         ):
             await cluster.start(take_over=True)
+        elif error_cases.MAYBE_A_CLONE.matches(cluster.rejection):
+            await cluster.start(point=self.checks.survey().choose(None).name)
         require(cluster.is_serving, "a start succeeds", f"once the faults have ended: {cluster.rejection}")
         return cluster
 

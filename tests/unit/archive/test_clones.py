@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pathlib
 from dataclasses import replace
 
 import pytest
@@ -10,7 +11,8 @@ from raft_actors.archive.bucket import complete
 from raft_actors.archive.owners import Waiting
 from raft_actors.archive.starting import Action
 from raft_actors.config import UNNAMED_STARTS
-from raft_actors.errors import ArchiveInUse, BucketForbidden
+from raft_actors.errors import ArchiveInUse, ArchiveRejected, BucketForbidden
+from raft_actors.storage.starts import read_starts, record_start
 from tests.support.archive.rig import Leader, Path
 
 
@@ -78,16 +80,66 @@ def test_an_original_resumes_after_a_clone_that_uploaded_nothing() -> None:
     assert path.read() == leader.history.entries
 
 
-@pytest.mark.parametrize(("unnamed_until", "action"), [(7, Action.RESUME), (6, Action.RESTORE)])
-def test_directories_that_had_no_starts_file_are_judged_by_where_they_ended_then(
-    unnamed_until: int, action: Action
-) -> None:
+def test_directories_that_got_their_starts_file_before_the_last_upload_are_quarantined_if_it_lacks_that_start() -> None:
     path = Path()
     leader = path.running()
-    ends = {UNNAMED_STARTS: leader.history.entries[unnamed_until - 1].id}
+    ends = {UNNAMED_STARTS: leader.history.entries[-2].id}
     leader.history.write(50)
     (local,) = leader.local
-    assert path.plan(local=[replace(local, starts=ends | {"later": leader.history.committed()})]).action is action
+    plan = path.plan(local=[replace(local, starts=ends | {"later": leader.history.committed()})])
+    assert plan.action is Action.RESTORE
+
+
+class TestDirectoriesWithoutARecordOfTheLastUpload:
+    """They may be a clone, or the store itself after it has lost its STARTS files."""
+
+    @pytest.mark.parametrize("take_over", [False, True])
+    def test_are_rejected_if_they_never_had_a_path(self, tmp_path: pathlib.Path, take_over: bool) -> None:
+        path = Path()
+        original, clone = forked(path)
+        (local,), before = clone.local, dict(path.bucket.objects)
+        assert local.last is not None
+        record_start(str(tmp_path), None, local.last, {})
+        found = [replace(local, starts=read_starts(str(tmp_path), local.last))]
+        with pytest.raises(ArchiveRejected, match="may have been written from a clone"):
+            path.plan(local=found, take_over=take_over)
+        assert path.bucket.objects == before
+        assert path.read() == original.history.entries
+
+    def test_stay_rejected_after_a_start_that_could_not_read_the_archive(self, tmp_path: pathlib.Path) -> None:
+        path = Path()
+        (local,) = forked(path)[1].local
+        assert local.last is not None
+        record_start(str(tmp_path), "unchecked", local.last, {})
+        with pytest.raises(ArchiveRejected, match="may have been written from a clone"):
+            path.plan(local=[replace(local, starts=read_starts(str(tmp_path), local.last))])
+
+    def test_are_rejected_if_too_few_can_be_read_unless_those_have_the_record(self) -> None:
+        path = Path()
+        original, clone = forked(path)
+        with pytest.raises(ArchiveRejected, match="may have been written from a clone"):
+            path.plan(local=[replace(clone.local[0], last=None)])
+        assert path.plan(local=[replace(original.local[0], last=None)]).action is Action.RESUME
+
+    def test_resume_an_archive_of_format_1_which_has_no_start_ids(self, tmp_path: pathlib.Path) -> None:
+        path = Path()
+        leader = path.running(start=path.options(start_id=""))
+        assert leader.end()
+        leader.history.write(50)
+        (local,) = leader.local
+        assert local.last is not None
+        assert path.plan(local=[replace(local, starts=read_starts(str(tmp_path), local.last))]).action is Action.RESUME
+
+    @pytest.mark.parametrize("keeper_has_read_them", [False, True])
+    def test_are_superseded_if_they_run_already(self, tmp_path: pathlib.Path, keeper_has_read_them: bool) -> None:
+        path = Path()
+        _, clone = forked(path)
+        earlier = record_start(str(tmp_path), "b", clone.history.committed(), {}) if keeper_has_read_them else None
+        clone.options = path.options(earlier_starts=earlier)
+        clone, before = clone.successor(), dict(path.bucket.objects)
+        clone.history.compact()
+        assert not clone.flush()
+        assert (clone.uploader.status.successor is not None, path.bucket.objects) == (True, before)
 
 
 class TestAStartThatCouldNotClaim:

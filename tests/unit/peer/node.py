@@ -14,7 +14,7 @@ import pytest
 
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Configuration, Genesis, Member
-from raft_actors.core.types import DirectoryId, LogIndex, MemberId
+from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId
 from raft_actors.errors import PeerFailed
 from raft_actors.peer.environment import Done, Transport
 from raft_actors.peer.peer import Peer
@@ -90,6 +90,7 @@ class Node:
         self.stopped: str | None = None
         self.superseded: str | None = None
         self.counted: str | None = None
+        self.earlier_starts: dict[str, EntryId] = {}
         self.unwritable: Exception | None = None
         self.end_reasons: list[str] = []
         self.transport = Unreachable()
@@ -127,7 +128,8 @@ class Node:
     def dropped_archive(self) -> str | None:
         return None
 
-    def record_start(self, last: object) -> None: ...
+    def record_start(self, last: object) -> dict[str, EntryId]:
+        return self.earlier_starts
 
     def superseded_reason(self) -> str | None:
         return self.superseded

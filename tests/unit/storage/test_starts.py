@@ -47,14 +47,29 @@ def test_a_damaged_file_names_no_start(tmp_path: Path, content: str) -> None:
     assert read_starts(str(tmp_path), at(1)) == {UNNAMED_STARTS: at(1)}
 
 
-def test_a_full_disk_leaves_no_outdated_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def reject(*_: object) -> None:
-        raise OSError(errno.ENOSPC, "full")
+def no_space(*_: object) -> None:
+    raise OSError(errno.ENOSPC, "full")
 
+
+def test_a_full_disk_overwrites_the_file_in_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     record_start(str(tmp_path), "a", at(0), {})
-    monkeypatch.setattr(starts, "write_text", reject)
+    monkeypatch.setattr(starts, "write_text", no_space)
+    record_start(str(tmp_path), "b", at(5), {})
+    assert read_starts(str(tmp_path), at(9)) == {UNNAMED_STARTS: at(0), "a": at(5), "b": at(9)}
+
+
+def test_a_disk_that_takes_no_write_leaves_no_outdated_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    record_start(str(tmp_path), "a", at(0), {})
+    monkeypatch.setattr(starts, "write_text", no_space)
+    monkeypatch.setattr(starts, "overwrite_text", no_space)
     record_start(str(tmp_path), "b", at(5), {})
     assert read_starts(str(tmp_path), at(9)) == {UNNAMED_STARTS: at(9)}
+
+
+def test_a_peer_knows_the_earlier_starts_without_its_keeper_also_after_a_restart(tmp_path: Path) -> None:
+    record_start(str(tmp_path), "a", at(0), {})
+    for index in (5, 8):
+        assert record_start(str(tmp_path), "b", at(index), {}) == {UNNAMED_STARTS: at(0), "a": at(5)}
 
 
 def test_only_the_newest_starts_are_kept_and_they_fit_the_file(tmp_path: Path) -> None:
