@@ -26,6 +26,7 @@ from raft_actors.cluster.caller.group import (
     MemberStatus,
     archive_loss,
     archive_problem,
+    archive_thinned,
     dropped_archive,
     group_status,
     low_priority,
@@ -233,7 +234,8 @@ def _examine_members(found: Findings) -> None:
         if member.warning is not None:
             (found.risks if member.pressure == "low" else found.problems).append(member.warning)
     found.problems.extend({member.keeper_failure for member in members if member.keeper_failure})
-    found.risks.extend(filter(None, (low_priority(members), dropped_archive(members), archive_loss(members))))
+    risks = (risk(members) for risk in (low_priority, dropped_archive, archive_loss, archive_thinned))
+    found.risks.extend(filter(None, risks))
     found.risks.extend(quota_risks(found.group, members))
     if (problem := archive_problem(members)) is not None:
         found.problems.append(problem)

@@ -21,7 +21,7 @@ from ray.exceptions import RayActorError, RayError
 from raft_actors import kv
 from raft_actors._version import __version__
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.group import MemberStatus, archive_thinned
 from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
 from raft_actors.cluster.caller.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
 from raft_actors.core.configuration import majority
@@ -269,6 +269,8 @@ def status(common: Common) -> None:
             say(warning)
         if not superseded and (sentence := found.archive_problem or archive_progress(found.members)):
             say(sentence)
+        if thinned := archive_thinned(found.members):
+            say(thinned)
     if superseded:
         raise No(superseded)
     if not found.has_quorum:

@@ -70,6 +70,19 @@ def horizon_after(found: Survey, batches: Sequence[Sequence[Name]]) -> Horizon:
     return horizon
 
 
+def why_thinned(found: Survey, batches: Sequence[Sequence[Name]], now_us: int, limits: ArchiveLimits) -> str | None:
+    """Returns a warning if deleting these objects removes a state that is younger than `retain_s`."""
+    horizon, retention = horizon_after(found, batches), found.retention
+    if horizon == found.timeline.horizon or horizon.time_us <= now_us - retention.duration_s * 1e6:
+        return None
+    return (
+        f"the history in the archive at {found.uri} has exceeded retain_bytes_max={retention.bytes_max} or "
+        f"{limits.retained_segments_max:,} uploads, so its oldest part is thinned to one restore point per hour, and "
+        f"not every time within retain_s={retention.duration_s:g} can be restored: start the store with a higher "
+        "retain_bytes_max or upload_every_s, or with a lower retain_s"
+    )
+
+
 def garbage(found: Survey, now_us: int, limits: ArchiveLimits) -> list[list[Name]]:
     """Returns the objects to delete, in batches. Manifests come first, so that no listed snapshot lacks a part."""
     listing, own, newest = found.listing, found.own, found.newest

@@ -55,7 +55,7 @@ from raft_actors.archive.layout import (
 from raft_actors.archive.limits import LIMITS, ArchiveLimits
 from raft_actors.archive.owners import Waiting, check_owner, find_generation, read_owner
 from raft_actors.archive.points import Flaw
-from raft_actors.archive.retention import garbage, horizon_after
+from raft_actors.archive.retention import garbage, horizon_after, why_thinned
 from raft_actors.archive.source import OpenSnapshot, Source, joins
 from raft_actors.archive.starting import LeaderStarter
 from raft_actors.archive.survey import MISSING, Survey, survey
@@ -90,6 +90,8 @@ class UploadStatus:
     """The error of a task that is still due. Otherwise the loss of an object, until a new snapshot repairs it."""
     last_loss: str | None = None
     """The last object that this leader found missing or damaged. It stays set after the archive is repaired."""
+    thinned: str | None = None
+    """A warning, from the first clean-up of this leader that removes states younger than `retain_s`."""
     successor: Owner | None = None
     """The owner with a higher number, once one is found. The group is then superseded, and the uploader stops."""
     ended: bool = False
@@ -297,7 +299,10 @@ class Uploader:
         self._reach(found.required_index, 0 if found.heartbeat is None else found.heartbeat.snapshot_index)
         self._time_us = max(self._time_us, found.own.latest_time_us)
         await self._continue_from(found, record)
-        self._garbage = [] if self._loss else garbage(found, self._wall_clock_us(), self._limits)
+        now_us = self._wall_clock_us()
+        self._garbage = [] if self._loss else garbage(found, now_us, self._limits)
+        if self.status.thinned is None:
+            self.status = replace(self.status, thinned=why_thinned(found, self._garbage, now_us, self._limits))
         self._reached = replace(self._reached, horizon=max(self._reached.horizon, horizon_after(found, self._garbage)))
         self._surveyed_s, self._is_surveyed = self._clock(), True
 

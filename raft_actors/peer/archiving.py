@@ -72,6 +72,8 @@ class UploadProgress:
     error: str | None = None
     last_loss: str | None = None
     """The last object that was found missing or damaged."""
+    thinned: str | None = None
+    """A warning that a size limit has removed restore points."""
     has_ended: bool = False
     needs_snapshot: bool = False
     snapshot_floor: int = 0
@@ -87,6 +89,7 @@ class ArchiveRow(TypedDict, total=False):
     archive_lag_s: float
     archive_error: str | None
     archive_loss: str | None
+    archive_thinned: str | None
     archive_pending: bool
     superseded: str | None
     dropped_archive: str
@@ -146,6 +149,7 @@ class ArchiveControl:
         """Whether the clean shutdown, or a final snapshot after it, is still being uploaded."""
         self._verifies = False
         self._last_loss: str | None = None
+        self._thinned: str | None = None
         self._closed_until_ms = 0
         self._due_ms: int | None = None
         """When the next step is due. None during a step, unless another step has been requested meanwhile."""
@@ -200,7 +204,7 @@ class ArchiveControl:
     def row(self, now_ms: int) -> ArchiveRow:
         """Returns this peer's archive fields for `status`. Only the leader knows the upload's progress."""
         row: ArchiveRow = {"archive_path": self.uri, "archive_pending": self.is_pending}
-        row["archive_loss"] = self._last_loss
+        row["archive_loss"], row["archive_thinned"] = self._last_loss, self._thinned
         row["superseded"] = None if self.superseded is None else self.superseded.why
         if self._leads:
             is_behind = self.flushed_index < self._state.commit_index
@@ -325,6 +329,9 @@ class ArchiveControl:
             return
         self._owner, self._snapshot_floor = progress.owner, progress.snapshot_floor
         self._last_loss = progress.last_loss or self._last_loss
+        if progress.thinned and self._thinned is None:
+            self._thinned = progress.thinned
+            self._ports.note("archive", {"index": progress.flushed_index, "warning": progress.thinned})
         if progress.flushed_index:  # until then a new uploader knows nothing of the lag
             self._current_ms = max(self._current_ms, progress.current_ms)
         if self.is_ending and progress.has_ended and progress.flushed_index >= self._wanted_index:

@@ -158,6 +158,7 @@ class Uploads:
             current_ms=round(status.current_at_s * 1000),
             error=None if status.error is None else str(status.error),
             last_loss=status.last_loss,
+            thinned=status.thinned,
             has_ended=status.ended,
             needs_snapshot=status.snapshot_pending,
             snapshot_floor=status.snapshot_floor,

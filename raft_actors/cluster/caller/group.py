@@ -587,6 +587,9 @@ class MemberStatus:
     archive_loss: str | None = None
     """The last archive object that this member found missing or damaged. It stays set after a new snapshot has repaired
     the archive."""
+    archive_thinned: str | None = None
+    """A warning that this member, as leader, has thinned restore points younger than `retain_s` because the archive's
+    history exceeded a size limit. It stays set until the member restarts."""
     archive_pending: bool | None = None
     """Whether the member is still waiting to learn that this generation's first snapshot is in the archive. Until then
     it serves no requests."""
@@ -756,6 +759,11 @@ def archive_loss(rows: Sequence[MemberStatus]) -> str | None:
             "the bucket's expiry rules, and whether another program changes objects under this path"
         )
     return None
+
+
+def archive_thinned(rows: Sequence[MemberStatus]) -> str | None:
+    """Returns a warning if a size limit has removed restore points from the archive; otherwise None."""
+    return next(filter(None, (row.archive_thinned for row in rows)), None)
 
 
 def archive_problem(rows: Sequence[MemberStatus]) -> str | None:

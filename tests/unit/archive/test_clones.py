@@ -123,7 +123,8 @@ class TestDirectoriesWithoutARecordOfTheLastUpload:
 
     def test_resume_an_archive_of_format_1_which_has_no_start_ids(self, tmp_path: pathlib.Path) -> None:
         path = Path()
-        leader = path.running(start=path.options(start_id=""))
+        leader = path.running().resume(start_id="")
+        assert leader.flush(1)
         assert leader.end()
         leader.history.write(50)
         (local,) = leader.local

@@ -130,6 +130,33 @@ def test_beyond_a_limit_hourly_snapshots_and_the_ends_of_generations_stay(limit:
         path.read(format_time(found.written_us(hourly[0])))
 
 
+@pytest.mark.parametrize("limit", [{"retain_bytes_max": 5000}, {"retained_segments_max": 4}], ids=["bytes", "segments"])
+def test_the_warning_begins_with_the_first_time_that_a_limit_makes_unrestorable(limit: dict[str, int]) -> None:
+    path = Path(snapshot_segments=2, **QUIET, **limit)
+    leader = path.running(0)
+    (oldest,) = work(leader, 1, 60)
+    for _ in range(40):
+        if leader.uploader.status.thinned is not None:
+            break
+        path.read(oldest)
+        work(leader, 1, 60)
+    assert "thinned to one restore point per hour" in str(leader.uploader.status.thinned)
+    work(leader, 4, 60)
+    with error_cases.NO_SUCH_POINT.raises():
+        path.read(oldest)
+
+
+def test_states_that_go_by_age_cause_no_warning_also_after_retain_s_is_raised() -> None:
+    path = Path(snapshot_segments=2, retain_s=100, **QUIET)
+    leader = path.running(0)
+    oldest, *_ = work(leader, 20, 60)
+    with error_cases.NO_SUCH_POINT.raises():
+        path.read(oldest)
+    later = leader.resume(retain_s=HOUR_S)
+    work(later, 4, 60)
+    assert (leader.uploader.status.thinned, later.uploader.status.thinned) == (None, None)
+
+
 def test_the_newest_snapshots_and_their_log_stay_whatever_the_clock_says() -> None:
     path = Path(snapshot_segments=3, snapshot_age_s_max=1e12)
     leader = path.running(0)

@@ -34,6 +34,7 @@ class Bench:
         self.state = restored(log=TEN).state
         self.now_ms = 0
         self.reports: list[ArchiveState] = []
+        self.warnings: list[object] = []
         self.notices: list[tuple[MemberId, Callable[[bool], None]]] = []
         self.questions: list[Callable[[bool], None]] = []
         self.archive = ArchiveControl(self.state, "s3://b/g", self, 0, is_pending=is_pending)
@@ -44,7 +45,8 @@ class Bench:
 
     def wake_uploader(self) -> None: ...
 
-    def note(self, kind: str, details: dict[str, object]) -> None: ...
+    def note(self, kind: str, details: dict[str, object]) -> None:
+        self.warnings.append(details.get("warning"))
 
     def report_archive(self, archive: ArchiveState) -> None:
         self.reports.append(archive)
@@ -209,6 +211,13 @@ def test_the_lag_counts_from_when_the_archive_was_last_current(bench: Bench) -> 
     bench.upload(order, flushed_index=index, current_ms=bench.now_ms - 1_000)
     row = bench.archive.row(bench.now_ms)
     assert (row["archive_lag_s"], row["archive_error"]) == (1, None)
+
+
+def test_thinning_is_logged_once_and_stays_in_the_status(bench: Bench) -> None:
+    for thinned in ("thinned", "thinned", None):
+        bench.pass_time(EVERY_MS)
+        bench.upload(thinned=thinned)
+    assert (bench.warnings, bench.archive.row(bench.now_ms)["archive_thinned"]) == (["thinned"], "thinned")
 
 
 class TestShutdown:

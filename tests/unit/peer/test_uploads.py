@@ -173,18 +173,20 @@ def group(unstarted: Group) -> Group:
 
 
 def test_a_leader_whose_keeper_knows_no_earlier_start_finds_it_in_its_own_directory(unstarted: Group) -> None:
-    group, first = unstarted, replace(unstarted.options, about={"cluster": "one"})
-    for options in (first, replace(first, start_id="second")):
-        group.options = options
-        for member in group.members.values():
-            member.start()
-        group.leader().write()
-        group.leader().flush()
-        end = runtime_of(group.leader().peer).engine.state.log.last
-        for member in group.members.values():
-            member.kill()
-            member.earlier_starts = {options.start_id: end}
-    assert group.archive().own.start_id == "second"
+    group = unstarted
+    first = group.options = replace(group.options, about={"cluster": "one"})
+    for member in group.members.values():
+        member.start()
+    group.leader().write()
+    group.leader().flush()
+    end = runtime_of(group.leader().peer).engine.state.log.last
+    for member in group.members.values():
+        member.kill()
+        member.earlier_starts = {first.start_id: end}
+    group.options = replace(first, start_id="second")
+    for member in group.members.values():
+        member.start()
+    wait_for(lambda: group.archive().own.start_id == "second")
 
 
 def test_a_flush_after_writes_uploads_one_segment(group: Group) -> None:
