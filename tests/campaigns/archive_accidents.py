@@ -91,17 +91,28 @@ def cloned_disks(root: Path) -> str:
     return f"beside its original the clone got {beside}; after the original's shutdown it was {later}"
 
 
+def shut_down_once_all_run() -> int:
+    """Returns the last term. A start returns with a majority, and the other member may still be starting."""
+    until_s = time.monotonic() + CALL_S
+    while {member.state for member in kv.status(NAME).members} != {"running"}:
+        assert time.monotonic() < until_s, "a member does not start"
+        time.sleep(0.5)
+    term = max(member.term for member in kv.status(NAME).members)
+    kv.shutdown(NAME)
+    return term
+
+
 def cloned_before_the_path(root: Path) -> str:
     start(root, storage_path=None).put("early", 1, timeout_s=CALL_S)
-    kv.shutdown(NAME)
+    shut_down_once_all_run()
     shutil.copytree(root / "data", root / "clone")
     fill(start(root))
-    kv.shutdown(NAME)
-    for _ in range(3):  # later terms and a longer log than the archive has
+    archived_term, term = shut_down_once_all_run(), 0
+    while term <= archived_term:  # otherwise the clone's log is simply too old
         clone = start(root, "clone", storage_path=None)
-        for at in range(30):
+        for at in range(40):
             clone.put(f"other/{at}", at, timeout_s=CALL_S)
-        kv.shutdown(NAME)
+        term = shut_down_once_all_run()
     try:
         start(root, "clone")
     except ArchiveRejected as error:
