@@ -21,7 +21,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.cluster.caller.group import archive_loss
-from raft_actors.errors import ArchiveInUse
+from raft_actors.errors import ArchiveInUse, ArchiveRejected
 
 NAME: Final = "prod"
 KEYS: Final = 1000
@@ -89,6 +89,38 @@ def cloned_disks(root: Path) -> str:
         later,
     )
     return f"beside its original the clone got {beside}; after the original's shutdown it was {later}"
+
+
+def shut_down_once_all_run() -> int:
+    """Returns the last term. A start returns with a majority, and the other member may still be starting."""
+    until_s = time.monotonic() + CALL_S
+    while {member.state for member in kv.status(NAME).members} != {"running"}:
+        assert time.monotonic() < until_s, "a member does not start"
+        time.sleep(0.5)
+    term = max(member.term for member in kv.status(NAME).members)
+    kv.shutdown(NAME)
+    return term
+
+
+def cloned_before_the_path(root: Path) -> str:
+    start(root, storage_path=None).put("early", 1, timeout_s=CALL_S)
+    shut_down_once_all_run()
+    shutil.copytree(root / "data", root / "clone")
+    fill(start(root))
+    archived_term, term = shut_down_once_all_run(), 0
+    while term <= archived_term:  # otherwise the clone's log is simply too old
+        clone = start(root, "clone", storage_path=None)
+        for at in range(40):
+            clone.put(f"other/{at}", at, timeout_s=CALL_S)
+        term = shut_down_once_all_run()
+    try:
+        start(root, "clone")
+    except ArchiveRejected as error:
+        rejection = str(error)
+    else:
+        raise AssertionError("the clone has resumed its original's archive")
+    assert count(start(root, "clone", restore_point="newest")) == KEYS
+    return f"restore_point='newest' gives {KEYS} keys, after the clone's start raised: {rejection}"
 
 
 def going_back(root: Path) -> str:
@@ -165,7 +197,15 @@ def another_programs_files(root: Path) -> str:
 
 ACCIDENTS: Final[dict[str, Callable[[Path], str]]] = {
     each.__name__: each
-    for each in (cloned_disks, going_back, before_the_accident, restore_drill, vanished_objects, another_programs_files)
+    for each in (
+        cloned_disks,
+        cloned_before_the_path,
+        going_back,
+        before_the_accident,
+        restore_drill,
+        vanished_objects,
+        another_programs_files,
+    )
 }
 
 

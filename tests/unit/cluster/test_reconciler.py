@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from raft_actors.cluster.actors import Actors
-from raft_actors.cluster.keeper import reconciler
-from raft_actors.cluster.keeper.reconciler import Reconciler
+from raft_actors.cluster.keeper.reconciler import Ports, Reconciler
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
-from raft_actors.core.events import AddMember, Annotate, ChangeRequested, Promote, RemoveMember
+from raft_actors.core.entries import Move
+from raft_actors.core.events import AddMember, Annotate, Promote, RemoveMember
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.failures import Failures
 from raft_actors.peer.membership import MemberLine, Membership
@@ -28,7 +28,7 @@ def machine(letter: str) -> RayNode:
     return RayNode(node_id=f"node-{letter}", address=f"machine-{letter}", labels={})
 
 
-class Played(Actors):
+class Played(Actors, Ports):
     """A group whose leader does at once what it is asked, on nodes whose disks keep what was written."""
 
     def __init__(self, nodes: Sequence[RayNode]) -> None:
@@ -45,7 +45,7 @@ class Played(Actors):
         self.fresh = 0
         self.annotations = b""
         self.options = options_of(len(nodes), replace_after_s=REPLACE_AFTER_S)
-        self.reconciler = Reconciler(self.options, self, Failures())
+        self.reconciler = Reconciler(self.options, self, Failures(), ports=self)
 
     @staticmethod
     def voter(number: int, directory: DirectoryId) -> MemberLine:
@@ -63,6 +63,13 @@ class Played(Actors):
     def peers(self) -> dict[MemberId, Any]:
         return dict.fromkeys(self.where, "a peer")
 
+    @property
+    def misplaced(self) -> dict[MemberId, Any]:
+        return {}
+
+    def live_nodes(self) -> list[RayNode]:
+        return list(self.nodes)
+
     def state(self, member_id: MemberId) -> ActorState:
         node = self.where[member_id]
         return ActorState(state="ALIVE", node_id=node.node_id, pin=pin_to_address(node.address))
@@ -76,11 +83,11 @@ class Played(Actors):
         self.fresh += 1
         self.disks[self.where[member_id].node_id, member_id] = directory_id(member_id, self.fresh)
 
-    def quarantine(self, node: RayNode, group: str, found: FoundDirectory) -> str:
+    def quarantine(self, node: RayNode, found: FoundDirectory) -> str:
         del self.disks[node.node_id, found.member_id]
         return "aside"
 
-    def survey(self, nodes: Sequence[RayNode], *_: object) -> list[NodeReport]:
+    def survey(self, nodes: Sequence[RayNode]) -> list[NodeReport]:
         def lies_there(node: RayNode) -> tuple[FoundDirectory, ...]:
             return tuple(
                 FoundDirectory(member_id=member, directory_id=directory, empty=False, path="/data")
@@ -108,8 +115,7 @@ class Played(Actors):
             annotations=self.annotations,
         )
 
-    def change(self, leader: object, method: str, question: Callable[..., ChangeRequested], timeout_s: float) -> None:
-        assert method == "ask"
+    def ask(self, peer: object, question: Callable[..., Any]) -> None:
         match question(question_id=1, now_ms=0).change:
             case AddMember(member=member):
                 self.joined.add(member.directory_id)
@@ -156,6 +162,7 @@ class Played(Actors):
             "goes_with": None,
             "error": None,
             "genesis": None,
+            "configuration_index": 1,
         }
 
 
@@ -163,18 +170,9 @@ A, B, C, D = map(machine, "abcd")
 
 
 @pytest.fixture
-def play(monkeypatch: pytest.MonkeyPatch) -> Any:
+def play() -> Any:
     """A group with a member on each of these nodes."""
-
-    def begin(*nodes: RayNode) -> Played:
-        played = Played(nodes)
-        monkeypatch.setattr(reconciler, "survey", played.survey)
-        monkeypatch.setattr(reconciler, "quarantine_on", played.quarantine)
-        monkeypatch.setattr(reconciler, "ask_membership", played.membership)
-        monkeypatch.setattr(reconciler, "begin", played.change)
-        return played
-
-    return begin
+    return lambda *nodes: Played(nodes)
 
 
 def test_a_replaced_member_stays_where_it_was_however_often(play: Any) -> None:
@@ -205,12 +203,40 @@ def test_no_member_joins_on_a_node_that_cannot_use_the_storage_path(play: Any) -
     assert group.look()[2] == D.address
 
 
+def test_observations_from_before_another_change_are_not_acted_on(play: Any) -> None:
+    """A keeper that has stalled gets the current membership, in which an id may belong to another member."""
+    group = play(A, B, C)
+    before = {member: group.says(member) | {"configuration_index": 0} for member in group.where}
+    group.empty_the_slot(2)
+    group.reconciler.reconcile(group.options, before, gone=())
+    assert (group.members, group.annotations) == ([0, 1, 2], b"")
+
+
+def test_the_target_of_a_move_inherits_the_kind_of_disk_at_first_sight(play: Any) -> None:
+    """A new keeper may remove the source with its first change."""
+    group = play(A, B, C)
+    group.empty_the_slot(2)
+    view = replace(group.membership(), moves=(Move(MemberId(1), MemberId(2)),))
+    group.reconciler._note_disks(view, {member: group.says(member) for member in (0, 1)})
+    assert group.reconciler._is_persistent == {0: True, 1: True, 2: True}
+
+
 class TestUnasked:
     def test_a_lost_voter_is_replaced_on_a_machine_that_is_free(self, play: Any) -> None:
         group = play(A, B, C)
         group.nodes.append(D)
         group.lose(2)
         assert group.look() == {0: A.address, 1: B.address, 2: D.address}
+
+    def test_a_node_that_takes_over_the_address_is_not_adopted_unseen(self, play: Any) -> None:
+        """Ray restarts the peer there, on an empty directory. The node may be unfit, or have the wrong kind of disk."""
+        group, heir = play(A, B, C), replace(C, node_id="another node")
+        group.nodes, group.ill, group.where[2] = [A, B, heir, D], [heir], heir
+        group.disks[heir.node_id, 2] = directory_id(2, 99)
+        moved = ActorState(state="ALIVE", node_id=heir.node_id, pin={}, ran_on=frozenset({C.node_id}))
+        group.state = lambda member: moved if group.where[member] is heir else None
+        group.empty_the_slot(2)
+        assert group.look()[2] == D.address
 
     def test_but_not_beside_another(self, play: Any) -> None:
         """With that machine a majority would be gone, and what only the two of them acknowledged."""
