@@ -63,7 +63,7 @@ class RestoreTarget:
         )
 
 
-class Source(NamedTuple):
+class RestoreSource(NamedTuple):
     """The old cluster's state, from an archive, a backup or a member's directory. It can be read only once."""
 
     genesis: Genesis
@@ -170,7 +170,7 @@ class RestoreWriter:
         )
 
 
-def stage(target: RestoreTarget, source: Source, first: Command | None = None) -> Genesis:
+def stage(target: RestoreTarget, source: RestoreSource, first: Command | None = None) -> Genesis:
     """Writes the complete directory under its temporary name, and returns its genesis.
 
     Raises the errors of `RestoreWriter` and of reading the source; the unfinished directory is then removed.
@@ -252,7 +252,7 @@ def settle(target: RestoreTarget) -> None:
 # -- the member's existing directory as a source ----------------------------------------------------------------------
 
 
-def member_source(target: RestoreTarget, storage: FileStorage) -> Source:
+def member_source(target: RestoreTarget, storage: FileStorage) -> RestoreSource:
     """Returns all that the member's old directory holds. `storage` must stay open. Raises `RecoveryRejected`."""
     old, snapshot = storage.recovered, storage.recovered.snapshot
     if old.genesis is None:
@@ -275,7 +275,7 @@ def member_source(target: RestoreTarget, storage: FileStorage) -> Source:
     covered = GENESIS_ID if snapshot is None else snapshot.last
     entries = [entry for entry in old.entries if entry.index > covered.index]
     last = entries[-1].id if entries else covered
-    return Source(old.genesis, slots, snapshot, chunks(), entries, old.hard_state.term, last)
+    return RestoreSource(old.genesis, slots, snapshot, chunks(), entries, old.hard_state.term, last)
 
 
 def configuration_of(recovered: Recovered, genesis: Genesis) -> Configuration:

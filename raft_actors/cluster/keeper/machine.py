@@ -383,7 +383,7 @@ class _Transition:
         self.actions.append(do.RecordRecovery(record))
 
     def _may_reject(self, error: RaftActorsError) -> bool:
-        """A recovery keeps trying, because nobody may be there to start again, unless another cluster has the group."""
+        """A recovery keeps trying, because it may have no caller, unless another cluster has taken the archive."""
         return self.state.recovery is None or isinstance(error, ArchiveInUse)
 
     # -- while no configuration is known: admitting the start ---------------------------------------------------------

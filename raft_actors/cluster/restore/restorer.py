@@ -72,7 +72,7 @@ from raft_actors.storage.inspection import (
     peek_identity,
     quarantine,
 )
-from raft_actors.storage.restoring import RestoreTarget, Source
+from raft_actors.storage.restoring import RestoreTarget, RestoreSource
 from raft_actors.storage.wal import FileStorage
 
 T = TypeVar("T")
@@ -158,7 +158,7 @@ class Restorer:
         self._options = options
         self._archive = options.archive and replace(options.archive, about=about_this_cluster())
         self._aim_at(MemberId(0), RESTORING_SUFFIX)
-        self._source: Source | None = None
+        self._source: RestoreSource | None = None
         """None for an archive, whose restore point is opened again for each attempt."""
         self._old: FileStorage | None = None
         """The member's old directory, if that is the source. It stays locked until it is quarantined."""
@@ -301,12 +301,12 @@ class Restorer:
             suffix=suffix,
         )
 
-    def _open_old(self) -> Source:
+    def _open_old(self) -> RestoreSource:
         with self._named_failures():
             self._old = open_old_directory(self._options, self._target)
         return restoring.member_source(self._target, self._old)
 
-    def _acquire_for(self, source: Source) -> None:
+    def _acquire_for(self, source: RestoreSource) -> None:
         self._source = source
         if self._archive is not None:
             self.probe([this_node()])
@@ -372,7 +372,7 @@ class Restorer:
         succession = self._succession(found.listing.next_number - point.generation.number, has_survivors=False)
         return self._stage(self._open_point(self._other_bucket, plan), succession)
 
-    def _stage(self, source: Source, succession: Succession | None) -> bytes:
+    def _stage(self, source: RestoreSource, succession: Succession | None) -> bytes:
         commands: list[bytes] = self._options.application.first_commands(succession)
         first = Command(data=join_batches([raw_batch(commands)])) if commands else None
         with self._named_failures():
@@ -566,7 +566,7 @@ class Restorer:
         written = format_time(found.written_us(point))
         return members, (*plan.warnings, f"restored from {found.uri}: the point {point.name}, written at {written}")
 
-    def _open_point(self, bucket: Bucket, plan: StartPlan) -> Source:
+    def _open_point(self, bucket: Bucket, plan: StartPlan) -> RestoreSource:
         found, point = plan.restored()
         self._activity = activity = f"downloading {found.uri}"
         return archive_source(self._options, PointReader(bucket, found, point, partial(self._report, activity)))

@@ -1,4 +1,4 @@
-"""Reads each of the three sources of a restore as a `Source`: the archive, a backup, and a member's old directory.
+"""Reads each source of a restore as a `RestoreSource`: the archive, a backup, or a member's old directory.
 
 See also: the steps that are the same for all sources (restorer.py), the layout of the directory that they write
           (raft_actors/storage/restoring.py).
@@ -20,7 +20,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, RaftActorsError, RecoveryRejected
 from raft_actors.storage.backups import header_of
 from raft_actors.storage.inspection import peek_identity, read_settings
-from raft_actors.storage.restoring import RestoreTarget, Source
+from raft_actors.storage.restoring import RestoreTarget, RestoreSource
 from raft_actors.storage.wal import FileStorage
 
 T = TypeVar("T")
@@ -30,17 +30,17 @@ LOCK_WAIT_S: Final = 15.0
 LOCK_POLL_S: Final = 0.1
 
 
-def archive_source(options: GroupOptions, reader: PointReader) -> Source:
+def archive_source(options: GroupOptions, reader: PointReader) -> RestoreSource:
     """Reads only the restore point's header at once. Raises the errors of `PointReader` and `judge_archive`."""
     header = complete(reader.header())
     count = judge_archive(options, header.genesis.settings, header.meta.configuration)
     entries = chain.from_iterable(_blocking(reader.entries()))
-    return Source(header.genesis, _slots(count), header.meta, _blocking(reader.chunks()), entries)
+    return RestoreSource(header.genesis, _slots(count), header.meta, _blocking(reader.chunks()), entries)
 
 
-def backup_source(options: GroupOptions, header: bytes, chunks: Iterable[bytes]) -> Source:
+def backup_source(options: GroupOptions, header: bytes, chunks: Iterable[bytes]) -> RestoreSource:
     decoded = header_of(header)
-    return Source(decoded.genesis, _slots(options.members), decoded.meta, chunks)
+    return RestoreSource(decoded.genesis, _slots(options.members), decoded.meta, chunks)
 
 
 def open_old_directory(options: GroupOptions, target: RestoreTarget) -> FileStorage:

@@ -44,7 +44,7 @@ from raft_actors.errors import (
     RecoveryRejected,
 )
 from raft_actors.storage.inspection import Holds, inspect_directory, quarantine
-from raft_actors.storage.restoring import Source
+from raft_actors.storage.restoring import RestoreSource
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.support import error_cases
@@ -499,7 +499,7 @@ class TestARejection:
 
 def acquire_for(generation: Restorer, cluster_id: bytes, last: EntryId | None) -> None:
     genesis = Genesis(cluster_id=cluster_id, group="g", configuration=voters(1), settings=b"")
-    generation._acquire_for(Source(genesis, [FIRST], None, (), last=last))
+    generation._acquire_for(RestoreSource(genesis, [FIRST], None, (), last=last))
 
 
 class TestAStateFromElsewhere:
