@@ -72,7 +72,7 @@ from raft_actors.storage.inspection import (
     peek_identity,
     quarantine,
 )
-from raft_actors.storage.restoring import RestoreTarget, RestoreSource
+from raft_actors.storage.restoring import RestoreSource, RestoreTarget
 from raft_actors.storage.wal import FileStorage
 
 T = TypeVar("T")

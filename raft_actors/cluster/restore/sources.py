@@ -20,7 +20,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, RaftActorsError, RecoveryRejected
 from raft_actors.storage.backups import header_of
 from raft_actors.storage.inspection import peek_identity, read_settings
-from raft_actors.storage.restoring import RestoreTarget, RestoreSource
+from raft_actors.storage.restoring import RestoreSource, RestoreTarget
 from raft_actors.storage.wal import FileStorage
 
 T = TypeVar("T")
