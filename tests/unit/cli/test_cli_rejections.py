@@ -135,7 +135,7 @@ def commands_of(group: click.Group, *words: str) -> Iterator[tuple[tuple[str, ..
 VERBS = {
     *("Add", "Analyze", "Append", "Check", "Compare", "Count", "Delete", "Export", "Import", "Inspect", "List"),
     *("Measure", "Print", "Promote", "Rebuild", "Release", "Remove", "Replace", "Restart", "Run", "Save", "Set"),
-    *("Show", "Start", "Stop", "Transfer", "Upload", "Write"),
+    *("Show", "Spread", "Start", "Stop", "Transfer", "Upload", "Write"),
 }
 """The verbs with which a command's summary may begin. Add one if a new command needs it."""
 
