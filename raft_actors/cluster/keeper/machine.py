@@ -571,10 +571,15 @@ class _Transition:
         This happens when nodes with empty disks take over the labels or addresses of the old nodes. The members now
         look new, but a group must have existed, because a group is created as soon as all members run. The old disks
         may still return.
+
+        If an actor has an id beyond those of a new group, a member was moving. Its empty successor has kept its node,
+        so one member that ran elsewhere is enough.
         """
         alive = {node.node_id for node in self.state.actors.nodes}
         states = map(self.state.check.actor_states.get, self.state.check.descriptions)
-        return all(state is not None and state.ran_on - alive for state in states)
+        moved = [state is not None and not state.ran_on <= alive for state in states]
+        was_moving = any(member_id >= self._options.members for member_id in self.state.actors.members)
+        return all(moved) or (was_moving and (any(moved) or bool(self.state.actors.displaced)))
 
     def _create_group(self, reports: Sequence[NodeReport]) -> None:
         """Makes the empty members a new group, unless the group has data or once had data.
@@ -633,7 +638,7 @@ class _Transition:
             self._finish()
 
     def _does_majority_run(self, configuration: Configuration | None, slow: Iterable[MemberId] = ()) -> bool:
-        """Of the members in `slow`, those that have not answered are taken to run."""
+        """A member in `slow` that has not answered is taken to run."""
         running = {
             member_id
             for member_id, each in self.state.check.descriptions.items()

@@ -59,7 +59,7 @@ CHANGING: Final = "the keeper cannot change the members"
 REPORT_TTL_S: Final = 5.0
 """Seconds for which a node's report is used to choose nodes."""
 FREE_REPORT_TTL_S: Final = 600.0
-"""The same for a healthy node without a member. Frequent probes would keep that node from being scaled down."""
+"""`REPORT_TTL_S` for a healthy node without a member. Frequent probes would keep it from being scaled down."""
 
 WhyUnfit: TypeAlias = Callable[[RayNode, Sequence[RayNode]], str | None]
 """Returns why no member may join on a node, given the nodes of the other members. May raise `Undecided`."""
@@ -73,7 +73,7 @@ def make_leave(actors: Actors, going: Collection[MemberId], successors: Sequence
         actors.restart_application(member_id)
 
 
-class Ports:
+class ReconcilerPorts:
     """The reconciler's clock and its calls to Ray, apart from those in `Actors`. The simulation replaces them."""
 
     def __init__(self, options: GroupOptions) -> None:
@@ -111,13 +111,13 @@ class Reconciler:
         actors: Actors,
         failures: Failures,
         why_unfit: WhyUnfit | None = None,
-        ports: Ports | None = None,
+        ports: ReconcilerPorts | None = None,
     ) -> None:
         self._why_unfit = why_unfit
         self._failures = failures
         self._options = options
         self._actors = actors
-        self._ports = ports or Ports(options)
+        self._ports = ports or ReconcilerPorts(options)
         self._nodes: Sequence[RayNode] = ()
         self._explained: set[int] = set()
         """The indexes of the configurations that this check has observed or created. After anybody else's change, its
@@ -195,7 +195,7 @@ class Reconciler:
         self._pace(steps, view, is_urgent=is_urgent)
         return decision.leaving
 
-    def _decide(self, view: Membership, sites: Mapping[MemberId, repairs.Site]) -> repairs.Decision:
+    def _decide(self, view: Membership, sites: Mapping[MemberId, repairs.Site]) -> repairs.RepairPlan:
         situation = repairs.Situation(
             options=self._options,
             view=view,
@@ -313,8 +313,8 @@ class Reconciler:
         return not any(names(requested_node, node) for node in self._nodes if node.node_id == description["node_id"])
 
     def _has_outlived_its_node(self, member_id: MemberId) -> bool:
-        """Whether Ray has moved the peer to a node that took over a dead node's address. Nobody has chosen that node:
-        it may have another member, or the wrong kind of disk."""
+        """Whether Ray has moved the peer to a node that took over a dead node's address. The keeper has not chosen that
+        node: it may have another member, or the wrong kind of disk."""
         actor = self._actors.state(member_id)
         earlier = {self._where.get(member_id), *(() if actor is None else actor.ran_on)}
         return not earlier <= {None, *(node.node_id for node in self._nodes)}
@@ -354,7 +354,7 @@ class Reconciler:
 
     # -- steps ----------------------------------------------------------------------------------------------------
 
-    def _change_next(self, decision: repairs.Decision, steps: Sequence[plan.Step], view: Membership) -> bool:
+    def _change_next(self, decision: repairs.RepairPlan, steps: Sequence[plan.Step], view: Membership) -> bool:
         """Asks the leader for the most urgent change or transfer, if any. Returns whether to decide again at once."""
         if (to := decision.next_leader) is not None:
             answer = self._ask_leader(view, partial(TransferRequested, to=to.directory_id))
@@ -370,7 +370,7 @@ class Reconciler:
         return not view.committed if change is None else isinstance(self._change(change, view), ChangeStarted)
 
     def _start_and_stop_actors(
-        self, steps: Sequence[plan.Step], view: Membership, decision: repairs.Decision, descriptions: Descriptions
+        self, steps: Sequence[plan.Step], view: Membership, decision: repairs.RepairPlan, descriptions: Descriptions
     ) -> None:
         for line in view.lines:
             if line.voter:  # the node that was tried has worked

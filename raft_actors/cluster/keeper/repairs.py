@@ -1,6 +1,6 @@
 """Decides how a running group follows its nodes: which member moves or is replaced, and where a new member goes.
 
-Never:  side effects, a clock or Ray calls. reconciler.py gathers the `Situation`, and executes the `Decision`.
+Never:  side effects, a clock or Ray calls. reconciler.py gathers the `Situation`, and executes the `RepairPlan`.
 See also: filling an empty slot and promoting its learner (plan.py), the reasons (docs/internals/adr/0050).
 
 For example, Ray drains the node of member 2. The keeper adds the empty slot 3 as the *target* of a *move* whose
@@ -88,7 +88,7 @@ class Situation:
     requests: Mapping[MemberId, str | None] = field(default_factory=dict)
     """The empty slots that a user is waiting for, each with the node that the user has chosen, if any."""
     lost_before: Collection[DirectoryId] = ()
-    """`Decision.lost` of the previous check. A leader that has stalled briefly sees all members as silent."""
+    """`RepairPlan.lost` of the previous check. A leader that has stalled briefly sees all members as silent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ class Repair:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Decision:
+class RepairPlan:
     """What the keeper does in this check, in addition to `plan.next_steps`."""
 
     repair: Repair | None = None
@@ -115,7 +115,7 @@ class Decision:
     """The directories of the members that are due to be replaced."""
 
 
-def decide(situation: Situation) -> Decision:
+def decide(situation: Situation) -> RepairPlan:
     """Returns the next repair, and the nodes for new members."""
     return _Planner(situation).decision()
 
@@ -151,13 +151,13 @@ class _Planner:
         is_crowded = self._spread() < self._target_spread() and self._has_free_machine()
         return bool(self._unfilled() or self._lost or self._unmoved() or is_crowded)
 
-    def decision(self) -> Decision:
+    def decision(self) -> RepairPlan:
         self._choose_homes()
         repair = next(self._repairs(), None) if self._view.committed else None
         next_leader = self._next_leader(repair)
         if repair is not None and self._removes_leader(repair):
             repair = None  # the leader's clients would get no answer, so its successor makes this change
-        return Decision(
+        return RepairPlan(
             repair=repair,
             next_leader=next_leader,
             homes={member_id: self._homes[member_id] for member_id in self._unfilled() if member_id in self._homes},

@@ -16,7 +16,7 @@ from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper import actor as shell
 from raft_actors.cluster.keeper import machine
 from raft_actors.cluster.keeper import observations as seen
-from raft_actors.cluster.keeper.reconciler import CHANGE_TIMEOUT_S, Ports, Reconciler
+from raft_actors.cluster.keeper.reconciler import CHANGE_TIMEOUT_S, Reconciler, ReconcilerPorts
 from raft_actors.cluster.keeper.state import KeeperState, Stage
 from raft_actors.cluster.nodes import PROBE_TIMEOUT_S, ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.core.events import TransferRequested
@@ -24,6 +24,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.failures import Failures
 from raft_actors.peer.membership import Membership
 from raft_actors.protocol.entries import encode_configuration
+from tests.simulation.keeper.checks import Violation
 from tests.simulation.repairs.checks import Checks
 from tests.simulation.repairs.cluster import Actor
 
@@ -33,7 +34,11 @@ if TYPE_CHECKING:
 _encoded = lru_cache(maxsize=64)(encode_configuration)
 
 
-class Keeper(Actors, Ports):
+class NewStart(Exception):
+    """No member has actors, and the keeper turns to the archive. tests/simulation/keeper covers what follows."""
+
+
+class Keeper(Actors, ReconcilerPorts):
     def __init__(self, world: World) -> None:
         self._world, self._cluster, self._group_model = world, world.cluster, world.group
         self._random = world.random
@@ -90,8 +95,12 @@ class Keeper(Actors, Ports):
                 self.end(member_id)
             case do.Evacuate(going, successors):
                 self._evacuate(going, successors)
-            case do.ReviewArchive(reports):
-                return seen.ArchiveReviewed(reports)
+            case do.RecordGeneration() | do.SendGenesis() if self.machine_state.configuration is None:
+                raise Violation("the keeper creates a new, empty group")
+            case do.SendGenesis():
+                return seen.GenesisAnswered("the model has no such call")
+            case do.ReviewArchive():
+                raise NewStart
             case do.AskIfRestarted():
                 return seen.RestartKnown(True)
             case _:
@@ -216,7 +225,7 @@ class Keeper(Actors, Ports):
         self._kill(member_id)
         self._world.moment("ended")
 
-    # -- `Ports` ------------------------------------------------------------------------------------------------------
+    # -- `ReconcilerPorts` ---------------------------------------------------------------------------------------------
 
     def now_s(self) -> float:
         return self._cluster.now_s

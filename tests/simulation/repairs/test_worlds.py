@@ -28,6 +28,11 @@ def test_the_rules_hold_and_the_group_becomes_whole() -> None:
     assert {name.split()[0] for name in counts} >= {"crash", "stall"}
 
 
+def test_an_empty_successor_does_not_make_a_lost_group_look_new() -> None:
+    """The only voter's node is followed by an empty one, while its successor starts and the keeper restarts."""
+    assert World(318).run().counts["crash at describe"], "the world has changed: find another seed"
+
+
 def test_a_seed_is_a_world() -> None:
     first, again, other = (World(seed).run().cluster.trace for seed in (5, 5, 6))
     assert first == again != other

@@ -28,7 +28,7 @@ from raft_actors.storage.wal import FileStorage
 from tests.simulation.keeper.checks import Violation, require
 from tests.simulation.repairs.cluster import Actor, Cluster, Directory, Machine
 from tests.simulation.repairs.group import Group
-from tests.simulation.repairs.keeper import Keeper
+from tests.simulation.repairs.keeper import Keeper, NewStart
 from tests.unit.cluster.options import options_of
 
 WHOLE_S = 300.0
@@ -129,6 +129,9 @@ class World:
                     break
             else:
                 self._require_rest()
+        except NewStart:
+            require(not self.group.has_quorum, "the keeper starts a running group again")
+            self.counts["the majority is lost"] += 1
         except Violation as violation:
             options = f"replace_after_s={self.options.replace_after_s} archive={self.options.archive is not None}"
             trace = "\n".join(self.cluster.trace[-70:])

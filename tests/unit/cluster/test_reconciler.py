@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raft_actors.cluster.actors import Actors
-from raft_actors.cluster.keeper.reconciler import Ports, Reconciler
+from raft_actors.cluster.keeper.reconciler import Reconciler, ReconcilerPorts
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.core.entries import Move
 from raft_actors.core.events import AddMember, Annotate, Promote, RemoveMember
@@ -28,7 +28,7 @@ def machine(letter: str) -> RayNode:
     return RayNode(node_id=f"node-{letter}", address=f"machine-{letter}", labels={})
 
 
-class Played(Actors, Ports):
+class Played(Actors, ReconcilerPorts):
     """A group whose leader does at once what it is asked, on nodes whose disks keep what was written."""
 
     def __init__(self, nodes: Sequence[RayNode]) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from raft_actors.cluster.annotations import Annotations
-from raft_actors.cluster.keeper.repairs import Decision, Site, Situation, decide, needs_survey
+from raft_actors.cluster.keeper.repairs import RepairPlan, Site, Situation, decide, needs_survey
 from raft_actors.cluster.nodes import MARKET_TYPE_LABEL, NodeReport, RayNode
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Move
@@ -166,7 +166,7 @@ def situation(nodes: str, members: str, others: dict[str, Any] | None = None) ->
     return replace(result, reports=reports) if needs_survey(result) else result
 
 
-def in_words(decision: Decision) -> str:
+def in_words(decision: RepairPlan) -> str:
     words = []
     if (repair := decision.repair) is not None:
         match repair.change:
