@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from raft_actors.cluster.descriptions import Descriptions
+from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
@@ -167,6 +168,13 @@ class RecordGeneration:
 
 
 @dataclass(frozen=True, slots=True)
+class RecordCluster:
+    """Store with Ray's head which cluster this start has resumed or restored. Every later `ActorsListed` names it."""
+
+    cluster: str | None
+
+
+@dataclass(frozen=True, slots=True)
 class PollGeneration:
     """Ask the members whether the new generation is complete: `GenerationPolled`."""
 
@@ -178,6 +186,21 @@ class UpdateArchiveOptions:
     """Update the archive options for new peers with what the running peers know."""
 
     descriptions: Descriptions
+
+
+# -- recovering from the loss of a majority (recovery.py) -------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class AskForQuorum:
+    """Ask all peers whether a majority confirms a leader: `QuorumKnown`."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecordRecovery:
+    """Store this record with Ray's head. Every later `ActorsListed` holds it, also after the keeper has crashed."""
+
+    record: RecoveryRecord
 
 
 # -- the keeper itself ------------------------------------------------------------------------------------------------
@@ -229,8 +252,11 @@ Action: TypeAlias = (
     | ApplyArchive
     | ReleaseArchive
     | RecordGeneration
+    | RecordCluster
     | PollGeneration
     | UpdateArchiveOptions
+    | AskForQuorum
+    | RecordRecovery
     | Warn
     | FinishCheck
     | Stop

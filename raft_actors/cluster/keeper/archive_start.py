@@ -4,9 +4,9 @@ Before any member exists, the keeper compares the data directories on the nodes 
 local data, restores the archive, or creates an empty group. To write to the archive, the start acquires ownership of
 it, which begins a new generation.
 
-Never:  a call to the bucket, because the keeper's node may lack the credentials or the mount. A helper actor,
-        `NewGeneration`, makes those calls on a member's node. Nor a decision while any member has an actor: the group
-        is running then, and its own keeper would supersede it.
+Never:  a call to the bucket, because the keeper's node may lack the credentials or the mount. The restorer makes
+        those calls on a member's node. Nor a decision while any member has an actor: the group is running then, and its
+        own keeper would supersede it.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from typing import Any, Final, NamedTuple
 import ray
 from ray.exceptions import RayTaskError
 
-from raft_actors.archive.starting import Action, LocalData
+from raft_actors.archive.starting import Action, LocalData, Survivor
 from raft_actors.cluster import placement
 from raft_actors.cluster.actors import ask_members
 from raft_actors.cluster.keeper import admission
-from raft_actors.cluster.keeper.observations import ArchiveReviewed
+from raft_actors.cluster.keeper.observations import ArchiveAcquired, ArchiveReviewed
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.nodes import (
     NOT_READ,
@@ -44,12 +44,12 @@ from raft_actors.cluster.nodes import (
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
 from raft_actors.cluster.restore import probing
-from raft_actors.cluster.restore.new_generation import Decision, NewGeneration, about_this_cluster
+from raft_actors.cluster.restore.restorer import Decision, RayRestorer, about_this_cluster
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
-from raft_actors.errors import BucketError, BucketUnsupported, RaftActorsError
+from raft_actors.errors import ArchiveInUse, BucketError, BucketUnsupported, RaftActorsError
 from raft_actors.network.actors import answer_of, begin, wait_for_all
 from raft_actors.network.head import ask_head
 from raft_actors.storage.inspection import Holds
@@ -63,7 +63,7 @@ STALLED_S: Final = 90.0
 """After this many seconds without progress, a step's time counts towards the start's timeout again. A single call to
 the bucket times out sooner."""
 STEP_S_MAX: Final = 600.0
-"""After this many seconds without progress, the helper actor is killed and the start is retried."""
+"""After this many seconds without progress, the restorer is killed and the start is retried."""
 READ_S: Final = 120.0
 """Seconds that a node may take to read its data directories. A node that takes longer is asked again."""
 POLL_S: Final = 0.1
@@ -80,6 +80,7 @@ class LocalState(NamedTuple):
     is_opaque: bool
     """Whether so many directories are unreadable that they could be a majority of the group, possibly one that is still
     in use. The members that open those directories will report the cause."""
+    survivors: list[Survivor]
 
 
 def local_state(held: Sequence[Held], contents: Sequence[Holds | str], members: int) -> LocalState:
@@ -97,7 +98,23 @@ def local_state(held: Sequence[Held], contents: Sequence[Holds | str], members: 
     unreadable = {found.directory_id for _, found in directories.get(None, [])}
     clusters = [_local_data(cluster_id, logs, unreadable) for cluster_id, logs in readable.items()]
     is_opaque = len(directories.get(None, [])) >= majority(members) and not any(each.has_majority for each in clusters)
-    return LocalState(directories, clusters, is_opaque)
+    return LocalState(directories, clusters, is_opaque, list(_survivors(held, contents)))
+
+
+def _survivors(held: Sequence[Held], contents: Sequence[Holds | str]) -> Iterator[Survivor]:
+    """Skips a member that was removed, or that has stopped after a failure, because its state may have diverged."""
+    for position, ((_, found), holds) in enumerate(zip(held, contents, strict=True)):
+        if isinstance(holds, str) or holds.cluster is None or holds.configuration is None:
+            continue
+        if holds.stopped is None and holds.configuration.find(found.member_id) is not None:
+            yield Survivor(
+                member_id=found.member_id,
+                position=position,
+                members=len(holds.configuration.slots()),
+                cluster_id=bytes.fromhex(holds.cluster),
+                last=holds.last,
+                starts=holds.starts,
+            )
 
 
 def _local_data(
@@ -165,15 +182,16 @@ class ArchiveStart:
     three raises `Undecided` if the keeper should try again, or the error that rejects the start.
     """
 
-    def __init__(self, options: GroupOptions, stop: threading.Event) -> None:
+    def __init__(self, options: GroupOptions, stop: threading.Event, *, is_recovery: bool = False) -> None:
         location = options.archive or options.restore_from
         assert location is not None, "ArchiveStart requires storage_path or restore_from"
         self._options, self._archive, self._stop = options, options.archive, stop
+        self._is_recovery = is_recovery
         self._uri = location.uri(options.group)
         self._earlier_starts: Mapping[str, EntryId] = {}
         """The earlier starts that ran on the local data being resumed, each with its last log entry."""
-        self._helper: Any = None
-        """The `NewGeneration` actor, which dies with the keeper. It outlives `apply` only for a new, empty group, to
+        self._restorer: Any = None
+        """The `Restorer` actor, which dies with the keeper. It outlives `apply` only for a new, empty group, to
         hold ownership of the archive until `begin_new_group`."""
         self._probed: set[str] = set()
         """Ids of the nodes that have just passed the start's probe."""
@@ -190,6 +208,8 @@ class ArchiveStart:
         self._findings: ReviewFindings | None = None
         """None if the members start without a decision about the archive."""
         self.decision: Decision | None = None
+        self.cluster: str | None = None
+        """The id of the cluster that `apply` has made the archive's newest generation, in hexadecimal."""
         self.warnings: list[str] = []
         self.is_pending = False
         """Whether the start must still wait for the new generation. `why_pending` lists the reasons."""
@@ -222,7 +242,7 @@ class ArchiveStart:
     def review(self, reports: Sequence[NodeReport]) -> ArchiveReviewed:
         """Compares the local data with the archive, and changes neither."""
         self.abandon()
-        self.decision, self.is_pending, self._findings = None, False, None
+        self.decision, self.cluster, self.is_pending, self._findings = None, None, False, None
         self.progress = self._waited_for or f"reading {self._uri}"
         self._waited_for = None
         with self._released_on_failure():
@@ -255,29 +275,29 @@ class ArchiveStart:
             return ArchiveReviewed(reports)
         restored = None
         if preview.action is Action.RESTORE:
-            if held and not resumable and options.own_point is None:
+            if self._is_recovery:  # the keeper has waited for dead nodes, but a survivor may be slow or still locked
+                if None in local.directories or not all(report.answered for report in reports):
+                    self._wait_for_a_majority(reports)
+            elif held and not resumable and options.own_point is None:
                 self._wait_for_a_majority(reports)
             restored = replace(options, members=preview.members)
-            if (first := self._first_nodes(restored, reports)) != nodes:
+            source = [] if preview.survivor is None else [held[preview.survivor.position][0]]
+            if (first := _distinct([*source, *self._first_nodes(restored, reports)])) != nodes:
                 preview = self._preview(first, local, may_resume=False)
         elif preview.action is Action.CREATE and options.restore_point is not None:
             raise admission.nothing_to_resume(options, reports)
         outdated = outdated_directories(local, preview)
         self._findings = ReviewFindings(reports, held, local, outdated, preview)
-        return ArchiveReviewed(_without(reports, outdated), restored)
+        return ArchiveReviewed(placement.without(reports, outdated), restored)
 
-    def acquire(self) -> bool:
-        """Acquires ownership of the archive, which makes the decision final. Returns whether it is to restore."""
+    def acquire(self) -> ArchiveAcquired:
+        """Acquires ownership of the archive, which makes the decision final."""
         if self._findings is None:
-            return False
+            return ArchiveAcquired(restores=False)
         reports, _, local, _, preview = self._findings
         with self._released_on_failure():
             decision = self._call("acquire_ownership")
-            if (decision.action, decision.cluster_id, decision.is_new) != (
-                preview.action,
-                preview.cluster_id,
-                preview.is_new,
-            ):
+            if _outline(decision) != _outline(preview):
                 raise Undecided(f"the archive at {self._uri} has changed meanwhile; checking it again")
             if decision.action is not Action.RESUME and _node_ids(reports) != {node.node_id for node in live_nodes()}:
                 # The next attempt acquires ownership again, without waiting for the ownership acquired here to expire.
@@ -286,7 +306,10 @@ class ArchiveStart:
             (data.starts for data in local.clusters if data.cluster_id == decision.cluster_id), {}
         )
         self._findings = self._findings._replace(decision=decision)
-        return decision.action is Action.RESTORE
+        cluster_id = decision.source_cluster_id or decision.cluster_id
+        return ArchiveAcquired(
+            decision.action is Action.RESTORE, cluster_id.hex() if cluster_id else None, decision.loss
+        )
 
     def apply(self) -> None:
         """Quarantines every directory that the members must not open, and restores the archive if that was decided."""
@@ -307,15 +330,22 @@ class ArchiveStart:
         """Releases ownership before the keeper reports the failure, because a rejected caller kills the keeper."""
         try:
             yield
-        except BaseException:
+        except BaseException as failure:
             self.release()
+            is_here = isinstance(failure, ArchiveInUse) and failure.details.get("about") == about_this_cluster()
+            if self._is_recovery and is_here:
+                raise Undecided(
+                    f"the lost members still write to {self._uri}, although Ray reports their nodes dead: the recovery "
+                    "continues once those machines or their processes have stopped"
+                ) from failure
             raise
 
     def _carry_out(self, decision: Decision, held: Sequence[Held], outdated: Sequence[Held]) -> None:
         """Applies the decision. Writes the generation's record before any rename (hazards.md#archive-ahead)."""
+        cluster_id = decision.cluster_id
         if decision.action is Action.RESTORE:
             self.progress = f"downloading {self._uri}"
-            cluster_id = self._call("download")
+            cluster_id = self._call("stage")
             self._require_no_more_data(held)
             self._call("begin", cluster_id)
         elif decision.action is Action.ADOPT:
@@ -323,17 +353,18 @@ class ArchiveStart:
         self._warn(*decision.warnings)
         if not decision.is_new:
             self._warn_of_an_unread_source()
-        for node, found in outdated:
-            if quarantined := quarantine_on(node, self._options.group, found, permanently=True):
-                self._warn(
-                    f"the old data of member {found.member_id} is kept in {node.address}:{quarantined}; delete it "
-                    "when you no longer need it"
-                )
-        if decision.action is Action.RESTORE:
-            self._call("settle")
+        source = None if decision.survivor is None else held[decision.survivor.position]
+        for each in outdated:
+            if each != source:  # the restorer replaces its source in one call
+                self._warn_of_old_data(each, quarantine_on(each[0], self._options.group, each[1], permanently=True))
+        if decision.action is Action.RESTORE and (quarantined := self._call("settle")) and source is not None:
+            self._warn_of_old_data(source, quarantined)
+        if decision.loss is not None:
+            LOG.warning("group=%s %s", self._options.group, decision.loss)
         if decision.action is not Action.CREATE:
-            self._end_helper()
+            self._end_restorer()
         self.decision = decision
+        self.cluster = None if cluster_id is None or decision.generation is None else cluster_id.hex()
         self.is_pending = decision.needs_flush or decision.action is Action.RESTORE
         self.excuses.begin()
 
@@ -350,7 +381,7 @@ class ArchiveStart:
         Returns False if this keeper does not own the archive, because Ray restarted the keeper or another start has
         acquired ownership. The caller must then kill the empty members and start over.
         """
-        if self._helper is None:
+        if self._restorer is None:
             return False
         try:
             self._call("begin", cluster_id)
@@ -364,22 +395,23 @@ class ArchiveStart:
             return False
         finally:
             self.progress = None
-        self._end_helper()
+        self._end_restorer()
         return True
 
     def abandon(self) -> None:
         """Releases ownership of the archive if the start stopped before it began a generation."""
-        if self._helper is not None:
-            answer_of(begin(self._helper, "release"), RELEASE_S)
-            self._end_helper()
+        if self._restorer is not None:
+            answer_of(begin(self._restorer, "release"), RELEASE_S)
+            self._end_restorer()
 
     def _preview(self, nodes: Sequence[RayNode], local: LocalState, *, may_resume: bool) -> Decision:
-        """Probes the archive from `nodes`, and returns the decision that a helper on the first node would make.
+        """Probes the archive from `nodes`, and returns the decision that a restorer on the first node would make.
 
         If the probe fails on every node, the bucket itself is failing. Local data that can resume then does so anyway.
         """
         self.abandon()
-        self._helper = self._new_helper(nodes[0])
+        self._restorer = self._new_restorer(nodes[0])
+        survivors = local.survivors if self._is_recovery else None
         try:
             self._call("probe", nodes)
         except BucketError as failure:
@@ -388,7 +420,7 @@ class ArchiveStart:
                 raise
             if self._call("any_passes", nodes[1:]):
                 raise
-            decision: Decision = self._call("preview", local.clusters)
+            decision: Decision = self._call("preview", local.clusters, survivors)
             if decision.action is not Action.RESUME:
                 raise
             if decision.is_checked:
@@ -398,7 +430,7 @@ class ArchiveStart:
                 )
             return decision
         self._probed = {node.node_id for node in nodes}
-        decision = self._call("preview", local.clusters)
+        decision = self._call("preview", local.clusters, survivors)
         return decision
 
     def _first_nodes(self, options: GroupOptions, reports: Sequence[NodeReport]) -> list[RayNode]:
@@ -442,13 +474,13 @@ class ArchiveStart:
                 self.excuses.note(None)
 
     def _call(self, step: str, *arguments: Any) -> Any:
-        """Calls the helper's method `step`, and reports its progress while waiting. Raises the method's own error."""
-        ref = getattr(self._helper, step).remote(*arguments)
+        """Calls the restorer's method `step`, and reports its progress while waiting. Raises the method's own error."""
+        ref = getattr(self._restorer, step).remote(*arguments)
         self.excuses.begin()
         while not ray.wait([ref], timeout=POLL_S)[0]:
             if self._stop.is_set():
                 raise Undecided("the group is being shut down")
-            sentence = answer_of(begin(self._helper, "progress"), ASK_S)
+            sentence = answer_of(begin(self._restorer, "activity"), ASK_S)
             self.progress = sentence or self.progress
             if self.excuses.note(self.progress) > STEP_S_MAX:
                 raise TimeoutError(
@@ -460,13 +492,13 @@ class ArchiveStart:
         except RayTaskError as failure:
             raise failure.cause if isinstance(failure.cause, RaftActorsError) else failure from None
 
-    def _new_helper(self, node: RayNode) -> Any:
+    def _new_restorer(self, node: RayNode) -> Any:
         where = there(node.node_id)
-        return ask_head(lambda: RayNewGeneration.options(**where).remote(self._options), once=True)
+        return ask_head(lambda: RayRestorer.options(**where).remote(self._options), once=True)
 
-    def _end_helper(self) -> None:
-        ray.kill(self._helper)
-        self._helper = None
+    def _end_restorer(self) -> None:
+        ray.kill(self._restorer)
+        self._restorer = None
 
     def _warn_of_an_unread_source(self) -> None:
         """Warns that `restore_from` was ignored. A restore test that reused old data would prove nothing."""
@@ -474,6 +506,13 @@ class ArchiveStart:
             self._warn(
                 f"the store exists already, so restore_from={source.storage_path!r} was not read: to restore from "
                 "there, use a new name or delete the store's data first"
+            )
+
+    def _warn_of_old_data(self, held: Held, quarantined: str | None) -> None:
+        if quarantined is not None:
+            self._warn(
+                f"the old data of member {held[1].member_id} is kept in {held[0].address}:{quarantined}; delete it "
+                "when you no longer need it"
             )
 
     def _warn(self, *sentences: str) -> None:
@@ -554,9 +593,9 @@ def outdated_directories(local: LocalState, decision: Decision) -> list[Held]:
     return [each for cluster_id, held in local.directories.items() if cluster_id not in kept for each in held]
 
 
-def _without(reports: Sequence[NodeReport], held: Sequence[Held]) -> list[NodeReport]:
-    gone = {found for _, found in held}
-    return [replace(report, found=tuple(each for each in report.found if each not in gone)) for report in reports]
+def _outline(decision: Decision) -> tuple[object, ...]:
+    """Returns the parts of a decision that the keeper's review depends on."""
+    return decision.action, decision.cluster_id, decision.is_new, decision.survivor
 
 
 def _node_ids(reports: Sequence[NodeReport]) -> set[str]:
@@ -575,6 +614,3 @@ def _ask_for_a_node(pin: Mapping[str, Any]) -> Any:
 @TASK
 def _demand() -> None:
     """Does nothing."""
-
-
-RayNewGeneration: Any = ray.remote(num_cpus=0, max_concurrency=2)(NewGeneration)

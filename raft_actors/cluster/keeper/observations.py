@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeAlias
 
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
+from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.nodes import ActorState, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
@@ -46,6 +47,12 @@ class ActorsListed:
     """Members that have a usable peer and a usable server."""
     misplaced: Mapping[MemberId, Sequence[ActorState]] = field(default_factory=dict)
     """Unusable actors that still hold a member's actor names, for example because their node is gone."""
+    recovery: RecoveryRecord | None = None
+    """The latest recovery. It is read after the actors, so if it has old members, all these actors are old."""
+    cluster: str | None = None
+    """The id that `RecordCluster` has stored last."""
+    is_recovery_requested: bool = False
+    """Whether a start is waiting for a group that has lost its majority."""
 
     @property
     def displaced(self) -> set[MemberId]:
@@ -169,6 +176,10 @@ class ArchiveAcquired:
     """The reviewed decision is final, and the keeper owns the archive if the decision needs that."""
 
     restores: bool
+    cluster: str | None = None
+    """The id of the cluster whose data is resumed or restored, in hexadecimal."""
+    loss: str | None = None
+    """If a recovery restores the group: what it continues from, and what may be lost."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -179,6 +190,8 @@ class ArchiveApplied:
     """The options of the group, if it has been restored."""
     is_pending: bool
     """Whether the start must still wait for the new generation."""
+    cluster: str | None = None
+    """The id of the cluster that the new generation belongs to, in hexadecimal; None if there is none yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,6 +206,13 @@ class GenerationPolled:
     """Whether the start must still wait for the new generation."""
 
     is_pending: bool
+
+
+@dataclass(frozen=True, slots=True)
+class QuorumKnown:
+    """Whether a majority has just confirmed a leader."""
+
+    has_quorum: bool
 
 
 Observation: TypeAlias = (
@@ -214,4 +234,5 @@ Observation: TypeAlias = (
     | ArchiveApplied
     | GenerationRecorded
     | GenerationPolled
+    | QuorumKnown
 )
