@@ -116,7 +116,7 @@ build/floor.txt: pyproject.toml constraints.txt
 	mkdir -p build
 	sed "s/^ray==.*/ray==$$(sed -n 's/.*"ray>=\([0-9.]*\),.*/\1/p' pyproject.toml).*/" constraints.txt > $@
 
-test-libraries: build/libraries/.extras ## Test the store in Ray Data, Serve, Tune and Train, a submitted job and a notebook.
+test-libraries: build/libraries/.extras ## Test the store in Ray Data, Serve, Tune and Train, submitted jobs and a notebook.
 	build/libraries/bin/python -m pytest tests/integration/libraries
 
 build/libraries/.extras: pyproject.toml constraints.txt tests/integration/libraries/constraints.txt

@@ -12,10 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raft_actors.client.timeouts import limit_s
+from raft_actors.client.timeouts import finite_s, limit_s
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.group import MemberStatus, archive_problem, start_and_write, status_and_phase
-from raft_actors.cluster.caller.lifecycle import Progress, ignore_progress
+from raft_actors.cluster.caller.lifecycle import ASK_TIMEOUT_S, Progress, ignore_progress
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.options import (
@@ -140,6 +140,7 @@ def start(
         must_exist: Whether to raise `NotFound` instead of creating a new store, if the store is not running and has
             neither local data nor an archive.
         runtime_env: Ray runtime environment for the members. They do not inherit the runtime environment of this job.
+            Nodes that lack raft-actors get this process's copy without it.
         start_timeout_s: Seconds that the start may take; None means no limit. Time spent waiting for the archive's
             previous owner, or on a download that is making progress, is not included.
         on_progress: Called with a line such as "starting members: 2 of 3 ready" whenever the start advances.
@@ -260,7 +261,8 @@ class Status:
 
     @property
     def keeper_failure(self) -> str | None:
-        """The exception that keeps repeating in the keeper (the actor that restarts and replaces members), or None."""
+        """The exception that keeps repeating in the keeper (the actor that restarts and replaces members), or that
+        Ray's memory monitor has recently killed the keeper. None if all is well."""
         return next((member.keeper_failure for member in self.members), None)
 
     @property
@@ -278,11 +280,13 @@ class Status:
         return [member.row() for member in self.members]
 
 
-def status(name: str = "default") -> Status:
+def status(name: str = "default", *, timeout_s: float | None = ASK_TIMEOUT_S) -> Status:
     """Asks every member for its status.
 
     Args:
         name: The store's name.
+        timeout_s: Seconds to wait for the members. One that has not answered by then is reported as unreachable. None:
+            no limit.
 
     Returns:
         The members' reports, from which `leader` and `has_quorum` are derived.
@@ -292,7 +296,7 @@ def status(name: str = "default") -> Status:
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    members, keeper_phase = status_and_phase(name)
+    members, keeper_phase = status_and_phase(name, finite_s(limit_s(timeout_s)))
     return Status(name=name, members=members, keeper_phase=keeper_phase)
 
 

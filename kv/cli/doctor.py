@@ -13,12 +13,13 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 import ray
-from ray.exceptions import RayError
+from ray.exceptions import GetTimeoutError, OutOfMemoryError, RayError
 
 from raft_actors._version import __version__
 from raft_actors.client.discovery import group_options
@@ -29,6 +30,7 @@ from raft_actors.cluster.caller.group import (
     dropped_archive,
     group_status,
     low_priority,
+    memory_problem,
 )
 from raft_actors.cluster.keeper.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
@@ -51,9 +53,13 @@ NEARLY_FULL_SHARE: Final = 0.8
 ARCHIVE_LAG_S_MAX: Final = 60.0
 """The archive's lag in seconds, beyond `upload_every_s`, above which the doctor warns, like the alert."""
 CALL_COUNT: Final = 5
-CALL_TIMEOUT_S: Final = 3.0
-INSPECT_TIMEOUT_S: Final = 20.0
-OPTIONS_TIMEOUT_S: Final = 5.0
+EXAMINE_TIMEOUT_S: Final = 20.0
+STEP_SHARE: Final = 1 / 8
+"""The share of the timeout for each of four steps that only call running actors. The checks of the nodes have to start
+processes, and get all the remaining time."""
+STEP_S: Final = STEP_SHARE * EXAMINE_TIMEOUT_S
+SURVEY_SHARE: Final = 2 / 3
+"""The share of that remaining time for the first of the two tasks on each node."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -64,6 +70,10 @@ class Findings:
 
     group: str
     runs: bool = False
+    knows_data_dir: bool = True
+    """False if the keeper, which reports `data_dir`, does not answer."""
+    runs_installed_code: bool = False
+    """Whether running members depend on the version that is installed on the nodes."""
     data_dir: str | None = None
     upload_every_s: float | None = None
     nodes: list[dict[str, Any]] = field(default_factory=list)
@@ -84,16 +94,22 @@ class Findings:
         return f"No problems found.{store}"
 
 
-def examine(group: str) -> Findings:
-    """Runs all checks once. If the group is not running, the checks of its members are skipped."""
+def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
+    """Runs all checks once, within `timeout_s`. If the group is not running, the checks of its members are skipped."""
+    step_s = STEP_SHARE * timeout_s
+    deadline_s = time.monotonic() + timeout_s
     found = Findings(
         group=group,
         security=security_rows(os.environ, Path.home()),
         risks=security_risks(os.environ, Path.home()),
     )
-    _examine_group(found)
-    reports = survey(live_nodes(), found.data_dir, group)
-    _examine_nodes(found, reports)
+    _examine_group(found, step_s)
+    with_relay: list[str] = []
+    if found.runs:
+        _examine_members(found, step_s)
+        with_relay = ask(keeper_name(group), "relay_nodes", timeout_s=step_s) or []
+    reports = survey(live_nodes(), found.data_dir, group, SURVEY_SHARE * _left_s(deadline_s))
+    _examine_nodes(found, reports, _left_s(deadline_s))
     found.data = [
         {
             "member": int(each.member_id),
@@ -106,23 +122,30 @@ def examine(group: str) -> Findings:
         for each in report.found
     ]
     if found.runs:
-        _examine_relays(found)
-        _examine_members(found)
+        for row in found.nodes:
+            row["relay"] = "runs" if row["node_id"] in with_relay else None
+        _judge_members(found, reports)
     return found
 
 
-def _examine_group(found: Findings) -> None:
+def _left_s(deadline_s: float) -> float:
+    return max(0.0, deadline_s - time.monotonic())
+
+
+def _examine_group(found: Findings, timeout_s: float) -> None:
     try:
-        options = group_options(found.group, OPTIONS_TIMEOUT_S)
+        options = group_options(found.group, timeout_s)
     except UnknownGroup:
         return
     found.runs = True
     if not options:
+        found.knows_data_dir = False
         found.problems.append(
             "the keeper (the actor that restarts members) does not respond, so lost members are not recreated and "
             "their data_dir is unknown; see `ray status`, and run `raft-kv start` if the keeper is gone"
         )
         return
+    found.runs_installed_code = not options.get("has_own_packages")
     found.data_dir = options["data_dir"]
     found.upload_every_s = options.get("upload_every_s")
 
@@ -130,36 +153,36 @@ def _examine_group(found: Findings) -> None:
 # -- nodes -----------------------------------------------------------------------------------------------------------
 
 
-def _examine_nodes(found: Findings, reports: Sequence[NodeReport]) -> None:
+def _examine_nodes(found: Findings, reports: Sequence[NodeReport], timeout_s: float) -> None:
     task = TASK(inspect_node)
     refs = {
         report.node.node_id: run_on(report.node, task, found.data_dir)
         for report in reports
         if report.problem is None  # on a node with an error, this package may not even be importable
     }
-    wait_for_all(list(refs.values()), INSPECT_TIMEOUT_S)
+    ready = wait_for_all(list(refs.values()), timeout_s)
     for report in reports:
         row: dict[str, Any] = {"node": report.node.address, "node_id": report.node.node_id}
         problem = report.problem
-        if problem is None:
+        if problem is None and refs[report.node.node_id] not in ready:
+            problem = f"the checks did not finish within {timeout_s:.0f} s; check its load, or allow a longer --timeout"
+        elif problem is None:
             try:
-                row.update(ray.get(refs[report.node.node_id], timeout=0.05))
+                row.update(ray.get(refs[report.node.node_id]))
+            except OutOfMemoryError:
+                problem = "it is short of memory, and Ray's memory monitor killed the checks"
             except RayError as failure:
                 problem = f"the checks could not run on this node ({type(failure).__name__}); see `ray status`"
         found.nodes.append(row)
-        found.problems.extend(node_problems(report.node, row, problem))
+        found.problems.extend(node_problems(report.node, row, problem, version_matters=found.runs_installed_code))
 
 
-def _examine_relays(found: Findings) -> None:
-    with_relay = ask(keeper_name(found.group), "relay_nodes", timeout_s=CALL_TIMEOUT_S) or ()
-    for row in found.nodes:
-        row["relay"] = "runs" if row["node_id"] in with_relay else None
-
-
-def node_problems(node: RayNode, row: dict[str, Any], problem: str | None) -> list[str]:
+def node_problems(
+    node: RayNode, row: dict[str, Any], problem: str | None, *, version_matters: bool = True
+) -> list[str]:
     problems = [] if problem is None else [problem]
     problems.extend(row[kind] for kind in ("system_problem", "data_problem") if row.get(kind))
-    if row.get("raft_actors", __version__) != __version__:
+    if version_matters and row.get("raft_actors", __version__) != __version__:
         problems.append(
             f"raft-actors {row['raft_actors']} is installed there, but {__version__} here; install the same version "
             "on all nodes"
@@ -170,7 +193,10 @@ def node_problems(node: RayNode, row: dict[str, Any], problem: str | None) -> li
 def inspect_node(data_dir: str | None) -> dict[str, Any]:
     """Runs on a node. Returns its versions and the fsync latency at its data root."""
     row: dict[str, Any] = {"python": platform.python_version(), "raft_actors": __version__}
-    row.update({name: importlib.metadata.version(name) for name in LIBRARIES})
+    for name in LIBRARIES:
+        row[name] = None
+        with suppress(importlib.metadata.PackageNotFoundError):  # a package in `py_modules` has no version
+            row[name] = importlib.metadata.version(name)
     row["metrics"] = "served" if MetricsExport.is_read() else "needs ray[default]"
     try:
         require_calls()
@@ -208,31 +234,33 @@ def _ms(action: Callable[[], object]) -> float:
 # -- members --------------------------------------------------------------------------------------------------
 
 
-def _examine_members(found: Findings) -> None:
-    members = group_status(found.group)
-    fsync = {row["node"]: row.get("fsync_ms") for row in found.nodes}
-    paths = {row["directory_id"]: row["path"] for row in found.data}
+def _examine_members(found: Findings, step_s: float = STEP_S) -> None:
+    """Takes two steps: asks for the status, and measures round trips. `_judge_members` completes the members' rows."""
+    members = group_status(found.group, step_s)
+    actor_s = step_s / max(1, 2 * len(members))
     for member in members:
+        member_id = MemberId(member.id)
         row = {
             "member": member.id,
             "node": member.node,
             "state": member.state,
             "role": member.role,
-            "peer_ms": _round_trip_ms(peer_name(found.group, MemberId(member.id)), "get_state"),
-            "server_ms": _round_trip_ms(server_name(found.group, MemberId(member.id)), "status"),
-            "fsync_ms": fsync.get(member.node),
+            "peer_ms": member.pid and _round_trip_ms(peer_name(found.group, member_id), "get_state", actor_s),
+            "server_ms": member.server_pid and _round_trip_ms(server_name(found.group, member_id), "status", actor_s),
+            "fsync_ms": None,
             "stall_ms_max": member.stall_ms_max,
             "free_mib": None if member.disk_free_bytes is None else member.disk_free_bytes // MIB,
-            "data": paths.get(member.directory_id),
+            "data": None,
+            "directory_id": member.directory_id,
             "error": member.error,
             "failure": member.failure,
             "niceness": member.niceness,
         }
         found.members.append(row)
-        found.problems.extend(member_problems(row))
         if member.warning is not None:
             (found.risks if member.pressure == "low" else found.problems).append(member.warning)
     found.problems.extend({member.keeper_failure for member in members if member.keeper_failure})
+    found.problems.extend(filter(None, [memory_problem(members)]))
     found.risks.extend(filter(None, (low_priority(members), dropped_archive(members), archive_loss(members))))
     found.risks.extend(quota_risks(found.group, members))
     if (problem := archive_problem(members)) is not None:
@@ -246,6 +274,16 @@ def _examine_members(found: Findings) -> None:
         found.problems.append(
             "the store has no leader, so writes and linearizable reads wait; bring a majority of the members back"
         )
+
+
+def _judge_members(found: Findings, reports: Sequence[NodeReport]) -> None:
+    """Adds what the nodes have reported to the members' rows, and each member's problems to the findings."""
+    fsync = {row["node"]: row.get("fsync_ms") for row in found.nodes}
+    paths = {row["directory_id"]: row["path"] for row in found.data}
+    unsearched = {report.node.address for report in reports if report.problem is not None}
+    for row in found.members:
+        row.update(fsync_ms=fsync.get(row["node"]), data=paths.get(row["directory_id"]))
+        found.problems.extend(member_problems(row, searched=found.knows_data_dir and row["node"] not in unsearched))
 
 
 def archive_progress(members: Sequence[MemberStatus]) -> str | None:
@@ -272,7 +310,8 @@ def quota_risks(group: str, members: Sequence[MemberStatus]) -> list[str]:
     ]
 
 
-def member_problems(row: dict[str, Any]) -> list[str]:
+def member_problems(row: dict[str, Any], *, searched: bool = True) -> list[str]:
+    """`searched` says whether the member's data directory would have been found if it exists."""
     problems = []
     if row["state"] == "unreachable":
         where = f" on node {row['node']}" if row["node"] else ""
@@ -281,7 +320,7 @@ def member_problems(row: dict[str, Any]) -> list[str]:
         problems.append(f"its state is {row['state']!r}" + (f": {row['error']}" if row["error"] else ""))
     elif row["failure"]:
         problems.append(row["failure"])
-    elif row["data"] is None:
+    elif row["data"] is None and searched:
         problems.append(
             "its data directory was not found on any node; if the directory was deleted or moved, replace the member "
             f"with `raft-kv member replace {row['member']}`"
@@ -295,15 +334,24 @@ def member_problems(row: dict[str, Any]) -> list[str]:
     return [f"member {row['member']}: {sentence}" for sentence in problems]
 
 
-def _round_trip_ms(name: str, method: str) -> float | None:
-    """Returns the median round-trip time of a few calls, not counting the first, which connects; None if one fails."""
+def _round_trip_ms(name: str, method: str, timeout_s: float) -> float | None:
+    """Returns the median round-trip time of a few calls to an actor that has just reported its status; None if a call
+    fails. A call that is still pending after `timeout_s` is the last one, and is measured until then."""
+    deadline_s = time.monotonic() + timeout_s
+    times: list[float] = []
+
+    def call() -> None:
+        with suppress(GetTimeoutError):
+            get(getattr(actor, method).remote(), _left_s(deadline_s))
+
     try:
         if (actor := find_actor(name)) is None:
             return None
-        times = [_ms(lambda: get(getattr(actor, method).remote(), CALL_TIMEOUT_S)) for _ in range(1 + CALL_COUNT)]
+        while not times or (len(times) < CALL_COUNT and _left_s(deadline_s)):
+            times.append(_ms(call))
     except RayError:
         return None
-    return round(statistics.median(times[1:]), 2)
+    return round(statistics.median(times), 2)
 
 
 # -- security --------------------------------------------------------------------------------------------------------

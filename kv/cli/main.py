@@ -21,7 +21,7 @@ from ray.exceptions import RayActorError, RayError
 from raft_actors import kv
 from raft_actors._version import __version__
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.group import MemberStatus, memory_problem
 from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
 from raft_actors.cluster.caller.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
 from raft_actors.core.configuration import majority
@@ -33,7 +33,7 @@ from raft_actors.kv.cli.archives import archive
 from raft_actors.kv.cli.backup import dump, recover, snapshot
 from raft_actors.kv.cli.bench import bench
 from raft_actors.kv.cli.demo import demo
-from raft_actors.kv.cli.doctor import Findings, archive_progress, examine
+from raft_actors.kv.cli.doctor import EXAMINE_TIMEOUT_S, Findings, archive_progress, examine
 from raft_actors.kv.cli.load import load
 from raft_actors.kv.cli.options import (
     Commands,
@@ -257,15 +257,15 @@ def status(common: Common) -> None:
     taken over its archive; 2 if the status could not be read.
     """
     with common.connected():
-        found = kv.status(common.name)
-        hint = "" if found.has_quorum else _recovery_hint(common.name)
+        found = kv.status(common.name, timeout_s=common.timeout_s)
+        hint = "" if found.has_quorum or found.keeper_phase is None else _recovery_hint(common.name)
     superseded = next(filter(None, (member.superseded for member in found.members)), None)
     with preserve_exit_code(0 if found.has_quorum and not superseded else NO):
         common.show(found.rows(), STATUS_COLUMNS)
         say(f"Keeper: {found.keeper_phase or 'no answer'}.")
         if found.keeper_failure:
             say(found.keeper_failure)
-        for warning in filter(None, (member.warning for member in found.members)):
+        for warning in filter(None, (*(member.warning for member in found.members), memory_problem(found.members))):
             say(warning)
         if not superseded and (sentence := found.archive_problem or archive_progress(found.members)):
             say(sentence)
@@ -547,12 +547,13 @@ def doctor(common: Common) -> None:
 
     The command shows each node's package versions and disk latency, each member's state and data directory, and Ray's
     authentication settings. It then prints a PROBLEM line for each thing that does not work, and a RISK line for each
-    thing that works but is unsafe. It changes nothing, and the store does not have to be running.
+    thing that works but is unsafe. It changes nothing, and the store does not have to be running. The checks end after
+    --timeout, 20 seconds by default; whatever has not answered by then is reported as a problem.
 
     Exit code: 0 if there is no problem, 1 if there is one, 2 if the checks could not be run.
     """
     with common.connected():
-        found = examine(common.name)
+        found = examine(common.name, common.timeout or EXAMINE_TIMEOUT_S)
     with preserve_exit_code(NO if found.problems else 0):
         click.echo(_findings_text(found, common.format))
         for problem in found.problems:

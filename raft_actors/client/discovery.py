@@ -50,6 +50,9 @@ class RunningOptions(TypedDict, total=False):
     version: str
     recorded: bool
     """Whether the group's recorder has appeared or is no longer expected. Only the keeper sets this key."""
+    has_own_packages: bool
+    """Whether the members' runtime environment brings packages, so that those on the nodes may not matter. Only the
+    keeper sets this key."""
     likely_leader: int | None
     """The member that was the leader at the keeper's last check. Only the keeper sets this key."""
 

@@ -28,8 +28,10 @@ from ray.exceptions import ActorDiedError, RayError, RuntimeEnvSetupError
 from raft_actors.application.actor import ServerRow, application_actor_options
 from raft_actors.application.settings import HostLimits
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
+from raft_actors.cluster.memory import memory_kill
 from raft_actors.cluster.nodes import ActorState, RayNode, live_nodes, own_variables, pin_in_words, state_of
 from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.packages import with_packages
 from raft_actors.cluster.placement import is_unschedulable
 from raft_actors.config import MIB, ArchiveOptions
 from raft_actors.core.types import MemberId
@@ -308,9 +310,14 @@ class Actors:
         return {member_id: list(pair.misplaced.values()) for member_id, pair in self._pairs.items() if pair.misplaced}
 
     def crashed(self, part: str) -> dict[MemberId, str]:
-        """By member: the failure of its `part` ("peer" or "server"), as `Crashes.of` describes it."""
+        """By member: the failure of its `part` ("peer" or "server"), as `Crashes.of` describes it, unless Ray's
+        memory monitor is the cause."""
         members = {name: member_of(name, self._options.group, part) for name in self.crashes.names}
-        return {each: why for name, each in members.items() if each is not None and (why := self.crashes.of(name))}
+        return {
+            each: memory_kill(name) or why
+            for name, each in members.items()
+            if each is not None and (why := self.crashes.of(name))
+        }
 
     def state(self, member_id: MemberId) -> ActorState | None:
         """Returns Ray's current state of the member's peer actor, or None if the member has no peer."""
@@ -353,7 +360,11 @@ class Actors:
             pair.peer = _created(RAFT_PEER, actor_options, peer_options)
             self.crashes.created(peer, pair.peer)
         if pair.server is None:
-            actor_options = {**application_actor_options(server), **with_variables(self._priority), **pin}
+            actor_options = {
+                **application_actor_options(server),
+                **with_packages(with_variables(self._priority)),
+                **pin,
+            }
             limits = HostLimits(proposal_bytes_max=options.config.proposal_bytes_max)
             pair.server = _created(self._application, actor_options, group, member_id, options.machine, limits)
             self.crashes.created(server, pair.server)

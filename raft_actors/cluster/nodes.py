@@ -6,6 +6,7 @@ Never:  choosing a member's node (placement.py); killing an actor that may still
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar
@@ -14,6 +15,7 @@ import ray
 import ray.util
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raft_actors.cluster.packages import supply, with_packages
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import RaftActorsError, StorageFailed
 from raft_actors.failures import last_line
@@ -43,6 +45,7 @@ T = TypeVar("T")
 PROBE_TIMEOUT_S: Final = 20.0
 NOT_READ: Final = "the member's data directory was not read within"
 """The start of the message for a directory that could not be read in time. Such a directory may well be intact."""
+NO_MODULE: Final = "No module named"
 PIN_AMOUNT: Final = 0.001
 """The amount of a node's `node:<address>` resource that an actor requests in order to be pinned to the node."""
 TASK: Final[Any] = ray.remote(num_cpus=0, max_retries=0)
@@ -163,15 +166,25 @@ def this_node() -> RayNode:
     return next(node for node in live_nodes() if node.node_id == this_node_id())
 
 
+def usable_node_ids() -> list[str]:
+    """Returns the ids of the nodes on which Ray starts new tasks."""
+    return [node.node_id for node in live_nodes() if not node.draining]
+
+
+def supply_nodes() -> None:
+    """Lets the tasks and actors that this process creates next run on nodes that lack raft-actors (packages.py)."""
+    supply(usable_node_ids(), PROBE_TIMEOUT_S)
+
+
 def own_variables(**others: str) -> dict[str, Any]:
     """Returns options that make an actor or task locate its data by the environment variables of its own node.
 
     Without these options, it would inherit the values that this process's job overrides. `others` are additional
-    environment variables to set.
+    environment variables to set. The options also bring the packages that this process supplies to the nodes.
     """
     inherited = inherited_environment().get("env_vars") or {}
     own = {name: f"${{{name}}}" for name in (HOME_VARIABLE, "HOME") if name in inherited}  # Ray expands it there
-    return with_variables(own | others)
+    return with_packages(with_variables(own | others))
 
 
 def there(node_id: str) -> dict[str, Any]:
@@ -209,23 +222,41 @@ def pin_in_words(pin: Mapping[str, Any]) -> str:
     return ", ".join([*pin.get("resources", {}), *(f"{label}={value}" for label, value in labels.items())])
 
 
-def survey(nodes: Sequence[RayNode], data_dir: str | None, group: str) -> list[NodeReport]:
-    """Probes these nodes in parallel. A node that times out or is draining is reported with `problem`."""
+def survey(
+    nodes: Sequence[RayNode], data_dir: str | None, group: str, timeout_s: float = PROBE_TIMEOUT_S
+) -> list[NodeReport]:
+    """Probes these nodes in parallel. A node that times out or is draining is reported with `problem`.
 
+    A node that lacks one of our packages is probed again with this process's files, which later tasks and actors get
+    too.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    reports = _probe_all(nodes, data_dir, group, timeout_s)
+    lacking = [report.node for report in reports if report.has_raised and NO_MODULE in (report.problem or "")]
+    if lacking and supply([node.node_id for node in lacking], max(0.0, deadline_s - time.monotonic())):
+        again = _probe_all(lacking, data_dir, group, max(0.0, deadline_s - time.monotonic()))
+        by_node = {report.node.node_id: report for report in (*reports, *again)}
+        return list(by_node.values())
+    return reports
+
+
+def _probe_all(nodes: Sequence[RayNode], data_dir: str | None, group: str, timeout_s: float) -> list[NodeReport]:
     def silent(node: RayNode, why: str) -> NodeReport:
         return NodeReport(node=node, found=(), problem=f"node {node.address}{why}", answered=False)
 
     reports = [silent(node, " is being drained by Ray") for node in nodes if node.draining]
     nodes = [node for node in nodes if not node.draining]
     refs = [run_on(node, _probe, node, data_dir, group) for node in nodes]
-    ready = wait_for_all(refs, PROBE_TIMEOUT_S)
+    ready = wait_for_all(refs, timeout_s)
     for node, ref in zip(nodes, refs, strict=True):
         if ref not in ready:
             ray.cancel(ref, force=True)
-            reports.append(silent(node, f" did not answer within {PROBE_TIMEOUT_S:.0f} s"))
+            reports.append(silent(node, f" did not answer within {timeout_s:.0f} s"))
             continue
         try:
             reports.append(ray.get(ref))
+        except ray.exceptions.OutOfMemoryError:
+            reports.append(silent(node, " is short of memory, and Ray's memory monitor killed the task that probes it"))
         except ray.exceptions.RayError as failure:
             reports.append(replace(silent(node, f": {last_line(failure)}"), has_raised=True))
     return reports

@@ -25,6 +25,7 @@ from raft_actors.client.remote_recorder import (
 )
 from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.nodes import pin_here
+from raft_actors.cluster.packages import supply, with_packages
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RecorderUnreachable
 from raft_actors.network.actors import (
@@ -38,6 +39,7 @@ from raft_actors.network.actors import (
     find_actor,
     get,
     result_of,
+    this_node_id,
 )
 from raft_actors.network.head import ask_head, note_change
 from raft_actors.network.names import recorder_name
@@ -280,7 +282,8 @@ def start_recorder(group: str, began: str, members: int, record_dir: str, config
 
     `began` is the result of `start_group`. Raises `RecorderUnreachable`.
     """
-    actor_class = ray.remote(RunRecorder).options(**recorder_options(group), **pin_here())
+    supply([this_node_id()], START_TIMEOUT_S)  # the driver may run in another environment than its node's workers
+    actor_class = ray.remote(RunRecorder).options(**with_packages(recorder_options(group)), **pin_here())
     actor, was_made = create_or_find(
         recorder_name(group), lambda: actor_class.remote(group, began, members, record_dir, config)
     )

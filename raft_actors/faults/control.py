@@ -15,11 +15,12 @@ from ray.exceptions import RayError
 from raft_actors.client.discovery import group_options
 from raft_actors.client.timeouts import limit_s
 from raft_actors.cluster.caller.lifecycle import member_rows
-from raft_actors.cluster.nodes import pin_here
+from raft_actors.cluster.nodes import pin_here, supply_nodes
+from raft_actors.cluster.packages import with_packages
 from raft_actors.errors import FaultFailed, RaftActorsError
 from raft_actors.faults.injector import RayFaultInjector, injector_actor_options
 from raft_actors.faults.process_faults import AGENT_S
-from raft_actors.network.actors import create_or_find, get, head_timeout, reject_in_a_fork
+from raft_actors.network.actors import create_or_find, find_actor, get, head_timeout, reject_in_a_fork
 from raft_actors.network.fault_plan import Words
 from raft_actors.network.fault_rules import Node, Rule, Where
 from raft_actors.network.faulty_wire import INJECTOR_POLL_S
@@ -399,7 +400,9 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
             "faults=True"
         )
     here = ray.get_runtime_context().get_node_id()
-    actor_class = RayFaultInjector.options(**injector_actor_options(name), **pin_here())
+    if find_actor(faults_name(name)) is None:
+        supply_nodes()  # the injector's agents on all nodes inherit its packages
+    actor_class = RayFaultInjector.options(**with_packages(injector_actor_options(name)), **pin_here())
     try:
         injector, was_made = create_or_find(
             faults_name(name), lambda: actor_class.remote(name, options.get("data_dir"), seed, here)

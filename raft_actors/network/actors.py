@@ -314,8 +314,8 @@ def answer_of(ref: Any, timeout_s: float, otherwise: Any = None) -> Any:
 
 def answers_of(refs: Mapping[K, Any], timeout_s: float, otherwise: Any = None) -> dict[K, Any]:
     """Like `answer_of`, for concurrent calls that share one timeout."""
-    wait_for_all([ref for ref in refs.values() if ref is not None], timeout_s)
-    return {key: answer_of(ref, ANSWERED_S, otherwise) for key, ref in refs.items()}
+    ready = wait_for_all([ref for ref in refs.values() if ref is not None], timeout_s)
+    return {key: answer_of(ref, ANSWERED_S, otherwise) if ref in ready else otherwise for key, ref in refs.items()}
 
 
 def ask(name: str, method: str, *arguments: Any, timeout_s: float) -> Any:

@@ -27,12 +27,12 @@ from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.lifecycle import (
     ASK_TIMEOUT_S,
+    KEEPER_TIMEOUT_S,
     Blocked,
     Deadline,
     Progress,
     each_reason_once,
     ignore_progress,
-    keeper_progress,
     member_rows,
     members_failed,
     members_of,
@@ -42,6 +42,7 @@ from raft_actors.cluster.caller.lifecycle import (
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.descriptions import SILENT
+from raft_actors.cluster.memory import memory_kill
 from raft_actors.cluster.options import (
     MEMBERS_DEFAULT,
     ArchiveArguments,
@@ -59,7 +60,15 @@ from raft_actors.config import RaftConfig
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId, WriteClass
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout, Superseded, UnknownGroup
-from raft_actors.network.actors import NICENESS_VARIABLE, begin_named, find_actor, get, head_timeout
+from raft_actors.network.actors import (
+    NICENESS_VARIABLE,
+    answer_of,
+    begin_named,
+    find_actor,
+    get,
+    head_timeout,
+    require_ray,
+)
 from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
 from raft_actors.protocol import rejections
 from raft_actors.protocol.batches import raw_batch
@@ -154,6 +163,7 @@ def start(
         must_exist: Whether to raise `NotFound` instead of creating a new group, if the group is not running and has
             neither local data nor an archive.
         runtime_env: Ray runtime environment for the members. They do not inherit the runtime environment of this job.
+            Nodes that lack raft-actors or the state machine's package get this process's copy without it.
         start_timeout_s: Seconds that the start may take; None means no limit. Time spent waiting for the archive's
             previous owner, or on a download that is making progress, is not included.
         on_progress: Called with a line such as "starting members: 2 of 3 ready" whenever the start advances.
@@ -607,7 +617,11 @@ class MemberStatus:
     """How many exceptions have contributed to `failure`; 0 if the member has stopped retrying, or the number is
     unknown."""
     keeper_failure: str | None = None
-    """The exception that keeps repeating in the group's keeper; the same in every row."""
+    """The exception that keeps repeating in the group's keeper, or that Ray's memory monitor has recently killed the
+    keeper; the same in every row."""
+    memory_kill: str | None = None
+    """If Ray's memory monitor has killed the member's peer or server in the last minute: on which node, and what to
+    do."""
     niceness: int | None = None
     """The niceness of the member's peer or server process, whichever is higher. Above 0, other busy processes on the
     node slow the member down."""
@@ -642,9 +656,25 @@ def group_status(name: str, timeout_s: float = ASK_TIMEOUT_S) -> tuple[MemberSta
 @head_timeout()
 def status_and_phase(name: str, timeout_s: float = ASK_TIMEOUT_S) -> tuple[tuple[MemberStatus, ...], str | None]:
     """Returns the result of `group_status`, and the keeper's phase, which is None if the keeper does not answer."""
-    answers = member_rows(check_group(name), timeout_s)
-    progress = keeper_progress(name)
-    return _status_rows(answers, progress), None if progress is None else progress["phase"]
+    require_ray()
+    deadline_s = time.monotonic() + timeout_s
+    asked = begin_named(keeper_name(check_group(name)), "progress")
+    answers = member_rows(name, timeout_s)
+    progress: StartProgress | None = answer_of(asked, min(KEEPER_TIMEOUT_S, max(0.0, deadline_s - time.monotonic())))
+    return _with_memory_kills(name, _status_rows(answers, progress)), None if progress is None else progress["phase"]
+
+
+def _with_memory_kills(group: str, rows: Sequence[MemberStatus]) -> tuple[MemberStatus, ...]:
+    """Adds the kills by Ray's memory monitor. They come from Ray's head, because the keeper may be a victim too."""
+    keepers = (why := memory_kill(keeper_name(group))) and f"the keeper {why}"
+
+    def completed(row: MemberStatus) -> MemberStatus:
+        actors = {"peer": peer_name(group, MemberId(row.id)), "server": server_name(group, MemberId(row.id))}
+        kill = next((f"its {part} {why}" for part, name in actors.items() if (why := memory_kill(name))), None)
+        error = (kill or SILENT) if row.error == SILENT else row.error
+        return replace(row, memory_kill=kill, error=error, keeper_failure=row.keeper_failure or keepers)
+
+    return tuple(map(completed, rows))
 
 
 def _status_rows(answers: Sequence[MemberAnswers], progress: StartProgress | None) -> tuple[MemberStatus, ...]:
@@ -738,6 +768,11 @@ def low_priority(rows: Sequence[MemberStatus]) -> str | None:
     )
 
 
+def memory_problem(rows: Sequence[MemberStatus]) -> str | None:
+    """Returns a message if Ray's memory monitor has recently killed members; otherwise None."""
+    return each_reason_once({row.id: row.memory_kill for row in rows if row.memory_kill}) or None
+
+
 def dropped_archive(rows: Sequence[MemberStatus]) -> str | None:
     """Returns a warning if the group had an archive but was last started without `storage_path`; otherwise None."""
     for path in filter(None, (row.dropped_archive for row in rows)):
@@ -812,6 +847,7 @@ def _warn(group: str, began: Began) -> None:
         each_reason_once({row.id: row.failure for row in rows if row.failure}),
         next((row.keeper_failure for row in rows), None),
         *(row.warning for row in rows),
+        memory_problem(rows),
         None if began == "running" else low_priority(rows),
         None if began == "running" else dropped_archive(rows),
     ]

@@ -38,7 +38,9 @@ from raft_actors.cluster.actors import (
 )
 from raft_actors.cluster.caller.shutdown import end_keeper
 from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
+from raft_actors.cluster.nodes import usable_node_ids
 from raft_actors.cluster.options import IN_THE_LOG, Began, GroupOptions, StartProgress, differences
+from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of
 from raft_actors.cluster.phases import STARTING_KEEPER, STARTING_MEMBERS, STOPPED, SUPERVISING, PhaseReporter
 from raft_actors.cluster.placement import members_named
 from raft_actors.core.types import MemberId
@@ -46,7 +48,6 @@ from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownGr
 from raft_actors.failures import last_line
 from raft_actors.network.actors import (
     actor_names,
-    ask,
     create_or_find,
     find_actor,
     get,
@@ -374,12 +375,6 @@ def member_rows(group: str, timeout_s: float = ASK_TIMEOUT_S) -> list[MemberAnsw
     return rows
 
 
-def keeper_progress(group: str) -> StartProgress | None:
-    """Returns the keeper's report on the members and on itself, or None if the keeper does not answer."""
-    progress: StartProgress | None = ask(keeper_name(group), "progress", timeout_s=KEEPER_TIMEOUT_S)
-    return progress
-
-
 def waited_for(progress: StartProgress) -> dict[int, str]:
     """The members that the keeper waits for, and why."""
     problem = f"; {progress['problem']}" if progress["problem"] else ""
@@ -388,7 +383,8 @@ def waited_for(progress: StartProgress) -> dict[int, str]:
 
 # -- creating the keeper -----------------------------------------------------------------------------------------------
 
-PROGRAM: Final = "from raft_actors.cluster.caller.lifecycle import main; main()"
+PROGRAM: Final = "import sys; sys.path += sys.argv[1:]; from raft_actors.cluster.caller.lifecycle import main; main()"
+"""The helper process. Its arguments are the folders of our packages, which only the caller's `sys.path` may name."""
 NOT_INHERITED: Final = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RUNTIME_ENV_HOOK")
 """Variables through which Ray would still pass the parent's runtime environment to the helper process."""
 NO_UV: Final = {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
@@ -411,18 +407,27 @@ def create_keeper(options: GroupOptions, timeout_s: float) -> tuple[Any, bool]:
     the keeper must be created without an environment. If this job has one, a short-lived helper process creates the
     keeper: a driver without an environment, in the folder `/`. The helper needs our packages but none of the user's,
     because it never unpickles the options.
+
+    The keeper does get the packages that a node lacks, as this process has them (docs/internals/adr/0052).
     """
-    arguments = options.group, packed(options), options.runtime_env
-    if not inherited_environment():
-        warn_of_loose_code(options.machine)
-        return _created(*arguments)
-    note_change()
-    was_made = _in_a_process_of_its_own(arguments, min(max(timeout_s, PROCESS_S_MIN), PROCESS_S_MAX))
-    return find_actor(keeper_name(options.group)), was_made
+    archives = [each.storage_path for each in (options.archive, options.restore_from) if each is not None]
+    for_buckets = any("://" in path and not path.startswith("file:") for path in archives)
+    packages = packages_of(options.machine, options.open_storage, for_buckets=for_buckets)
+    arguments = options.group, packed(options), options.runtime_env, packages
+    if inherited_environment():
+        note_change()
+        was_made, sent = _in_a_process_of_its_own(arguments, min(max(timeout_s, PROCESS_S_MIN), PROCESS_S_MAX))
+        keeper = find_actor(keeper_name(options.group))
+    else:
+        keeper, was_made, sent = _created(*arguments, max(0.0, timeout_s))
+        warn_of_loose_code(options.machine, sent)
+    if sent:
+        LOG.info("group=%s sent %s to the members, because a node lacks them", options.group, ", ".join(sent))
+    return keeper, was_made
 
 
-def warn_of_loose_code(machine: object) -> None:
-    """Warns if the state machine's module is not installed.
+def warn_of_loose_code(machine: object, sent: Collection[str] = ()) -> None:
+    """Warns if the state machine's module is neither installed nor among the packages that were `sent`.
 
     Even without a runtime environment, Ray puts the script's folder and the current folder on each actor's import path.
     A module in one of those folders can be imported only while the actor's node has that folder.
@@ -430,7 +435,7 @@ def warn_of_loose_code(machine: object) -> None:
     module = sys.modules.get(getattr(machine, "__module__", "__main__"))
     top = "__main__" if module is None else module.__name__.partition(".")[0]
     file = getattr(module, "__file__", None) or ""
-    if top in ("__main__", "raft_actors") or file.startswith(sysconfig.get_path("purelib")):
+    if top in ("__main__", "raft_actors", *sent) or file.startswith(sysconfig.get_path("purelib")):
         return
     if top not in _installed():
         LOG.warning(
@@ -444,26 +449,33 @@ def could_not_be_made(group: str, why: str) -> StartFailed:
     """Returns the error for a keeper that could not be created, typically because its node lacks a package."""
     return StartFailed(
         f"group {group!r}: its keeper actor could not be created ({why}); a group does not inherit the environment of "
-        "the job that starts it: install raft-actors, and the module of your state machine, on every node of the "
-        "cluster, or pass what the members need in runtime_env="
+        "the job that starts it, and gets only raft-actors and the state machine's own package: install what these "
+        "import on every node of the cluster, or pass it in runtime_env="
     )
 
 
-def _created(group: str, options: bytes, runtime_env: dict[str, Any] | None) -> tuple[Any, bool]:
+def _created(
+    group: str, options: bytes, runtime_env: dict[str, Any] | None, packages: list[Package], timeout_s: float
+) -> tuple[Any, bool, list[str]]:
+    """Returns the keeper, whether this call created it, and the names of the packages that were sent with it."""
+    runtime_env, sent = environment_for_keeper(packages, usable_node_ids(), runtime_env or {}, timeout_s)
     actor_options = keeper_actor_options(group) | ({"runtime_env": runtime_env} if runtime_env else {})
-    return create_or_find(
+    keeper, was_made = create_or_find(
         keeper_name(group), lambda: RAY_KEEPER.options(**actor_options).remote(*in_fragments(options))
     )
+    return keeper, was_made, sent if was_made else []
 
 
-def _in_a_process_of_its_own(arguments: tuple[Any, ...], timeout_s: float) -> bool:
-    """Creates the keeper from a short-lived helper process. Returns False if a keeper already existed."""
+def _in_a_process_of_its_own(arguments: tuple[Any, ...], timeout_s: float) -> tuple[bool, list[str]]:
+    """Creates the keeper from a short-lived helper process. Returns whether the helper created it, and the names of
+    the packages that were sent with it."""
     group = arguments[0]
+    folders = {os.path.dirname(package.path) for package in packages_of(for_buckets=False)}
     order = ray.get_runtime_context().gcs_address, timeout_s, arguments
     environment = {name: value for name, value in os.environ.items() if name not in NOT_INHERITED} | NO_UV
     try:
         done = subprocess.run(
-            [sys.executable, "-c", PROGRAM],
+            [sys.executable, "-c", PROGRAM, *sorted(folders)],
             input=msgpack.packb(order),
             capture_output=True,
             cwd="/",
@@ -484,14 +496,14 @@ def _in_a_process_of_its_own(arguments: tuple[Any, ...], timeout_s: float) -> bo
     answer = json.loads(done.stdout.splitlines()[-1])
     if answer["why"] is not None:
         raise could_not_be_made(group, answer["why"])
-    return bool(answer["was_made"])
+    return bool(answer["was_made"]), answer["sent"]
 
 
 def main() -> None:
     """Runs the helper process: reads a request from stdin and writes the result as the last line of stdout."""
-    address, timeout_s, arguments = msgpack.unpackb(sys.stdin.buffer.read())
+    address, timeout_s, (group, options, runtime_env, packages) = msgpack.unpackb(sys.stdin.buffer.read())
     ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
-    keeper, was_made = _created(*arguments)
+    keeper, was_made, sent = _created(group, options, runtime_env, [Package(*each) for each in packages], timeout_s)
     why = None
     if was_made:  # until the keeper answers, Ray would discard it when its creator exits
         try:
@@ -500,4 +512,4 @@ def main() -> None:
             why = "Ray has not started it in time; see `ray status` for what is missing"
         except ray.exceptions.RayError as failure:
             why = last_line(failure)
-    sys.stdout.write("\n" + json.dumps({"was_made": was_made, "why": why}))
+    sys.stdout.write("\n" + json.dumps({"was_made": was_made, "sent": sent, "why": why}))

@@ -14,7 +14,7 @@ import ray
 from ray.exceptions import GetTimeoutError, RayActorError, RayError, RayTaskError
 
 from raft_actors.cluster.caller.shutdown import NAME_WAIT_S, end_keeper
-from raft_actors.cluster.nodes import own_variables
+from raft_actors.cluster.nodes import own_variables, supply_nodes
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore.restorer import Restorer
 from raft_actors.core.types import MemberId
@@ -33,10 +33,11 @@ def restorer_of(options: GroupOptions, member_id: MemberId, where: dict[str, Any
     Raises `AlreadyExists` with the message `rejection` if the group has a keeper that is not shutting down. The group
     cannot be started during the block.
     """
+    supply_nodes()
     deadline_s = time.monotonic() + NAME_WAIT_S
     name = keeper_name(options.group)
     actor_options = {"name": name, "namespace": NAMESPACE, "max_restarts": 0, "num_cpus": 0, **IN_NO_GROUP}
-    actor_class = RayRestorer.options(**{**actor_options, **own_variables(), **where})
+    actor_class = RayRestorer.options(**{**actor_options, **where, **own_variables()})
     while not (made := create_or_find(name, lambda: actor_class.remote(options, member_id)))[1]:
         if time.monotonic() >= deadline_s:
             raise AlreadyExists(rejection)

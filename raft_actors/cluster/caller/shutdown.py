@@ -19,7 +19,7 @@ from raft_actors.client.sender import check_timeout
 from raft_actors.client.shared_client import end_clients
 from raft_actors.cluster.actors import members_with_actors, peers_of, peers_were_made_with
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S, end_archive
-from raft_actors.cluster.nodes import TASK, live_nodes, run_on, survey
+from raft_actors.cluster.nodes import TASK, live_nodes, run_on, supply_nodes, survey
 from raft_actors.cluster.placement import directories_with_data
 from raft_actors.cluster.recorder import stop_recorder
 from raft_actors.core.types import MemberId
@@ -307,6 +307,7 @@ def _kill_peers(peers: Mapping[MemberId, Any], answering: list[MemberId], timeou
 
 def _delete(group: str, data_dir: str | None, timeout_s: float) -> list[str]:
     """Deletes the group's directories on all live nodes. Returns a message for each failure."""
+    supply_nodes()
     asked = {node.node_id: run_on(node, _delete_here, data_dir, group, once=True) for node in live_nodes()}
     answers = answers_of(
         asked,

@@ -47,7 +47,15 @@ from raft_actors.cluster.nodes import (
 from raft_actors.cluster.options import GroupOptions, StartProgress
 from raft_actors.core.types import MemberId
 from raft_actors.failures import Failures
-from raft_actors.network.actors import answer_of, begin, detached, find_actor, this_node_id, was_restarted
+from raft_actors.network.actors import (
+    answer_of,
+    begin,
+    detached,
+    find_actor,
+    inherited_environment,
+    this_node_id,
+    was_restarted,
+)
 from raft_actors.network.names import faults_name, keeper_name, recorder_name, server_name
 from raft_actors.process import end_process, log_to_stderr
 
@@ -106,6 +114,7 @@ class Keeper:
         if state.configuration is not None:
             public["members"] = len(state.configuration.members)
         public["settings"] = None if state.settings is None else state.settings.hex()
+        public["has_own_packages"] = bool(inherited_environment().keys() - {"env_vars"})
         public["likely_leader"] = self._reconciler.leader
         public["recorded"] = self._recorded or time.monotonic() > self._recorder_until_s
         return public

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raft_actors.cluster.packages import with_packages
 from raft_actors.network.actors import begin, normal_priority, with_variables
 from raft_actors.network.head import ask_head
 from raft_actors.process import niceness
@@ -48,7 +49,7 @@ class Relays:
             self._forget_ended()
             if node_id not in self._by_node:
                 there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
-                made = RELAY.options(scheduling_strategy=there, **with_variables(self._priority))
+                made = RELAY.options(scheduling_strategy=there, **with_packages(with_variables(self._priority)))
                 actor = ask_head(lambda: made.remote(self._group, self._idle_s), once=True)
                 self._by_node[node_id] = _Running(actor, actor.run.remote())
             begin(self._by_node[node_id].actor, "serve", server)

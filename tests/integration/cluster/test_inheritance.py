@@ -68,18 +68,14 @@ def test_a_store_that_is_started_in_a_placement_group_outlives_it(
 DRIVER = """
 import sys, ray, raft_actors
 from raft_actors import kv
-from tests.support.cluster.world import FAST, Tally
+from tests.support.cluster.world import FAST
 address, python, home, name = sys.argv[1:]
 environment = {"py_executable": python, "env_vars": {"RAFT_ACTORS_HOME": home}}
 ray.init(address=address, log_to_driver=False, logging_level="ERROR", runtime_env=environment)
 
 import beside
-try:
-    raft_actors.start(name + "-rejected", beside.Machine, members=1, start_timeout_s=600.0)
-except raft_actors.StartFailed as rejection:
-    print("REJECTED", rejection)
 
-class Large(Tally):
+class Large(beside.Machine):
     ballast = bytes(300_000)
 
 with raft_actors.start(name + "-large", Large, members=1, config=FAST) as group:
@@ -90,8 +86,8 @@ with kv.start(name, members=1, config=kv.Config(raft=FAST)) as store:
 
 
 def test_members_come_back_when_what_their_starters_job_had_is_gone(ray_cluster: None, tmp_path: Path) -> None:
-    """Its Python, as of `uv run`; its variables; its own memory, where a large class lay. What would be missing from
-    the beginning is said at once."""
+    """Its Python, as of `uv run`; its variables; its own memory, where a large class lay; the module beside its
+    script."""
     python, home, name = tmp_path / "python.sh", tmp_path / "home", f"g{secrets.token_hex(4)}"
     python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
     python.chmod(0o755)
@@ -103,10 +99,10 @@ def test_members_come_back_when_what_their_starters_job_had_is_gone(ray_cluster:
         said = run_script(
             tmp_path / "driver.py", address, str(python), str(home), name, environment=environment, timeout_s=120
         )
-        assert "No module named 'beside'); a group does not inherit the environment of the job" in said
         assert "COUNTED b'1'" in said
         assert "VERSION" in said
         python.unlink()
+        (tmp_path / "beside.py").unlink()
         (before,) = kv.status(name).members
         (large,) = Group(f"{name}-large").status()
         for each in (name, f"{name}-large"):

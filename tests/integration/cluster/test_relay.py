@@ -17,7 +17,7 @@ from raft_actors.client import ray_servers
 from raft_actors.client.relay_route import BUSY_PROCESSES_MIN
 from raft_actors.cluster.keeper.relays import Relays
 from raft_actors.core.types import MemberId
-from raft_actors.kv.cli.doctor import Findings, _examine_relays
+from raft_actors.kv.cli.doctor import examine
 from raft_actors.network.actors import call_with_bytes, find_actor, this_node_id
 from raft_actors.network.names import server_name
 from raft_actors.process import remote_pid
@@ -125,9 +125,7 @@ def test_a_burst_of_callers_gets_a_relay_whose_pause_and_death_lose_and_double_n
 
     first = relay_in_use(group_name, callers)
     assert "OF_THE_CALLER" not in first.environ()
-    found = Findings(group=group_name, nodes=[{"node_id": this_node_id()}])
-    _examine_relays(found)
-    assert found.nodes[0]["relay"] == "runs"
+    assert examine(group_name).nodes[0]["relay"] == "runs"
 
     first.suspend()
     try:

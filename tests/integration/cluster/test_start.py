@@ -331,15 +331,16 @@ class TestEndingAndResuming:
 class TestPlacesThatCannotBe:
     """Resources that Ray cannot grant in time, code that is not there."""
 
-    def test_a_state_machine_that_only_this_process_can_import(
+    def test_a_state_machine_that_imports_what_only_this_process_has(
         self, group_name: str, data_dir: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """That is said at once, not when the start's time is over."""
-        (tmp_path / "only_here.py").write_text(
-            "from tests.support.cluster.world import Tally\nclass Machine(Tally): pass\n"
+        """The state machine's own module is sent. What it imports is not, and the start reports that at once."""
+        (tmp_path / "only_here.py").write_text("")
+        (tmp_path / "sent_from_here.py").write_text(
+            "import only_here\nfrom tests.support.cluster.world import Tally\nclass Machine(Tally): pass\n"
         )
         monkeypatch.syspath_prepend(tmp_path)
-        machine = importlib.import_module("only_here").Machine
+        machine = importlib.import_module("sent_from_here").Machine
         with pytest.raises(StartFailed, match=r"No module named 'only_here'.*on every node"):
             raft_actors.start(group_name, machine, members=1, data_dir=data_dir, start_timeout_s=600.0)
         assert actors_of(group_name) == []

@@ -1,0 +1,243 @@
+"""Sends this process's own packages to the nodes that lack them (docs/internals/adr/0052).
+
+Never:  installing raft-actors or a user's module from a package index, which may have other code under that name;
+        passing on the variables or the `working_dir` of a job.
+
+There are two cases. A start inspects every node, and gives the keeper a runtime environment with whatever one of them
+lacks (`environment_for_keeper`). The members, probes and relays inherit that environment. Any process may also meet a
+node on which its own tasks cannot run, for example `raft-kv` on the head of a cluster whose workers have only Ray. That
+process adds its files to the tasks and actors that it creates from then on (`supply`, `with_packages`).
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import importlib.util
+import logging
+import re
+import sys
+import tempfile
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+import ray
+from ray._private.runtime_env.py_modules import upload_py_modules_if_needed
+from ray.exceptions import RuntimeEnvSetupError
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from raft_actors._version import __version__
+from raft_actors.errors import StartFailed
+from raft_actors.failures import last_line
+from raft_actors.network.actors import answers_of, connection, inherited_environment
+from raft_actors.network.head import ask_head, slices
+
+LOG: Final = logging.getLogger("raft_actors.cluster")
+UPLOAD_LOG: Final = logging.getLogger("raft_actors.cluster.upload")
+
+OURS: Final = "raft_actors"
+DEPENDENCIES: Final = {"cloudpickle": (3, 0), "msgpack": (1, 0, 5), "xxhash": (3, 2)}
+"""The oldest usable version of each package that members import, unless every Ray has a usable version."""
+FOR_BUCKETS: Final = {"obstore": (0, 12, 1), "typing_extensions": ()}
+"""The same for an archive in a cloud's object store."""
+CHOOSE_THE_INTERPRETER: Final = frozenset({"pip", "uv", "conda", "py_executable", "image_uri", "container"})
+"""Fields of a runtime environment that cannot be combined with a `pip` field of ours."""
+
+STRAGGLERS_S: Final = 10.0
+"""Seconds that the other nodes may take to answer, once the first node has answered."""
+PIP_S_MAX: Final = 20.0
+"""Seconds that pip may take. A node that joins later must run pip too, within the time that the keeper gives a
+probe."""
+UPLOAD_VALID_S: Final = 60.0
+"""Seconds for which an upload is reused. Ray deletes a package that no job or detached actor uses after ten minutes."""
+
+
+class Package(NamedTuple):
+    """A top-level module or package, as this process has it."""
+
+    name: str
+    path: str
+    """Its file or folder."""
+    requirement: str | None
+    """The line that makes pip install the same version. None if only its files may be sent."""
+
+
+def packages_of(*objects: object, for_buckets: bool) -> list[Package]:
+    """Returns raft-actors, its dependencies, and the packages that define these classes, their bases or these
+    functions."""
+    objects = tuple(each for given in objects for each in getattr(given, "__mro__", (given,)))
+    dependencies = [*DEPENDENCIES, *(FOR_BUCKETS if for_buckets else ())]
+    modules = [(getattr(each, "__module__", None) or OURS).partition(".")[0] for each in objects]
+    names = dict.fromkeys([OURS, *dependencies, *modules]).keys() - {"__main__", *sys.stdlib_module_names}
+    return [
+        Package(name, path, _requirement(name) if name in dependencies else None)
+        for name in sorted(names)
+        if (path := _path_of(name)) is not None
+    ]
+
+
+def _path_of(name: str) -> str | None:
+    """Returns None if this process lacks the package, or if Ray cannot send it because it is not in one place."""
+    try:
+        spec = importlib.util.find_spec(name)
+    except ValueError:  # a module that was created at run time
+        return None
+    if spec is None:
+        return None
+    folders = list(dict.fromkeys(spec.submodule_search_locations or ()))
+    if folders:
+        return folders[0] if len(folders) == 1 else None
+    return spec.origin if spec.origin is not None and spec.origin.endswith(".py") else None
+
+
+def _requirement(name: str) -> str | None:
+    with suppress(importlib.metadata.PackageNotFoundError):  # a job's `py_modules` has no version
+        return f"{name}=={importlib.metadata.version(name)}"
+    return None
+
+
+# -- what nodes lack ---------------------------------------------------------------------------------------------------
+
+
+@ray.remote(num_cpus=0, max_retries=0)
+def _missing_here(names: list[str], version: str) -> list[str]:
+    """Runs on a node, and returns the names that it lacks in a usable version.
+
+    Ray sends this function by value, together with the constants that it uses. It must not refer to any function or
+    class of raft-actors, which the node may lack.
+    """
+
+    def is_usable(name: str) -> bool:
+        if importlib.util.find_spec(name) is None:
+            return False
+        if name == OURS:
+            with suppress(ImportError):
+                return bool(importlib.import_module(f"{OURS}._version").__version__ == version)
+            return False
+        if oldest := {**DEPENDENCIES, **FOR_BUCKETS}.get(name):
+            with suppress(importlib.metadata.PackageNotFoundError):
+                return tuple(map(int, re.findall(r"\d+", importlib.metadata.version(name)))) >= oldest
+        return True
+
+    return [name for name in names if not is_usable(name)]
+
+
+def _inspect(packages: Sequence[Package], node_ids: Iterable[str], runtime_env: Mapping[str, Any]) -> dict[str, Any]:
+    """Submits `_missing_here` to each node, with this runtime environment. Returns the references by node id."""
+
+    def submit(node_id: str) -> Any:
+        there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
+        task = _missing_here.options(scheduling_strategy=there, runtime_env=dict(runtime_env))
+        return ask_head(lambda: task.remote([package.name for package in packages], __version__))
+
+    return {node_id: submit(node_id) for node_id in node_ids}
+
+
+def _answers(refs: Mapping[str, Any], timeout_s: float) -> dict[str, list[str]]:
+    """Returns the results of the nodes that answer within `timeout_s`, and cancels the other tasks."""
+    answers = answers_of(refs, timeout_s)
+    for node_id, answer in answers.items():
+        if answer is None:
+            ray.cancel(refs[node_id])
+    return {node_id: answer for node_id, answer in answers.items() if answer is not None}
+
+
+def _missing(
+    packages: Sequence[Package], node_ids: Sequence[str], runtime_env: Mapping[str, Any], timeout_s: float
+) -> tuple[list[Package], list[str]]:
+    """Returns the packages that at least one node lacks, and the ids of the nodes that have answered.
+
+    The first answer may take all of `timeout_s`, because Ray may have to install a runtime environment.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    refs = _inspect(packages, node_ids, runtime_env)
+    for slice_s in slices(timeout_s) if refs else ():
+        if ray.wait(list(refs.values()), timeout=slice_s)[0]:
+            break
+    answers = _answers(refs, min(STRAGGLERS_S, max(0.0, deadline_s - time.monotonic())))
+    return [package for package in packages if any(package.name in each for each in answers.values())], list(answers)
+
+
+# -- the keeper's environment ------------------------------------------------------------------------------------------
+
+
+def environment_for_keeper(
+    packages: Sequence[Package], node_ids: Sequence[str], runtime_env: Mapping[str, Any], timeout_s: float
+) -> tuple[dict[str, Any], list[str]]:
+    """Returns the user's `runtime_env` with the packages that a node lacks, and the names of those packages.
+
+    Call it in a process that has no runtime environment, so that it sees the nodes as the keeper will. Dependencies
+    are installed by pip, which picks the build for each node's platform. If pip does not work on every node, their
+    files are sent too. Raises `StartFailed` if Ray rejects the files.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    missing, node_ids = _missing(packages, node_ids, runtime_env, timeout_s)
+    names = [package.name for package in missing]
+    requirements = [package.requirement for package in missing if package.requirement is not None]
+    if requirements and not CHOOSE_THE_INTERPRETER & runtime_env.keys():
+        files = _upload([package for package in missing if package.requirement is None])
+        with_pip = {**_with_modules(runtime_env, files), "pip": requirements}
+        pip_s = min(PIP_S_MAX, max(0.0, deadline_s - time.monotonic()) / 2)
+        if _answers(_inspect(missing, node_ids, with_pip), pip_s) == {node_id: [] for node_id in node_ids}:
+            return with_pip, names
+    return _with_modules(runtime_env, _upload(missing)), names
+
+
+def _with_modules(runtime_env: Mapping[str, Any], uris: Sequence[str]) -> dict[str, Any]:
+    modules = list(dict.fromkeys([*uris, *runtime_env.get("py_modules", ())]))
+    return {**runtime_env, **({"py_modules": modules} if modules else {})}
+
+
+def _upload(packages: Sequence[Package]) -> list[str]:
+    """Stores the packages' files on Ray's head, and returns their URIs. Ray keeps the files for as long as a detached
+    actor names them. Ray's public way to upload, `ray.init`, is not available in a connected process."""
+    if not packages:
+        return []
+    files = {"py_modules": [package.path for package in packages], "excludes": ["__pycache__"]}
+    try:
+        with tempfile.TemporaryDirectory() as scratch:
+            # A .gitignore file typically excludes compiled extensions.
+            options = {"include_gitignore": False, "scratch_dir": scratch, "logger": UPLOAD_LOG}
+            return list(ask_head(lambda: upload_py_modules_if_needed(dict(files), **options))["py_modules"])
+    except (RuntimeEnvSetupError, OSError, ValueError) as failure:
+        raise StartFailed(
+            f"some nodes lack {', '.join(package.name for package in packages)}, and the files could not be sent to "
+            f"them ({last_line(failure)}): install these packages on every node"
+        ) from failure
+
+
+# -- this process's other tasks and actors -----------------------------------------------------------------------------
+
+
+@lru_cache(maxsize=1)
+def _supplied(connection_name: str | None) -> set[Package]:
+    """The packages that `with_packages` adds on this connection to Ray."""
+    return set()
+
+
+def supply(node_ids: Sequence[str], timeout_s: float) -> bool:
+    """Inspects these nodes, and makes `with_packages` add whatever raft-actors needs there. Returns whether
+    `with_packages` adds more than before."""
+    supplied = _supplied(connection())
+    missing, _ = _missing(packages_of(for_buckets=True), node_ids, {}, timeout_s)
+    if not any(package.name not in FOR_BUCKETS for package in missing) or supplied.issuperset(missing):
+        return False
+    LOG.info("sending %s to the nodes that lack them", ", ".join(package.name for package in missing))
+    supplied.update(missing)
+    return True
+
+
+def with_packages(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns these options of a task or an actor, with the files that `supply` has found missing on a node."""
+    if not (supplied := _supplied(connection())):
+        return dict(options)
+    uris = _uploaded(connection(), tuple(sorted(supplied)), time.monotonic() // UPLOAD_VALID_S)
+    inherited = {"py_modules": inherited_environment().get("py_modules", ())}  # Ray replaces this list, not merges it
+    return {**options, "runtime_env": _with_modules({**inherited, **options.get("runtime_env", {})}, uris)}
+
+
+@lru_cache(maxsize=1)
+def _uploaded(connection_name: str | None, packages: tuple[Package, ...], period: float) -> list[str]:
+    return _upload(packages)

@@ -1,0 +1,55 @@
+"""A program: Ray's memory monitor finds its node nearly full, and kills a store's actors. Prints what it saw as JSON.
+
+Run by test_memory_pressure.py in a mount namespace of its own, where the cgroup that Ray reads is an ordinary folder.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from raft_actors import kv
+from tests.support.cluster.shell import Shell
+from tests.support.cluster.three_nodes import Nodes
+from tests.support.cluster.world import FAST, all_running, eventually
+
+NAME: Final = "pressed"
+CGROUP: Final = Path("/sys/fs/cgroup")
+LIMIT_BYTES: Final = 100 * 10**9
+"""So large that killing all workers does not free enough."""
+TIMEOUT_S: Final = 3
+
+
+def use(share: float) -> None:
+    (CGROUP / "next").write_text(f"{int(share * LIMIT_BYTES)}\n")
+    (CGROUP / "next").replace(CGROUP / "memory.current")
+
+
+def main(root: Path) -> dict[str, Any]:
+    (CGROUP / "memory.max").write_text(f"{LIMIT_BYTES}\n")
+    (CGROUP / "memory.stat").write_text("anon 0\ninactive_file 0\nactive_file 0\nshmem 0\n")
+    use(0.1)
+    nodes = Nodes(root, ("a",), forks=True)
+    try:
+        store = kv.start(NAME, members=1, config=kv.Config(raft=FAST), start_timeout_s=None)
+        store.put("kept", 1, timeout_s=None)
+        saw: dict[str, Any] = {"before": kv.status(NAME).members[0].memory_kill}
+        use(0.96)
+        eventually(lambda: (row := kv.status(NAME, timeout_s=1).members[0]).memory_kill and row.keeper_failure, 60)
+        for command in ("status", "doctor"):
+            began_s = time.monotonic()
+            result = Shell(NAME).run(command, "--timeout", str(TIMEOUT_S))
+            saw[command] = {"seconds": time.monotonic() - began_s, "code": result.exit_code, "text": result.stderr}
+        use(0.1)
+        saw["afterwards"] = eventually(lambda: all_running(NAME))[0].memory_kill
+        saw["kept"] = store.get("kept", timeout_s=60)
+        return saw
+    finally:
+        nodes.close()
+
+
+if __name__ == "__main__":
+    print("SAW " + json.dumps(main(Path(sys.argv[1]))))
