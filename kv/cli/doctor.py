@@ -31,6 +31,7 @@ from raft_actors.cluster.caller.group import (
     group_status,
     low_priority,
     memory_problem,
+    shared_machine,
 )
 from raft_actors.cluster.keeper.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
@@ -106,7 +107,7 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
     _examine_group(found, step_s)
     with_relay: list[str] = []
     if found.runs:
-        _examine_members(found, step_s)
+        _examine_members(found, live_nodes(), step_s)
         with_relay = ask(keeper_name(group), "relay_nodes", timeout_s=step_s) or []
     reports = survey(live_nodes(), found.data_dir, group, SURVEY_SHARE * _left_s(deadline_s))
     _examine_nodes(found, reports, _left_s(deadline_s))
@@ -234,7 +235,7 @@ def _ms(action: Callable[[], object]) -> float:
 # -- members --------------------------------------------------------------------------------------------------
 
 
-def _examine_members(found: Findings, step_s: float = STEP_S) -> None:
+def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = STEP_S) -> None:
     """Takes two steps: asks for the status, and measures round trips. `_judge_members` completes the members' rows."""
     members = group_status(found.group, step_s)
     actor_s = step_s / max(1, 2 * len(members))
@@ -262,6 +263,7 @@ def _examine_members(found: Findings, step_s: float = STEP_S) -> None:
     found.problems.extend({member.keeper_failure for member in members if member.keeper_failure})
     found.problems.extend(filter(None, [memory_problem(members)]))
     found.risks.extend(filter(None, (low_priority(members), dropped_archive(members), archive_loss(members))))
+    found.risks.extend(filter(None, [shared_machine(found.group, members, nodes)]))
     found.risks.extend(quota_risks(found.group, members))
     if (problem := archive_problem(members)) is not None:
         found.problems.append(problem)
