@@ -31,7 +31,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raft_actors._version import __version__
 from raft_actors.errors import StartFailed
 from raft_actors.failures import last_line
-from raft_actors.network.actors import answers_of, connection, inherited_environment
+from raft_actors.network.actors import answer_of, answers_of, connection, inherited_environment
 from raft_actors.network.head import ask_head, slices
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
@@ -41,7 +41,7 @@ OURS: Final = "raft_actors"
 DEPENDENCIES: Final = {"cloudpickle": (3, 0), "msgpack": (1, 0, 5), "xxhash": (3, 2)}
 """The oldest usable version of each package that members import, unless every Ray has a usable version."""
 FOR_BUCKETS: Final = {"obstore": (0, 12, 1), "typing_extensions": ()}
-"""The same for an archive in a cloud's object store."""
+"""The further packages that an archive in a cloud's object store needs, with their oldest usable versions."""
 CHOOSE_THE_INTERPRETER: Final = frozenset({"pip", "uv", "conda", "py_executable", "image_uri", "container"})
 """Fields of a runtime environment that cannot be combined with a `pip` field of ours."""
 
@@ -144,6 +144,16 @@ def _answers(refs: Mapping[str, Any], timeout_s: float) -> dict[str, list[str]]:
     return {node_id: answer for node_id, answer in answers.items() if answer is not None}
 
 
+def _all_complete(refs: Mapping[str, Any], timeout_s: float) -> bool:
+    """Whether every node answers in time that it lacks nothing. Stops waiting at the first node that does not."""
+    deadline_s = time.monotonic() + timeout_s
+    if all(answer_of(ref, max(0.0, deadline_s - time.monotonic())) == [] for ref in refs.values()):
+        return True
+    for ref in refs.values():
+        ray.cancel(ref)
+    return False
+
+
 def _missing(
     packages: Sequence[Package], node_ids: Sequence[str], runtime_env: Mapping[str, Any], timeout_s: float
 ) -> tuple[list[Package], list[str]]:
@@ -180,7 +190,7 @@ def environment_for_keeper(
         files = _upload([package for package in missing if package.requirement is None])
         with_pip = {**_with_modules(runtime_env, files), "pip": requirements}
         pip_s = min(PIP_S_MAX, max(0.0, deadline_s - time.monotonic()) / 2)
-        if _answers(_inspect(missing, node_ids, with_pip), pip_s) == {node_id: [] for node_id in node_ids}:
+        if _all_complete(_inspect(missing, node_ids, with_pip), pip_s):
             return with_pip, names
     return _with_modules(runtime_env, _upload(missing)), names
 

@@ -328,6 +328,7 @@ BANS = (
         allowed_in=(
             "raft_actors/_exports.py",
             "raft_actors/archive/real_bucket.py",  # obstore is an extra
+            "raft_actors/cluster/packages.py",  # a task asks whether its node has our package
             "kv/protocol/classes.py",  # the module that a stored class names
             "analysis/run.py",  # Run.plot: who reads runs without drawing them needs no matplotlib
         ),

@@ -42,7 +42,7 @@ def commit_index(name: str) -> int:
 
 
 def problems(name: str) -> str:
-    _examine_members(found := Findings(group=name))
+    _examine_members(found := Findings(group=name), [])
     return " ".join(found.problems)
 
 

@@ -61,7 +61,7 @@ class BareCluster:
         self.dashboard_port = free_port()
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
         inherited = {
-            name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "RAFT_", "PYTHONPATH"))
+            name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "RAFT_", "PYTHON"))
         }
         self._environment = inherited | {
             "RAY_TMPDIR": ray_folder,

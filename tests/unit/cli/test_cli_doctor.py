@@ -49,6 +49,12 @@ class TestProblems:
             (problem,) = member_problems(WELL | silent | {"node": node})
             assert problem == f"member 1: its peer{where} is unreachable: its node is gone"
 
+    def test_a_directory_is_not_called_deleted_if_its_node_could_not_be_searched(self) -> None:
+        assert member_problems(WELL | {"data": None}, searched=False) == []
+
+    def test_a_nodes_version_does_not_matter_to_members_that_bring_their_own(self) -> None:
+        assert node_problems(NODE, {"raft_actors": "0.0.9"}, None, version_matters=False) == []
+
     def test_a_node_with_other_code_or_without_a_place_for_data_is_a_problem(self) -> None:
         assert node_problems(NODE, {}, None) == []
         (version,) = node_problems(NODE, {"raft_actors": "0.0.9"}, None)

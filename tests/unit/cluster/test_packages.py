@@ -1,0 +1,120 @@
+"""Which packages a start sends to the nodes, and how (ADR 52). Without a Ray cluster."""
+
+from __future__ import annotations
+
+import importlib
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+import xxhash
+
+from raft_actors._version import __version__
+from raft_actors.cluster import packages
+from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of, supply, with_packages
+
+OURS, XXHASH = Package("raft_actors", "/r", None), Package("xxhash", "/x", "xxhash==4.1.0")
+missing_here = packages._missing_here._function
+
+
+@dataclass
+class Nodes:
+    """Stands in for Ray: each node answers with what it lacks."""
+
+    lacks: dict[str, list[str]] = field(default_factory=dict)
+    without_pip: Sequence[str] = ()
+    tasks: int = 0
+
+    def inspect(self, _: object, node_ids: Sequence[str], runtime_env: Mapping[str, Any]) -> dict[str, Any]:
+        self.tasks += len(node_ids)
+        if "py_modules" in runtime_env and "pip" in runtime_env:
+            return {node: None if node in self.without_pip else [] for node in node_ids}
+        return {node: self.lacks[node] for node in node_ids}
+
+    def environment(self, *wanted: Package, **runtime_env: Any) -> dict[str, Any]:
+        return environment_for_keeper(wanted, list(self.lacks), runtime_env, 60.0)[0]
+
+
+@pytest.fixture
+def nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
+    played = Nodes()
+    monkeypatch.setattr(packages, "_inspect", played.inspect)
+    monkeypatch.setattr(packages, "slices", lambda _: ())
+    monkeypatch.setattr(packages, "answers_of", lambda refs, _: refs)
+    monkeypatch.setattr(packages, "answer_of", lambda ref, _: ref)
+    monkeypatch.setattr("ray.cancel", lambda _: None)
+    monkeypatch.setattr(packages, "_upload", lambda sent: [f"gcs://{each.name}" for each in sent])
+    yield played
+    packages._supplied.cache_clear()
+    packages._uploaded.cache_clear()
+
+
+class TestTheKeepersEnvironment:
+    def test_nodes_that_lack_nothing_cost_one_task_each_and_get_nothing(self, nodes: Nodes) -> None:
+        nodes.lacks = {"head": [], "worker": []}
+        assert (nodes.environment(OURS, XXHASH), nodes.tasks) == ({}, 2)
+
+    def test_one_bare_worker_decides_and_our_package_never_comes_from_an_index(self, nodes: Nodes) -> None:
+        nodes.lacks = {"head": [], "worker": ["raft_actors", "xxhash"]}
+        assert nodes.environment(OURS, XXHASH) == {"py_modules": ["gcs://raft_actors"], "pip": ["xxhash==4.1.0"]}
+
+    def test_a_dependency_that_the_nodes_have_is_not_sent(self, nodes: Nodes) -> None:
+        nodes.lacks = {"head": ["raft_actors"]}
+        assert nodes.environment(OURS, XXHASH) == {"py_modules": ["gcs://raft_actors"]}
+
+    def test_dependencies_go_as_files_if_pip_fails_on_one_node(self, nodes: Nodes) -> None:
+        nodes.lacks, nodes.without_pip = {node: ["raft_actors", "xxhash"] for node in "ab"}, ["b"]
+        assert nodes.environment(OURS, XXHASH) == {"py_modules": ["gcs://raft_actors", "gcs://xxhash"]}
+
+    def test_the_users_own_environment_is_kept(self, nodes: Nodes) -> None:
+        nodes.lacks = {"head": ["raft_actors", "xxhash"]}
+        assert nodes.environment(OURS, XXHASH, uv=["numpy"], py_modules=["s3://mine.zip"]) == {
+            "uv": ["numpy"],
+            "py_modules": ["gcs://raft_actors", "gcs://xxhash", "s3://mine.zip"],
+        }
+
+
+class TestOtherTasks:
+    def test_they_keep_the_modules_of_their_job(self, nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(packages, "inherited_environment", lambda: {"py_modules": ["gcs://job"]})
+        nodes.lacks = {"a": ["xxhash"]}
+        assert (supply(["a"], 1.0), supply(["a"], 1.0)) == (True, False)
+        assert with_packages({"runtime_env": {"env_vars": {"A": "1"}}}) == {
+            "runtime_env": {"env_vars": {"A": "1"}, "py_modules": ["gcs://xxhash", "gcs://job"]}
+        }
+
+    def test_a_missing_extra_alone_sends_nothing(self, nodes: Nodes) -> None:
+        nodes.lacks = {"a": ["obstore"]}
+        assert (supply(["a"], 1.0), with_packages({})) == (False, {})
+
+
+class TestTheTaskOnANode:
+    def test_another_version_is_as_bad_as_none(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        assert missing_here(["raft_actors", "xxhash", "no_such_module"], __version__) == ["no_such_module"]
+        monkeypatch.setattr(importlib.metadata, "version", lambda _: "3.1.9")
+        assert missing_here(["raft_actors", "xxhash"], "0.0.1") == ["raft_actors", "xxhash"]
+
+
+def test_the_packages_are_ours_its_pinned_dependencies_and_those_of_the_machines_classes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "users_base.py").write_text("class Base: pass\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    machine = type("Machine", (importlib.import_module("users_base").Base,), {"__module__": "__main__"})
+    found = {package.name: package for package in packages_of(machine, for_buckets=False)}
+    assert list(found) == ["cloudpickle", "msgpack", "raft_actors", "users_base", "xxhash"]
+    assert found["users_base"] == ("users_base", str(tmp_path / "users_base.py"), None)
+    assert (found["raft_actors"].requirement, found["xxhash"].requirement) == (None, f"xxhash=={xxhash.VERSION}")
+
+
+def test_the_oldest_versions_are_those_of_pyproject() -> None:
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+    lines = [*project["dependencies"], *project["optional-dependencies"]["s3"]]
+    oldest = dict(line.partition(",")[0].split(">=") for line in lines)
+    for every_ray_has in ("ray", "click", "psutil", "pyyaml"):
+        del oldest[every_ray_has]
+    ours = {**packages.DEPENDENCIES, **packages.FOR_BUCKETS}
+    assert {name: ".".join(map(str, version)) for name, version in ours.items() if version} == oldest
