@@ -261,7 +261,7 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
         if member.warning is not None:
             (found.risks if member.pressure == "low" else found.problems).append(member.warning)
     found.problems.extend({member.keeper_failure for member in members if member.keeper_failure})
-    found.problems.extend(filter(None, [memory_problem(members)]))
+    found.problems.extend(filter(None, [memory_problem([each for each in members if each.memory_kill != each.error])]))
     found.risks.extend(filter(None, (low_priority(members), dropped_archive(members), archive_loss(members))))
     found.risks.extend(filter(None, [shared_machine(found.group, members, nodes)]))
     found.risks.extend(quota_risks(found.group, members))

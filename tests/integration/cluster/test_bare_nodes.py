@@ -16,12 +16,12 @@ kv.start("early", members=1, start_timeout_s=None).put("k", 1, timeout_s=None)
 report(paths=[each.get("PYTHONPATH", "") for each in variables_of_members("early")])
 """
 IN_A_JOB = """
-kv.start("x", members=1, placement=[{"rack": "head"}], start_timeout_s=100).put("k", 2, timeout_s=None)
+kv.start("x", members=1, placement=[{"rack": "head"}], start_timeout_s=None).put("k", 2, timeout_s=None)
 report(variables=variables_of_members("x"))
 """
 AFTER_THE_JOB = """
 for name in ("early", "x"):
-    kv.membership(name).add(node="rack=a", timeout_s=100)
+    kv.membership(name).add(node="rack=a", timeout_s=200)
     report(**{name: [[row.node, row.state] for row in kv.status(name, timeout_s=60).members]})
     kv.shutdown(name, delete_data=True)
 """

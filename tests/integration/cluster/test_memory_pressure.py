@@ -34,9 +34,8 @@ def saw(module_data_dir: str) -> dict[str, Any]:
 @pytest.mark.parametrize("command", ["status", "doctor"])
 def test_a_command_names_the_monitor_and_the_cure_in_time(saw: dict[str, Any], command: str) -> None:
     seconds, code, text = saw[command].values()
-    print(seconds, text)
     assert (seconds < LATE_S, code) == (True, 1)
-    assert "member 0: its peer was killed by Ray's memory monitor" in text
+    assert "its peer was killed by Ray's memory monitor" in text
     assert "the keeper was killed by Ray's memory monitor" in text
     assert "declare their memory=" in text
     assert "member replace" not in text

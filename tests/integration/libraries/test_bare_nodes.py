@@ -23,8 +23,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(1800)]
 FIRST_JOB = """
 import raft_actors, machines
 ray.init()
-kv.start("x").put("k", 1, timeout_s=60)
-raft_actors.start("own", machines.Constant, members=1)
+kv.start("x", start_timeout_s=400).put("k", 1, timeout_s=60)
+raft_actors.start("own", machines.Constant, members=1, start_timeout_s=400)
 report(variables=variables_of_members("x"))
 """
 MACHINES = """

@@ -71,7 +71,6 @@ class BareCluster:
             "RAY_enable_worker_prestart": "0",
             "RAY_prestart_worker_first_driver": "0",
             "RAY_worker_niceness": "0",
-            "RAY_raylet_start_wait_time_s": "120",
             # Ray would keep every upload for ten minutes, even one that nothing refers to.
             "RAY_RUNTIME_ENV_TEMPORARY_REFERENCE_EXPIRATION_S": "0",
         }

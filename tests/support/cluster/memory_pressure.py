@@ -18,8 +18,8 @@ from tests.support.cluster.world import FAST, all_running, eventually
 
 NAME: Final = "pressed"
 CGROUP: Final = Path("/sys/fs/cgroup")
-LIMIT_BYTES: Final = 100 * 10**9
-"""So large that killing all workers does not free enough."""
+LIMIT_BYTES: Final = 2 * 10**9
+"""Ray ignores a limit above the machine's memory."""
 TIMEOUT_S: Final = 3
 
 
