@@ -24,6 +24,7 @@ import psutil
 
 from tests.support.cluster.world import PATIENCE_S, eventually
 
+AGENT_PORTS: Final = ("dashboard-agent-listen", "dashboard-agent-grpc", "runtime-env-agent", "metrics-export")
 PREAMBLE: Final = """
 import json, sys, ray, psutil
 from raft_actors import kv
@@ -71,6 +72,8 @@ class BareCluster:
             "RAY_enable_worker_prestart": "0",
             "RAY_prestart_worker_first_driver": "0",
             "RAY_worker_niceness": "0",
+            "RAY_raylet_start_wait_time_s": "120",
+            "RAY_agent_register_timeout_ms": "120000",
             # Ray would keep every upload for ten minutes, even one that nothing refers to.
             "RAY_RUNTIME_ENV_TEMPORARY_REFERENCE_EXPIRATION_S": "0",
         }
@@ -84,7 +87,9 @@ class BareCluster:
         command = [
             *(python, "-m", "ray.scripts.scripts", "start", "--block", "--num-cpus=2", f"--labels=rack={rack}"),
             *(f"--node-ip-address=127.0.0.{10 + len(self._nodes)}", f"--object-store-memory={80 * 2**20}"),
-            *("--min-worker-port=0", "--max-worker-port=0", f"--dashboard-agent-listen-port={free_port()}"),
+            *("--min-worker-port=0", "--max-worker-port=0"),
+            # A raylet waits only 15 s for an agent that chooses its own port, which is too short on a busy machine.
+            *(f"--{name}-port={free_port()}" for name in AGENT_PORTS),
             *([f"--address={self.address}"] if self._nodes else as_head),
         ]
         own = {"RAFT_ACTORS_HOME": str(self.root / rack), "PATH": f"{Path(python).parent}:{os.environ['PATH']}"}
