@@ -24,6 +24,8 @@ import psutil
 
 from tests.support.cluster.world import PATIENCE_S, eventually
 
+START_ATTEMPTS: Final = 3
+"""A raylet exits if its agent takes more than 15 s to start, which happens on a busy machine."""
 AGENT_PORTS: Final = ("dashboard-agent-listen", "dashboard-agent-grpc", "runtime-env-agent", "metrics-export")
 PREAMBLE: Final = """
 import json, sys, ray, psutil
@@ -72,8 +74,6 @@ class BareCluster:
             "RAY_enable_worker_prestart": "0",
             "RAY_prestart_worker_first_driver": "0",
             "RAY_worker_niceness": "0",
-            "RAY_raylet_start_wait_time_s": "120",
-            "RAY_agent_register_timeout_ms": "120000",
             # Ray would keep every upload for ten minutes, even one that nothing refers to.
             "RAY_RUNTIME_ENV_TEMPORARY_REFERENCE_EXPIRATION_S": "0",
         }
@@ -87,23 +87,26 @@ class BareCluster:
         command = [
             *(python, "-m", "ray.scripts.scripts", "start", "--block", "--num-cpus=2", f"--labels=rack={rack}"),
             *(f"--node-ip-address=127.0.0.{10 + len(self._nodes)}", f"--object-store-memory={80 * 2**20}"),
-            *("--min-worker-port=0", "--max-worker-port=0"),
-            # A raylet waits only 15 s for an agent that chooses its own port, which is too short on a busy machine.
+            *("--include-log-monitor=false", "--min-worker-port=0", "--max-worker-port=0"),
             *(f"--{name}-port={free_port()}" for name in AGENT_PORTS),
             *([f"--address={self.address}"] if self._nodes else as_head),
         ]
         own = {"RAFT_ACTORS_HOME": str(self.root / rack), "PATH": f"{Path(python).parent}:{os.environ['PATH']}"}
         log = self.root / f"{rack}.log"
-        with log.open("w") as output:
-            node = self._nodes[rack] = subprocess.Popen(
-                command,
-                stdout=output,
-                stderr=output,
-                cwd=self.root,
-                env=self._environment | own | {"PYTHONUNBUFFERED": "1"},
-            )
-        eventually(lambda: "--block" in log.read_text() or node.poll() is not None)
-        assert node.poll() is None, log.read_text()
+        for _ in range(START_ATTEMPTS):
+            with log.open("w") as output:
+                node = self._nodes[rack] = subprocess.Popen(
+                    command,
+                    stdout=output,
+                    stderr=output,
+                    cwd=self.root,
+                    start_new_session=True,  # like a machine of its own: Linux shares the CPU among sessions
+                    env=self._environment | own | {"PYTHONUNBUFFERED": "1"},
+                )
+            eventually(lambda node=node: "--block" in log.read_text() or node.poll() is not None)
+            if node.poll() is None:
+                return
+        raise AssertionError(log.read_text())
 
     def command(self, *words: Path | str) -> str:
         """Runs a command in an empty folder, and returns its output. Fails if the command fails."""
