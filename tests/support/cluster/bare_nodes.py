@@ -89,6 +89,8 @@ class BareCluster:
             *(f"--node-ip-address=127.0.0.{10 + len(self._nodes)}", f"--object-store-memory={80 * 2**20}"),
             *("--include-log-monitor=false", "--min-worker-port=0", "--max-worker-port=0"),
             *(f"--{name}-port={free_port()}" for name in AGENT_PORTS),
+            # Nodes that shared Ray's folder would use, and delete, each other's runtime environments.
+            f"--temp-dir={self._environment['RAY_TMPDIR']}/{rack}",
             *([f"--address={self.address}"] if self._nodes else as_head),
         ]
         own = {"RAFT_ACTORS_HOME": str(self.root / rack), "PATH": f"{Path(python).parent}:{os.environ['PATH']}"}
@@ -154,5 +156,6 @@ def bare_cluster(root: Path) -> Iterator[BareCluster]:
         try:
             yield cluster
         except BaseException:
-            shutil.copytree(f"{ray_folder}/ray/session_latest/logs", root / "logs")
+            for logs in Path(ray_folder).glob("*/session_latest/logs"):
+                shutil.copytree(logs, root / "logs" / logs.parents[1].name)
             raise
