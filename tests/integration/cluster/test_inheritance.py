@@ -68,17 +68,16 @@ def test_a_store_that_is_started_in_a_placement_group_outlives_it(
 DRIVER = """
 import sys, ray, raft_actors
 from raft_actors import kv
-from tests.support.cluster.world import FAST
+from tests.support.cluster.world import FAST, NO_FORKS
 address, python, home, name = sys.argv[1:]
 environment = {"py_executable": python, "env_vars": {"RAFT_ACTORS_HOME": home}}
 ray.init(address=address, log_to_driver=False, logging_level="ERROR", runtime_env=environment)
 
 import beside
-
 class Large(beside.Machine):
     ballast = bytes(300_000)
 
-with raft_actors.start(name + "-large", Large, members=1, config=FAST) as group:
+with raft_actors.start(name + "-large", Large, members=1, config=FAST, runtime_env=NO_FORKS) as group:
     print("COUNTED", group.submit(b"a", timeout_s=20.0))
 with kv.start(name, members=1, config=kv.Config(raft=FAST)) as store:
     print("VERSION", store.put("k", 1, timeout_s=20.0))

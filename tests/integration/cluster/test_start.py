@@ -27,6 +27,7 @@ from raft_actors.storage.wal import FileStorage
 from tests.support import error_cases
 from tests.support.cluster.world import (
     FAST,
+    NO_FORKS,
     REPOSITORY,
     Tally,
     actors_of,
@@ -342,7 +343,7 @@ class TestPlacesThatCannotBe:
         monkeypatch.syspath_prepend(tmp_path)
         machine = importlib.import_module("sent_from_here").Machine
         with pytest.raises(StartFailed, match=r"No module named 'only_here'.*on every node"):
-            raft_actors.start(group_name, machine, members=1, data_dir=data_dir, start_timeout_s=600.0)
+            raft_actors.start(group_name, machine, data_dir=data_dir, runtime_env=NO_FORKS, start_timeout_s=600.0)
         assert actors_of(group_name) == []
 
     def test_labels_that_no_node_has(self, group_name: str, data_dir: str) -> None:

@@ -42,6 +42,8 @@ FOR_WORKERS: Final = Path(__file__).with_name("workers")
 """What Ray's workers in tests load first, and nobody else."""
 FORKED_AGENTS: Final = {"RAFT_ACTORS_TEST_FORK_AGENTS": "1", "RAY_enable_pipe_based_agent_to_parent_health_check": "1"}
 """Makes a node's two agents forks, too. They must watch the raylet by a pipe, because it is not their parent."""
+NO_FORKS: Final = {"env_vars": {"RAFT_ACTORS_TEST_FORKSERVERS": ""}}
+"""The runtime environment of workers that must see `py_modules`. A fork keeps the import path of its server."""
 FAST: Final = raft_actors.RaftConfig(
     heartbeat_interval_ms=100, election_timeout_ms_min=400, election_timeout_ms_max=800, check_quorum_ms=800
 )
