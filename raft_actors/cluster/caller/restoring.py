@@ -18,7 +18,7 @@ from ray.exceptions import GetTimeoutError, RayActorError, RayError, RayTaskErro
 
 from raft_actors.cluster import restore
 from raft_actors.cluster.caller.shutdown import NAME_WAIT_S, end_keeper
-from raft_actors.cluster.nodes import own_variables
+from raft_actors.cluster.nodes import own_variables, supply_nodes
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.errors import AlreadyExists, RaftActorsError, RecoveryRejected
 from raft_actors.network.actors import IN_NO_GROUP, answer_of, begin, create_or_find, get
@@ -38,10 +38,11 @@ def restorer_of(options: GroupOptions, where: dict[str, Any], *, rejection: str)
     Raises `AlreadyExists` with the message `rejection` if the group has a keeper that is not shutting down. The group
     cannot be started during the block.
     """
+    supply_nodes()
     deadline_s = time.monotonic() + NAME_WAIT_S
     name = keeper_name(options.group)
     actor_options = {"name": name, "namespace": NAMESPACE, "max_restarts": 0, **IN_NO_GROUP}
-    actor_class = restore.RayRestorer.options(**{**actor_options, **own_variables(), **where})
+    actor_class = restore.RayRestorer.options(**{**actor_options, **where, **own_variables()})
     while not (made := create_or_find(name, lambda: actor_class.remote(options)))[1]:
         if time.monotonic() >= deadline_s:
             raise AlreadyExists(rejection)
