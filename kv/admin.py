@@ -141,6 +141,7 @@ def start(
         recover_after_s: If set, a store with a `storage_path` recovers by itself once Ray has reported the nodes of a
             majority dead for this many seconds (at least 5). A recovery can lose acknowledged writes that were not
             flushed. By default such a store is recovered only by the next `start`, and never if it has a `placement`.
+            The value is stored in the log, and a later start can change it; `math.inf` restores the default.
         must_exist: Whether to raise `NotFound` instead of creating a new store, if the store is not running and has
             neither local data nor an archive.
         runtime_env: Ray runtime environment for the members. They do not inherit the runtime environment of this job.

@@ -8,6 +8,7 @@ must be able to read `version` to report the mismatch, and a pickled class from 
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -205,6 +206,11 @@ class GroupOptions:
                 f"restore_from and storage_path name the same place ({source.storage_path}), so this store would "
                 "write to the archive that it should only read: give it a storage_path of its own, or none"
             )
+
+    @property
+    def recovers_by_itself(self) -> bool:
+        """Whether `recover_after_s` is set, and has not been turned off again with `math.inf`."""
+        return self.recover_after_s not in (None, math.inf)
 
     @property
     def own_point(self) -> str | None:

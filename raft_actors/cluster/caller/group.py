@@ -65,6 +65,7 @@ from raft_actors.errors import ConfigError, StartFailed, StartTimeout, Supersede
 from raft_actors.network.actors import (
     NICENESS_VARIABLE,
     answer_of,
+    ask,
     begin_named,
     find_actor,
     get,
@@ -164,6 +165,7 @@ def start(
         recover_after_s: If set, a group with a `storage_path` recovers by itself once Ray has reported the nodes of a
             majority dead for this many seconds (at least 5). A recovery can lose acknowledged writes that were not
             flushed. By default such a group is recovered only by the next `start`, and never if it has a `placement`.
+            The value is stored in the log, and a later start can change it; `math.inf` restores the default.
         faults: Whether to allow fault injection: `raft_actors.faults.connect` can then cut network links and kill
             processes.
         must_exist: Whether to raise `NotFound` instead of creating a new group, if the group is not running and has
@@ -899,7 +901,8 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: Ph
     ask_keeper_s = diagnose_s
     while True:
         if time.monotonic() > ask_keeper_s:
-            if (progress := keeper_progress(group)) is not None and progress["phase"] in (AWAITING_NODES, RECOVERING):
+            progress: StartProgress | None = ask(keeper_name(group), "progress", timeout_s=KEEPER_TIMEOUT_S)
+            if progress is not None and progress["phase"] in (AWAITING_NODES, RECOVERING):
                 return None
             ask_keeper_s = time.monotonic() + DIAGNOSE_S
         for member_id in members_of(group):

@@ -39,6 +39,7 @@ from raft_actors.cluster.actors import (
 from raft_actors.cluster.annotations import DYNAMIC_SETTINGS
 from raft_actors.cluster.caller.shutdown import end_keeper
 from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
+from raft_actors.cluster.keeper.admission import nothing_to_recover_from
 from raft_actors.cluster.nodes import preferably_on_the_head, usable_node_ids
 from raft_actors.cluster.options import IN_THE_LOG, Began, GroupOptions, StartProgress, differences
 from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of
@@ -198,6 +199,8 @@ def _start_or_attach(
 
 
 def _check_options(options: GroupOptions, given: Mapping[str, Any], running: RunningOptions) -> None:
+    if options.recovers_by_itself and running["storage_path"] is None:
+        raise nothing_to_recover_from(options)
     lines = differences(given, running, options.application)
     if not lines:
         return

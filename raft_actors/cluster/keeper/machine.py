@@ -410,7 +410,7 @@ class _Transition:
     def _admit(self, candidate: seen.ArchiveReviewed) -> None:
         """Begins to check the directories to be opened, or the nodes of a group that is to be created or restored."""
         self._note(candidate=candidate)
-        if self._options.recover_after_s is not None and self._options.archive is None:
+        if self._options.recovers_by_itself and self._options.archive is None:
             self._reject(admission.nothing_to_recover_from(self._options))
         elif self._candidate_data:
             self._enter(Stage.ADMITTING, do.AskIfRestarted())

@@ -5,6 +5,7 @@ See also: the steps of a recovery (machine.py), the choice of its source (archiv
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from typing import Final
 
@@ -26,7 +27,7 @@ def lost_majority(state: KeeperState, gone: Collection[MemberId]) -> list[Member
     have always run on. If none of them has an actor, no node has died: someone has removed the members by hand.
     """
     options = state.options
-    if options.archive is None or (options.placement is not None and options.recover_after_s is None):
+    if options.archive is None or (options.placement is not None and not options.recovers_by_itself):
         return []
     if state.is_pending and state.recovery is None:  # the first start's request may not be in the archive yet
         return []
@@ -72,7 +73,7 @@ def is_requested(state: KeeperState) -> bool:
 def what_happens_next(state: KeeperState) -> str:
     """Returns one sentence for a group that is waiting for its lost nodes."""
     after_s = [state.options.recover_after_s, NODES_WAIT_S if is_requested(state) else None]
-    soonest_s = min((each for each in after_s if each is not None), default=None)
+    soonest_s = min((each for each in after_s if each is not None and each < math.inf), default=None)
     then = (
         "bring those nodes back, or start the group again to recover it without its last unflushed writes"
         if soonest_s is None
