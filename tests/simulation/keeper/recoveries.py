@@ -23,6 +23,8 @@ from tests.simulation.keeper.cluster import Actor
 from tests.simulation.keeper.shell import Shell
 from tests.simulation.keeper.world import Process, World
 
+ONLY_HERE = {"AskForQuorum", "RecordRecovery", "CONFIRMING_NO_QUORUM"}
+"""The actions and stages that the other worlds never reach."""
 RECOVERED_S = 200.0
 """Seconds within which a group must serve again once the faults have stopped."""
 

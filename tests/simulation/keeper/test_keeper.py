@@ -10,7 +10,7 @@ import pytest
 from raft_actors.cluster import phases
 from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper.state import Stage
-from tests.simulation.keeper.test_recoveries import ONLY_HERE
+from tests.simulation.keeper.recoveries import ONLY_HERE
 from tests.simulation.keeper.world import World, crash_everywhere
 
 NOT_MODELLED = {"Evacuate", "Exit"}

@@ -7,10 +7,7 @@ from collections import Counter
 import pytest
 
 from raft_actors.cluster import phases
-from tests.simulation.keeper.recoveries import RecoveryWorld, crash_everywhere
-
-ONLY_HERE = {"AskForQuorum", "RecordRecovery", "CONFIRMING_NO_QUORUM"}
-"""The actions and stages that the other worlds never reach."""
+from tests.simulation.keeper.recoveries import ONLY_HERE, RecoveryWorld, crash_everywhere
 
 
 @pytest.mark.slow

@@ -70,6 +70,8 @@ def main(root: Path) -> dict[str, Any]:
     saw |= {name: outcome(store, versions[name]) for name, store in stores.items()}
     saw["a later start"] = kv.start(BY_A_START).began
     stores[BY_ITSELF].put("last", 1, timeout_s=PATIENT_S)
+    with contextlib.suppress(kv.GenerationChanged):  # reported once, for the write from before the recovery
+        stores[BY_ITSELF].flush(timeout_s=PATIENT_S)
     stores[BY_ITSELF].flush(timeout_s=PATIENT_S)
     saw["quarantined"] = len([*(root / "head").glob("*/*.aside-*")])
     with contextlib.suppress(Exception):  # what Ray says at its end is not ours

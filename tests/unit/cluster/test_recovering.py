@@ -29,11 +29,11 @@ from raft_actors.storage.directory import write_stopped
 from raft_actors.storage.starts import record_start
 from raft_actors.storage.wal import FileStorage
 from tests.support.archive import rig
-from tests.unit.cluster import test_archive_start
+from tests.unit.cluster import archive_site
+from tests.unit.cluster.archive_site import DEAD_S, FIRST, Died, InProcess, Site, voters
 from tests.unit.cluster.options import options_of
-from tests.unit.cluster.test_archive_start import DEAD_S, FIRST, Died, InProcess, Site, voters
 
-site = test_archive_start.site
+site = archive_site.site
 HERE = {SESSION: "here"}
 RECORD = RecoveryRecord(number=1, reason="a test", has_old_members=False)
 OPTIONS = options_of(3, archive=ArchiveOptions(storage_path="/archive"), open_storage=FileStorage.open)

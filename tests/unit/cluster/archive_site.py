@@ -1,0 +1,199 @@
+"""A keeper's steps on an archive, with real directories and a bucket in memory."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raft_actors.application.actor import ApplicationActor
+from raft_actors.application.machine import Succession
+from raft_actors.cluster import nodes
+from raft_actors.cluster.keeper import archive_start, machine
+from raft_actors.cluster.keeper.archive_start import ArchiveStart
+from raft_actors.cluster.keeper.observations import ActorsListed
+from raft_actors.cluster.keeper.state import KeeperState
+from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.restore import restorer
+from raft_actors.cluster.restore.restorer import SESSION, Restorer
+from raft_actors.config import ArchiveOptions
+from raft_actors.core.entries import Configuration, Member
+from raft_actors.core.types import MemberId
+from raft_actors.errors import (
+    BucketError,
+)
+from raft_actors.storage.inspection import Holds, inspect_directory, quarantine
+from raft_actors.storage.wal import FileStorage
+from tests.simulation.rig.disks import directory_id
+from tests.support.archive import rig
+from tests.unit.cluster.options import options_of
+
+NODES = [RayNode(node_id=name * 8, address=name, labels={"rack": name}) for name in "abc"]
+DEAD_S = 60
+FIRST = MemberId(0)
+
+
+class Died(BaseException):
+    """The keeper's process has ended, and its restorer with it."""
+
+
+class Site:
+    """A path that holds an ended generation, and nodes of which the first has a disk."""
+
+    def __init__(self, root: Path) -> None:
+        self.root, self.nodes = root, list(NODES)
+        self.path = rig.Path()
+        self.old = self.path.running(about={SESSION: "old"})
+        self.path.now_s += DEAD_S
+        self.source = rig.Path()
+        """What `restore_from` names."""
+        self.session: str | None = None
+        """None: each keeper is on a Ray cluster of its own."""
+        self.keeper = ""
+        self.successions: list[Succession | None] = []
+        self.probed: list[Sequence[RayNode]] = []
+        self.probe_failure: BucketError | None = None
+        self.steps_left = -2
+        """Steps until the keeper dies; -1: it is dead."""
+
+    def options(self, **others: Any) -> GroupOptions:
+        class Application(ApplicationActor):
+            first_commands = staticmethod(lambda succession: self.successions.append(succession) or [b"first"])
+
+        place = {"data_dir": str(self.root), "allow_unsafe_data_dir": True, "open_storage": FileStorage.open}
+        archive = ArchiveOptions(storage_path="/archive")
+        return options_of(**{"members": 3, **place, "application": Application, "archive": archive, **others})
+
+    def generation(self, options: GroupOptions) -> Restorer:
+        generation = Restorer(options)
+        generation._other_bucket = self.source.bucket
+        generation._bucket, generation.probe = self.path.bucket, self.probe
+        return generation
+
+    def probe(self, probed: Sequence[RayNode]) -> None:
+        self.probed.append(probed)
+        if self.probe_failure is not None:
+            raise self.probe_failure
+
+    def step(self) -> None:
+        self.steps_left -= 1
+        if self.steps_left == -1:
+            raise Died
+
+    def quarantine(self, _: RayNode, group: str, found: FoundDirectory, *, permanently: bool) -> str | None:
+        self.step()
+        return quarantine(
+            found.path, group=group, member_id=FIRST, directory_id=found.directory_id, permanently=permanently
+        )
+
+    def start(self, maker: str = "keeper", **others: Any) -> InProcess:
+        start = InProcess(self, self.options(**others), maker)
+        assert start.prepare(self.reports(), lambda *_: True)
+        return start
+
+    def reports(self) -> list[NodeReport]:
+        first = nodes._probe._function(self.nodes[0], str(self.root), "g")
+        assert first.problem is None
+        return [first, *(NodeReport(node=node, found=(), problem=None) for node in self.nodes[1:])]
+
+    def holds(self) -> Holds:
+        return inspect_directory(str(self.root / "g" / "0"), group="g", member_id=FIRST)
+
+    def aside(self) -> list[Path]:
+        return list(self.root.glob("g/0.aside-*"))
+
+    def owner_of_the_directory(self) -> int | None:
+        record = self.path.survey().listing.generation_of(bytes.fromhex(self.holds().cluster or ""))
+        return None if record is None else record.generation.number
+
+    def another_generation(self) -> rig.Leader:
+        """Another cluster takes the path, writes, and dies."""
+        leader = self.path.running(take_over=True)
+        self.path.now_s += DEAD_S
+        return leader
+
+
+class InProcess(ArchiveStart):
+    """Its restorer is a plain object."""
+
+    def __init__(self, site: Site, options: GroupOptions, maker: str, *, is_recovery: bool = False) -> None:
+        super().__init__(
+            replace(options, archive=options.archive and replace(options.archive, start_id=maker)),
+            threading.Event(),
+            is_recovery=is_recovery,
+        )
+        self.site, site.keeper = site, maker
+        self.waits: list[bool] = []
+
+    def prepare(self, reports: list[NodeReport], admits: Callable[[], bool]) -> bool:
+        """Takes the steps in the order in which the keeper's state machine asks for them."""
+        self.review(reports)
+        with self._released_on_failure():
+            assert admits()
+        self.acquire()
+        self.apply()
+        return True
+
+    def has_lost_restored_member(self, configuration: Configuration, is_gone: Callable[[Member], bool]) -> bool:
+        """Asks the state machine of a keeper that has taken these steps."""
+        waiting = ActorState(state="RESTARTING", node_id="gone", pin={})
+        actors = ActorsListed(misplaced={line.member_id: [waiting] for line in configuration.members if is_gone(line)})
+        state = KeeperState(
+            options=self._options, actors=actors, configuration=configuration, is_pending=self.is_pending
+        )
+        return machine.has_lost_restored_member(replace(state, is_restoring=self.restored is not None))
+
+    def _new_restorer(self, node: RayNode) -> Any:
+        return self.site.generation(self._options)
+
+    def _call(self, step: str, *arguments: Any) -> Any:
+        self.site.step()
+        return getattr(self._restorer, step)(*arguments)
+
+    def abandon(self) -> None:
+        if self._restorer is not None:
+            if self.site.steps_left != -1:  # the dead release nothing
+                self._restorer.release()
+            self._end_restorer()
+
+    def _end_restorer(self) -> None:
+        self._restorer._ended.set()
+        if self._restorer._old is not None:  # the end of its process frees the lock
+            self._restorer._old.close()
+        self._restorer = None
+
+    def _wait_for_nodes(self, reports: list[NodeReport], until_s: float, *, is_excused: bool) -> None:
+        self.waits.append(is_excused)
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
+    site = Site(tmp_path)
+
+    def contents_of(held: Sequence[Any], group: str, _: float) -> list[Holds]:
+        return [inspect_directory(found.path, group=group, member_id=found.member_id) for _, found in held]
+
+    monkeypatch.setattr(archive_start, "contents_of", contents_of)
+    monkeypatch.setattr(archive_start, "quarantine_on", site.quarantine)
+    monkeypatch.setattr(archive_start, "_demand", SimpleNamespace(options=lambda **_: SimpleNamespace(remote=object)))
+    monkeypatch.setattr(restorer, "about_this_cluster", lambda: {SESSION: site.session or site.keeper})
+    monkeypatch.setattr(archive_start, "about_this_cluster", lambda: {SESSION: site.session or site.keeper})
+    monkeypatch.setattr(restorer, "_now_us", lambda: rig.Path.now_us(site.path))
+    monkeypatch.setattr(restorer, "this_node", lambda: NODES[0])
+    monkeypatch.setattr(restorer, "any_passes", lambda *_: False)
+    monkeypatch.setattr(archive_start, "live_nodes", lambda: site.nodes)
+    monkeypatch.setattr(archive_start, "survey", lambda *_: site.reports())
+    return site
+
+
+def voters(count: int, *, joining: int = 0) -> Configuration:
+    lines = (
+        Member(member_id=MemberId(at), directory_id=directory_id(at), voter=at < count) for at in range(count + joining)
+    )
+    return Configuration(members=tuple(lines))
