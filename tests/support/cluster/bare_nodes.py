@@ -35,7 +35,8 @@ def report(**values):
     print("REPORT " + json.dumps(values), flush=True)
 
 def variables_of_members(name):
-    return [psutil.Process(pid).environ() for row in kv.status(name).members for pid in (row.pid, row.server_pid)]
+    found = [psutil.Process(pid).environ() for row in kv.status(name).members for pid in (row.pid, row.server_pid)]
+    return [{key: each[key] for key in each.keys() & {"PATH", "PYTHONPATH", "OF_THE_JOB"}} for each in found]
 """
 """The first lines of every script."""
 
