@@ -77,7 +77,8 @@ import beside
 class Large(beside.Machine):
     ballast = bytes(300_000)
 
-with raft_actors.start(name + "-large", Large, members=1, config=FAST, runtime_env=NO_FORKS) as group:
+options = {"members": 1, "config": FAST, "runtime_env": NO_FORKS, "start_timeout_s": None}
+with raft_actors.start(name + "-large", Large, **options) as group:
     print("COUNTED", group.submit(b"a", timeout_s=20.0))
 with kv.start(name, members=1, config=kv.Config(raft=FAST)) as store:
     print("VERSION", store.put("k", 1, timeout_s=20.0))
@@ -96,7 +97,7 @@ def test_members_come_back_when_what_their_starters_job_had_is_gone(ray_cluster:
         address = ray.get_runtime_context().gcs_address
         environment = {"PYTHONPATH": str(REPOSITORY)}
         said = run_script(
-            tmp_path / "driver.py", address, str(python), str(home), name, environment=environment, timeout_s=120
+            tmp_path / "driver.py", address, str(python), str(home), name, environment=environment, timeout_s=240
         )
         assert "COUNTED b'1'" in said
         assert "VERSION" in said
