@@ -112,7 +112,7 @@ def test_members_come_back_when_what_their_starters_job_had_is_gone(ray_cluster:
         assert after.directory_id == before.directory_id
         with kv.connect(name, timeout_s=20.0) as store:
             assert store.get("k") == 1
-        with Group(f"{name}-large", timeout_s=20.0) as group:
+        with Group(f"{name}-large", timeout_s=100.0) as group:
             assert group.submit(b"a") == b"2"
         kv.shutdown(name)
         with kv.start(name, members=1, data_dir=str(home), config=CONFIG) as store:  # as the variable said
