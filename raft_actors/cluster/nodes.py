@@ -224,7 +224,10 @@ def run_on(node: RayNode, task: Any, *arguments: Any, once: bool = False) -> Any
 def preferably_on_the_head() -> dict[str, Any]:
     """Returns options for an actor that runs on Ray's head node while that node is there, and else on any node."""
     heads = [node.node_id for node in live_nodes() if node.is_head]
-    return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node_id=heads[0], soft=True)} if heads else {}
+    if not heads:
+        return {}
+    # Ray ignores a soft affinity of an actor that requests no resource (findings/ray-soft-affinity-needs-a-resource.sh).
+    return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node_id=heads[0], soft=True), "memory": 1}
 
 
 def pin_to_address(address: str) -> dict[str, Any]:

@@ -168,6 +168,11 @@ class RecordGeneration:
 
 
 @dataclass(frozen=True, slots=True)
+class RecordStart:
+    """Store with Ray's head that the start is complete. Every later `ActorsListed` says so."""
+
+
+@dataclass(frozen=True, slots=True)
 class RecordCluster:
     """Store with Ray's head which cluster this start has resumed or restored. Every later `ActorsListed` names it."""
 
@@ -252,6 +257,7 @@ Action: TypeAlias = (
     | ApplyArchive
     | ReleaseArchive
     | RecordGeneration
+    | RecordStart
     | RecordCluster
     | PollGeneration
     | UpdateArchiveOptions

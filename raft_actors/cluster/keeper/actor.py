@@ -327,6 +327,8 @@ class Keeper:
                 return seen.QuorumKnown(ask_membership(self._actors.peers) is not None)
             case do.RecordRecovery(record):
                 records.write_recovery(options, record)
+            case do.RecordStart():
+                records.write_start(group)
             case do.RecordCluster(cluster):
                 records.write_cluster(options, cluster)
             case do.Warn(text):
@@ -366,6 +368,7 @@ class Keeper:
             misplaced=actors.misplaced,
             recovery=self._read_recovery(),
             cluster=records.read_cluster(self._options),
+            is_start_recorded=self._state.actors.is_start_recorded or records.has_start(self._options.group),
             is_recovery_requested=time.monotonic() < self._requested_until_s,
         )
 

@@ -325,6 +325,8 @@ class _Transition:
         self._enter(Stage.FINISHING)
 
     def _end_check(self) -> None:
+        if self.state.has_started and not self.state.actors.is_start_recorded:
+            self.actions.append(do.RecordStart())
         self._set(problem=None)
         self._enter(Stage.IDLE, do.FinishCheck())
 
@@ -674,20 +676,16 @@ class _Transition:
             self._enter(Stage.CONFIRMING_NO_DATA, do.SurveyNodes())
 
     def _were_elsewhere(self) -> bool:
-        """Whether every member previously ran on a node that is now gone.
+        """Whether the group has run before, although all members are empty now.
 
-        This happens when nodes with empty disks take over the labels or addresses of the old nodes. The members now
-        look new, but a group must have existed, because a group is created as soon as all members run. The old disks
-        may still return.
-
-        If an actor has an id beyond those of a new group, a member was moving. Its empty successor has kept its node,
-        so one member that ran elsewhere is enough.
+        This happens when nodes with empty disks take over the labels or addresses of the old nodes. The old disks may
+        still return. Either an earlier process of this keeper has recorded the start. Or every member ran on a node
+        that is now gone: a group must have existed then, because a group is created as soon as all members run.
         """
         alive = {node.node_id for node in self.state.actors.nodes}
         states = map(self.state.check.actor_states.get, self.state.check.descriptions)
-        moved = [state is not None and not state.ran_on <= alive for state in states]
-        was_moving = any(member_id >= self._options.members for member_id in self.state.actors.members)
-        return all(moved) or (was_moving and (any(moved) or bool(self.state.actors.displaced)))
+        have_all_moved = all(state is not None and state.ran_on - alive for state in states)
+        return self.state.actors.is_start_recorded or have_all_moved
 
     def _create_group(self, reports: Sequence[NodeReport]) -> None:
         """Makes the empty members a new group, unless the group has data or once had data.

@@ -51,6 +51,8 @@ class ActorsListed:
     """The latest recovery. It is read after the actors, so if it has old members, all these actors are old."""
     cluster: str | None = None
     """The id that `RecordCluster` has stored last."""
+    is_start_recorded: bool = False
+    """Whether any process of this keeper has executed `RecordStart`."""
     is_recovery_requested: bool = False
     """Whether a start is waiting for a group that has lost its majority."""
 

@@ -1,9 +1,9 @@
-"""The two records that Ray's head stores for a keeper: its latest recovery, and its cluster (docs/internals/adr/0051).
+"""What Ray's head stores for a keeper: that its start is complete, its latest recovery, and its cluster (ADR 51).
 
 See also: when a recovery begins (recovery.py).
 
 Ray restarts a keeper with its original arguments. The records add what a restarted keeper cannot learn from the members
-if none of them is running. They are stored where Ray stores the arguments, and their keys name the keeper's start, so a
+if none of them is running. They are stored where Ray stores the arguments, and they name the keeper or its start, so a
 later keeper never reads them.
 """
 
@@ -17,6 +17,7 @@ from typing import Any
 from ray.experimental import internal_kv
 
 from raft_actors.cluster.options import GroupOptions
+from raft_actors.network.actors import runtime_context
 from raft_actors.network.head import ask_head
 from raft_actors.network.names import NAMESPACE
 
@@ -47,6 +48,18 @@ def options_after(record: RecoveryRecord, options: GroupOptions) -> GroupOptions
     start_id = blake2b(f"{options.archive.start_id} {record.number}".encode(), digest_size=8).hexdigest()
     archive = replace(options.archive, start_id=start_id)
     return replace(options, archive=archive, take_over=False, restore_point=None, restore_from=None, expected={})
+
+
+def write_start(group: str) -> None:
+    """Records that this keeper's group has started. The record replaces that of an earlier keeper of the same name."""
+    keeper_id = runtime_context().get_actor_id()
+    ask_head(lambda: internal_kv._internal_kv_put(f"start:{group}", keeper_id, namespace=NAMESPACE), once=True)
+
+
+def has_start(group: str) -> bool:
+    """Whether a process of this keeper has called `write_start`."""
+    stored = ask_head(lambda: internal_kv._internal_kv_get(f"start:{group}", namespace=NAMESPACE))
+    return stored is not None and stored.decode() == runtime_context().get_actor_id()
 
 
 def read_recovery(options: GroupOptions) -> RecoveryRecord | None:

@@ -82,6 +82,7 @@ class Cluster:
         self.actors: dict[MemberId, Actor] = {}
         self.archive = Archive()
         self.recorded_cluster: str | None = None
+        self.is_start_recorded = False
         """What the keepers of one start have stored with Ray's head."""
         self._numbers = count(1)
 

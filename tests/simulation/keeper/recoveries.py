@@ -122,8 +122,20 @@ class RecoveryChecks(Checks):
         waited_s = self._shell.now_s - (around.first_loss_s or 0.0)
         require(waited_s >= min(filter(None, waits_s)), "a group is recovered without a wait for its nodes")
         require(not self._had_quorum, "a group is recovered although a majority may confirm a leader")
-        voters = [line.member_id for line in state.configuration.voters()] if state.configuration else state.slots
-        left = set(voters) - self._dead
+        # A restored cluster has a single voter, even if this keeper has not heard from it.
+        found = (each.genesis for _, each in self._cluster.data() if each.genesis is not None)
+        recorded = (each.configuration for each in found if each.cluster_id.hex() == self._cluster.recorded_cluster)
+        configuration = state.configuration or next(recorded, None)
+        voters = [line.member_id for line in configuration.voters()] if configuration else state.slots
+        # A node may also die between the restore and the first run of the restored member's actor.
+        down = {
+            each.directory_id
+            for machine in self._cluster.machines
+            if not machine.node
+            for each in machine.disk.values()
+        }
+        lines = configuration.voters() if configuration else ()
+        left = set(voters) - self._dead - {line.member_id for line in lines if line.directory_id in down}
         require(2 * len(left) <= len(voters), "a group is recovered although a majority has lost no node")
 
 

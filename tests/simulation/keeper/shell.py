@@ -105,6 +105,8 @@ class Shell:
                     cluster.archive.owner = None
                     cluster.archive.generations.append(cluster_id)
                 return seen.GenerationRecorded(is_owner)
+            case do.RecordStart():
+                cluster.is_start_recorded = True
             case do.RecordCluster(recorded):
                 cluster.recorded_cluster = recorded
             case do.PollGeneration():
@@ -125,6 +127,7 @@ class Shell:
             peers=peers,
             complete=frozenset(each for each in peers if actors[each].has_server),
             misplaced=misplaced,
+            is_start_recorded=self.cluster.is_start_recorded,
             cluster=self.cluster.recorded_cluster,
         )
 

@@ -117,6 +117,7 @@ class World:
                 self.counts["started again by an operator"] += 1
                 self.cluster.actors.clear()
                 self.cluster.recorded_cluster = None
+                self.cluster.is_start_recorded = False
                 self.keeper = Process(self, was_restarted=False)
                 self._completes()
             outcome = self._outcome()

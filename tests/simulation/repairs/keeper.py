@@ -114,7 +114,12 @@ class Keeper(Actors, ReconcilerPorts):
         self._misplaced = {each: [state] for each, state in waiting.items() if placement.is_unschedulable(state, nodes)}
         peers = frozenset(self.peers)
         return seen.ActorsListed(
-            nodes=nodes, members=frozenset(self._handles), peers=peers, complete=peers, misplaced=self.misplaced
+            nodes=nodes,
+            members=frozenset(self._handles),
+            peers=peers,
+            complete=peers,
+            misplaced=self.misplaced,
+            is_start_recorded=True,
         )
 
     def _describe(self) -> seen.Described:

@@ -22,6 +22,8 @@ class SteppedKeeper(Keeper):
     def _execute(self, action: do.Action) -> Observation | None:
         if isinstance(action, do.FinishCheck):
             self._failure = action.failure
+        if isinstance(action, do.RecordStart):
+            return None
         return Reconciled(frozenset()) if isinstance(action, do.Reconcile) else super()._execute(action)
 
     def check(self) -> None:

@@ -214,6 +214,14 @@ def test_members_that_lost_their_directories_together_make_no_new_group(monkeypa
     assert looking.look() == dict.fromkeys(MEMBERS, ALL), "one has its first node, so there was no group"
 
 
+def test_a_restarted_keeper_creates_no_group_after_a_recorded_start() -> None:
+    """A replacement that is still empty has kept its node, so the members' nodes do not show that a group existed."""
+    looking = HandDriven({each: empty(each, 1) for each in MEMBERS})
+    looking.listed = replace(looking.listed, is_start_recorded=True)
+    assert looking.look() == {}
+    assert all("the member ran before" in why for why in looking.progress()["waiting_for"].values())
+
+
 def test_a_keeper_that_knows_a_group_makes_no_other_one() -> None:
     looking = HandDriven({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: empty(1, 1), MEMBERS[2]: empty(2, 1)})
     looking.look()

@@ -144,6 +144,7 @@ def played(monkeypatch: pytest.MonkeyPatch) -> PlayedRay:
     """Three members run, on nodes a, b and c."""
     ray = PlayedRay()
     monkeypatch.setattr(keeper, "log_to_stderr", lambda: None)
+    monkeypatch.setattr(keeper.records, "has_start", lambda _: False)
     monkeypatch.setattr(keeper, "survey", ray.survey)
     monkeypatch.setattr(keeper, "this_node_id", lambda: "id of the head")
     monkeypatch.setattr(
