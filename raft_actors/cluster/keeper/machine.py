@@ -376,7 +376,8 @@ class _Transition:
         if (record := self.state.recovery) is None:
             return
         if acquired.loss is not None:
-            self._record(replace(record, loss=acquired.loss, replaced_cluster=acquired.cluster))
+            first = record.replaced_cluster or acquired.cluster  # a second attempt may restore the first one's cluster
+            self._record(replace(record, loss=acquired.loss, replaced_cluster=first))
         elif acquired.cluster is not None and acquired.cluster == record.replaced_cluster:
             self._record(replace(record, loss=None, replaced_cluster=None))
 

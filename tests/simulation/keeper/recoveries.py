@@ -111,7 +111,9 @@ class RecoveryChecks(Checks):
     def _has_lost_a_node(self, member_id: MemberId) -> bool:
         if (actor := self._cluster.actors.get(member_id)) is None:
             return True
-        return actor.machine is None or bool(actor.ran_on)
+        is_empty = actor.directory is not None and actor.directory.genesis is None
+        is_away = any(not machine.node and each.member_id == member_id for machine, each in self._cluster.data())
+        return actor.machine is None or bool(actor.ran_on) or (is_empty and is_away)
 
     def _begins(self) -> None:
         options, state, around = self._shell.options, self._shell.state, self.around
