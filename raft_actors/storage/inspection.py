@@ -194,6 +194,8 @@ class Holds:
     configuration: Configuration | None = None
     settings: bytes | None = None
     """The configuration in force, and the settings of the state machine; None without a cluster."""
+    configuration_index: int = 0
+    """Index of the entry that carries `configuration`."""
     stopped: str | None
     """Why its member must not run by itself, if a STOPPED file says so."""
     starts: Mapping[str, EntryId] = field(default_factory=dict)
@@ -217,23 +219,28 @@ def inspect_directory(path: str, *, group: str, member_id: MemberId) -> Holds:
     with closing(directory):
         log = recover(directory)
         snapshot = log.snapshots.meta
+        configuration_index, configuration = _in_force(log)
         return Holds(
             cluster=None if log.state.genesis is None else log.state.genesis.cluster_id.hex(),
             last=log.state.last,
             snapshot_index=LogIndex(0) if snapshot is None else snapshot.last.index,
-            configuration=_in_force(log),
+            configuration=configuration,
+            configuration_index=configuration_index,
             settings=None if log.state.genesis is None else log.state.genesis.settings,
             stopped=read_stopped(path),
             starts=read_starts(path, log.state.last),
         )
 
 
-def _in_force(log: RecoveredLog) -> Configuration | None:
-    """Returns the newest configuration of the log, else of its snapshot, else of its genesis (dissertation §4.1)."""
-    genesis, snapshot = log.state.genesis, log.snapshots.meta
-    in_the_log = (entry.payload for entry in reversed(log.state.entries) if isinstance(entry.payload, Configuration))
-    base = snapshot or genesis
-    return next(in_the_log, None if base is None else base.configuration)
+def _in_force(log: RecoveredLog) -> tuple[int, Configuration | None]:
+    """Returns the newest configuration of the log, else of its snapshot, else of its genesis (dissertation §4.1), with
+    the index of its entry."""
+    for entry in reversed(log.state.entries):
+        if isinstance(entry.payload, Configuration):
+            return entry.index, entry.payload
+    if (snapshot := log.snapshots.meta) is not None:
+        return snapshot.configuration_id.index, snapshot.configuration
+    return 0, None if log.state.genesis is None else log.state.genesis.configuration
 
 
 def delete_directory(path: str, *, group: str, member_id: MemberId) -> bool:

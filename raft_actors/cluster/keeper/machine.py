@@ -151,9 +151,10 @@ class _Transition:
                 self._enter(Stage.LOCATING, do.SurveyNodes())
             case Stage.LOCATING, seen.Surveyed(reports):
                 self._note(reports=reports)
-                not_found = (line.directory_id for line in self._served if not self._directories_of(line))
-                self._set(not_found=frozenset(not_found))
-                self._end_strays(self._strays())
+                self._read_unlisted()
+            case Stage.READING_UNLISTED, seen.ContentsRead(contents):
+                self._take_newer_configuration(contents)
+                self._note_missing_directories()
             case Stage.VERIFYING_STRAY, seen.LastEntriesRead([last]):
                 self._end_stray(last)
             case Stage.VERIFYING_MISSING, seen.LastEntriesRead([last]):
@@ -217,7 +218,7 @@ class _Transition:
     def _update_view(self, described: seen.Described) -> None:
         descriptions = plan.of_the_present_cluster(described.descriptions, self.state.actors.cluster)
         self._note(descriptions=descriptions, actor_states=described.states)
-        self._set(configuration=plan.newest_configuration(descriptions) or self.state.configuration)
+        self._update_configuration()
         if self.state.configuration is not None:
             logged: Mapping[str, Any] = Annotations.decode(self.state.configuration.annotations).settings
             if any(getattr(self.state.options, name) != value for name, value in logged.items()):
@@ -233,6 +234,22 @@ class _Transition:
             why = plan.why_waited_for(descriptions[member_id], state) if member_id in descriptions else plan.NOT_CREATED
             self._wait_for(member_id, why)
         self._set(health=self._health(described))
+
+    def _update_configuration(self) -> None:
+        """Takes the newest configuration of the members that answer, unless it is older than the known one.
+
+        A learner that has just joined, or a removed member, knows only an old configuration. But the known one may have
+        been truncated, so a running majority is believed.
+        """
+        descriptions = self.state.check.descriptions
+        configuration, record = plan.newest_configuration(descriptions), plan.record_of(descriptions)
+        if configuration is None or record is None:
+            return
+        cluster = decode_genesis(record).cluster_id.hex()
+        index = max(each.get("configuration_index") or 0 for each in descriptions.values() if each and each["genesis"])
+        known_cluster, known_index = self.state.configuration_id
+        if cluster != known_cluster or index >= known_index or self._does_majority_run(configuration):
+            self._set(configuration=configuration, configuration_id=(cluster, index))
 
     def _health(self, described: seen.Described) -> Health:
         descriptions, configuration, slots = self.state.check.descriptions, self.state.configuration, self.state.slots
@@ -335,7 +352,8 @@ class _Transition:
 
         The keeper consults the archive only in a check that finds no members.
         """
-        self._set(configuration=None, settings=None, has_run=False, surveyed=NEVER, created_empty=frozenset())
+        self._set(configuration=None, configuration_id=("", 0))
+        self._set(settings=None, has_run=False, surveyed=NEVER, created_empty=frozenset())
         self._end(members)
         self._enter(Stage.FINISHING, do.AwaitNoMembers())
 
@@ -584,6 +602,32 @@ class _Transition:
             self._enter(Stage.CREATING)
         else:  # learn which entries each directory must contain, so that `_home_of` can detect outdated copies
             self._enter(Stage.ASKING_LEADER, do.AskLeader(self.state.check.descriptions))
+
+    def _read_unlisted(self) -> None:
+        """Reads the directories that the configuration does not list, if its voters are no majority.
+
+        The members may have moved since that configuration. For example, a Ray cluster restarts, and the first node to
+        join has only the directory of a member that was removed long ago.
+        """
+        descriptions, configuration = self.state.check.descriptions, self.state.configuration
+        known = {line.directory_id for line in self._served}
+        known_or_open = {*known, *(each["directory_id"] for each in descriptions.values() if each is not None)}
+        held = placement.directories_with_data(self.state.check.reports)
+        unlisted = [each for each in held if each[1].directory_id not in known_or_open]
+        if unlisted and not self._does_majority_run(configuration):
+            self._enter(Stage.READING_UNLISTED, do.ReadContents(unlisted))
+        else:
+            self._note_missing_directories()
+
+    def _take_newer_configuration(self, contents: Sequence[Holds | str]) -> None:
+        for holds in contents:
+            cluster, index = self.state.configuration_id
+            if isinstance(holds, Holds) and holds.cluster == cluster and holds.configuration_index > index:
+                self._set(configuration=holds.configuration, configuration_id=(cluster, holds.configuration_index))
+
+    def _note_missing_directories(self) -> None:
+        self._set(not_found=frozenset(line.directory_id for line in self._served if not self._directories_of(line)))
+        self._end_strays(self._strays())
 
     def _end_strays(self, strays: Sequence[Member]) -> None:
         """Verifies the configured directory of each member that runs on another directory."""

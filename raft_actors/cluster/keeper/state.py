@@ -45,6 +45,7 @@ class Stage(Enum):
     # A configuration is known, and a member is missing or runs on another directory.
     ASKING_LEADER = auto()
     LOCATING = auto()
+    READING_UNLISTED = auto()
     VERIFYING_STRAY = auto()
     VERIFYING_MISSING = auto()
 
@@ -117,7 +118,9 @@ class KeeperState:
     actors: ActorsListed = field(default_factory=ActorsListed)
     """The last list of nodes and actors, updated with the members that the keeper has created and ended since."""
     configuration: Configuration | None = None
-    """The newest configuration that any member was using at the last check."""
+    """The newest configuration that any member has reported, or that a directory holds."""
+    configuration_id: tuple[str, int] = "", 0
+    """The cluster of `configuration` in hexadecimal, and the index of its entry."""
     settings: bytes | None = None
     """Settings from the genesis record that the members hold."""
     has_run: bool = False

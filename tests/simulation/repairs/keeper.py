@@ -20,10 +20,11 @@ from raft_actors.cluster.keeper.reconciler import CHANGE_TIMEOUT_S, Reconciler, 
 from raft_actors.cluster.keeper.state import KeeperState, Stage
 from raft_actors.cluster.nodes import PROBE_TIMEOUT_S, ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.core.events import TransferRequested
-from raft_actors.core.types import MemberId
+from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from raft_actors.failures import Failures
 from raft_actors.peer.membership import Membership
-from raft_actors.protocol.entries import encode_configuration
+from raft_actors.protocol.entries import decode_genesis, encode_configuration
+from raft_actors.storage.inspection import Holds
 from tests.simulation.keeper.checks import Violation
 from tests.simulation.repairs.checks import Checks
 from tests.simulation.repairs.cluster import Actor
@@ -86,6 +87,8 @@ class Keeper(Actors, ReconcilerPorts):
                 return seen.Surveyed(self._probe(self._cluster.nodes()))
             case do.ReadLastEntries(held):
                 return seen.LastEntriesRead([None] * len(held))
+            case do.ReadContents(held):
+                return seen.ContentsRead([self._read(*each) for each in held])
             case do.AskLeader(descriptions):
                 self.reconciler.learn(descriptions)
                 return seen.AcknowledgedKnown({})
@@ -137,6 +140,20 @@ class Keeper(Actors, ReconcilerPorts):
         self._world.moment("describe")
         unsettled = [each for each, said in descriptions.items() if said is None or said["state"] == "uninitialised"]
         return seen.Described(descriptions=descriptions, states={each: peers[each].state for each in unsettled})
+
+    def _read(self, node: RayNode, found: FoundDirectory) -> Holds | str:
+        machine = self._cluster.machine_of(node)
+        directory = None if machine is None else machine.disk.get(found.member_id)
+        if directory is None or (log := directory.log) is None:
+            return "the directory is gone"
+        return Holds(
+            cluster=decode_genesis(self._group_model.record).cluster_id.hex(),
+            last=EntryId(Term(log.term), LogIndex(log.at)),
+            snapshot_index=LogIndex(0),
+            configuration=log.configuration,
+            configuration_index=log.at,
+            stopped=None,
+        )
 
     def _description(self, actor: Actor) -> dict[str, Any]:
         assert actor.machine is not None

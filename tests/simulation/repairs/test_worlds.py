@@ -33,6 +33,12 @@ def test_an_empty_successor_does_not_make_a_lost_group_look_new() -> None:
     assert World(318).run().counts["crash at describe"], "the world has changed: find another seed"
 
 
+def test_learners_with_an_old_configuration_do_not_hide_the_voters_whose_disks_return() -> None:
+    """Both voters leave before their successors have caught up, and return under new addresses."""
+    trace = World(4178).run().cluster.trace
+    assert any("members [1, 2] leave" in line for line in trace), "the world has changed: find another seed"
+
+
 def test_a_seed_is_a_world() -> None:
     first, again, other = (World(seed).run().cluster.trace for seed in (5, 5, 6))
     assert first == again != other

@@ -18,15 +18,24 @@ from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper import actor as keeper
 from raft_actors.cluster.keeper import archive_start
 from raft_actors.cluster.keeper.machine import step
-from raft_actors.cluster.keeper.observations import ActorsListed, GenesisAnswered, Observation, Surveyed
+from raft_actors.cluster.keeper.observations import (
+    AcknowledgedKnown,
+    ActorsListed,
+    ContentsRead,
+    GenesisAnswered,
+    LastEntriesRead,
+    Observation,
+    Surveyed,
+)
 from raft_actors.cluster.keeper.plan import blocking_failures, newest_configuration, of_the_present_cluster, record_of
 from raft_actors.cluster.keeper.state import KeeperState, Stage
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Configuration, Genesis, Member
-from raft_actors.core.types import EMPTY_SLOT, DirectoryId, MemberId
+from raft_actors.core.types import EMPTY_SLOT, DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import NotFound
 from raft_actors.protocol.entries import cluster_id_of, decode_genesis, encode_genesis, successor_cluster_id
+from raft_actors.storage.inspection import Holds
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
@@ -220,6 +229,41 @@ def test_a_restarted_keeper_creates_no_group_after_a_recorded_start() -> None:
     looking.listed = replace(looking.listed, is_start_recorded=True)
     assert looking.look() == {}
     assert all("the member ran before" in why for why in looking.progress()["waiting_for"].values())
+
+
+@pytest.mark.parametrize("is_same_cluster", [True, False])
+def test_a_removed_member_that_starts_first_does_not_hide_the_members_that_have_moved(is_same_cluster: bool) -> None:
+    """Member 0 was removed long ago, and knows only the first configuration. Its successors' node joins later."""
+    moved = Configuration(
+        members=tuple(Member(member_id=MemberId(n), directory_id=directory_id(n), voter=True) for n in (3, 4, 5))
+    )
+    holds = Holds(
+        cluster=decode_genesis(ALL).cluster_id.hex() if is_same_cluster else "00",
+        last=EntryId(Term(1), LogIndex(20)),
+        snapshot_index=LogIndex(0),
+        configuration=moved,
+        configuration_index=12,
+        stopped=None,
+    )
+
+    class Reading(HandDriven):
+        def _execute(self, action: do.Action) -> Observation | None:
+            match action:
+                case do.ReadContents(held):
+                    return ContentsRead([holds] * len(held))
+                case do.ReadLastEntries(held):
+                    return LastEntriesRead([holds.last] * len(held))
+                case do.AskLeader():
+                    return AcknowledgedKnown({})
+                case _:
+                    return super()._execute(action)
+
+    looking = Reading({MEMBERS[0]: holding(0, ALL)})
+    looking.lies_there = {line.member_id: line.directory_id for line in moved.members}
+    looking.look()
+    assert looking.made == ([3, 4, 5] if is_same_cluster else [])
+    looking.look()
+    assert (looking._state.configuration == moved) is is_same_cluster, "the removed member's answer is older"
 
 
 def test_a_keeper_that_knows_a_group_makes_no_other_one() -> None:
