@@ -30,7 +30,7 @@ from ray.exceptions import RayError
 from raft_actors.cluster.actors import Actors, ask_membership, node_of
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper import plan, repairs
-from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode, live_nodes, quarantine_on, survey
+from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode, live_nodes, preflight, quarantine_on, survey
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import is_draining, names, pin_of, takes
 from raft_actors.core.effects import ChangeRejected, ChangeStarted, TransferEnded
@@ -77,7 +77,7 @@ class ReconcilerPorts:
     """The reconciler's clock and its calls to Ray, apart from those in `Actors`. The simulation replaces them."""
 
     def __init__(self, options: GroupOptions) -> None:
-        self._group, self._data_dir = options.group, options.data_dir
+        self._start_options = options
 
     def now_s(self) -> float:
         return time.monotonic()
@@ -86,10 +86,20 @@ class ReconcilerPorts:
         return live_nodes()
 
     def survey(self, nodes: Sequence[RayNode]) -> Sequence[NodeReport]:
-        return survey(nodes, self._data_dir, self._group)
+        """Also checks that a member could start on each node, because a failed start would use up a drain's notice."""
+        options = self._start_options
+        reports = survey(nodes, options.data_dir, options.group)
+        unfit = preflight(
+            [report.node for report in reports if report.problem is None],
+            options.data_dir,
+            options.group,
+            allow_unsafe_data_dir=options.allow_unsafe_data_dir,
+            uses_files=options.uses_files,
+        )
+        return [replace(each, problem=each.problem or unfit.get(each.node.address)) for each in reports]
 
     def quarantine(self, node: RayNode, found: FoundDirectory) -> str | None:
-        return quarantine_on(node, self._group, found)
+        return quarantine_on(node, self._start_options.group, found)
 
     def membership(self, peers: Mapping[MemberId, Any]) -> Membership | None:
         return ask_membership(peers)
@@ -425,9 +435,13 @@ class Reconciler:
         self._actors.end(member_id)
 
     def _why_homeless(self, member_id: MemberId) -> str:
-        if (requested_node := self._requests().get(member_id)) is not None:
-            return f"no live node matches {requested_node}: check the nodes with `ray status`, or add a node"
-        return "no live node can run a member, or none is free: check the nodes with `ray status`, or add a node"
+        requested_node = self._requests().get(member_id)
+        nodes = [node for node in self._nodes if requested_node is None or names(requested_node, node)]
+        for node in nodes:
+            if node.node_id in self._reports and (problem := self._reports[node.node_id][0].problem) is not None:
+                return f"no suitable node is free; on {node.address}: {problem}"
+        which = "can run a member, or none is free" if nodes else f"matches {requested_node}"
+        return f"no live node {which}: check the nodes with `ray status`, or add a node"
 
     def _fill(self, member_id: MemberId, node: RayNode | None, descriptions: Descriptions) -> None:
         """Creates the actors for an empty slot, on an empty directory on this node."""
